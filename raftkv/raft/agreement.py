@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import NamedTuple
 
 from raftkv.errors import READMIT
 from raftkv.kv.machine import Machine
@@ -27,6 +28,11 @@ log = logging.getLogger("raftkv.raft")
 HASH_INTERVAL_S = 1.0
 
 
+class _Expected(NamedTuple):
+    leader: str
+    message: StateHash
+
+
 class Agreement:
     """The counters `checks` and `mismatches` start at 0 with each process."""
 
@@ -36,8 +42,9 @@ class Agreement:
         self._clock = clock
         self._next_send_at = float("-inf")
         self._sent_index = 0  # at which this node, as the leader, last took its hash
-        self._expected: tuple[str, StateHash] | None = None  # the leader, and its hash at `expected_index`
-        self.expected_index = 0  # 0 if no comparison is pending
+        # The pending comparison, if any. The engine checks `expected_index` after each entry.
+        self._expected: _Expected | None = None
+        self.expected_index: int | None = None
         self.checked_index = 0  # of the latest comparison
         self.checks = 0
         self.mismatches = 0
@@ -60,8 +67,9 @@ class Agreement:
         core = self._core
         if message.term != core.term or core.leader != peer or message.index < core.last_applied:
             return
-        if self.expected_index <= core.last_applied:
-            self._expected, self.expected_index = (peer, message), message.index
+        # A pending hash is not replaced, or a follower that lags would never reach one.
+        if self.expected_index is None or self.expected_index <= core.last_applied:
+            self._expected, self.expected_index = _Expected(peer, message), message.index
         if message.index == core.last_applied:
             self.compare()
 
@@ -69,7 +77,7 @@ class Agreement:
         """Compares the hashes. The machine must have applied exactly up to `expected_index`."""
         assert self._expected is not None
         peer, message = self._expected
-        self._expected, self.expected_index = None, 0
+        self._expected, self.expected_index = None, None
         own = self._machine().state_hash
         if not own:
             return
@@ -94,7 +102,7 @@ class Agreement:
 
     def state_replaced(self) -> None:
         """Clears the alarm, because a snapshot from the leader has replaced the state."""
-        self._expected, self.expected_index = None, 0
+        self._expected, self.expected_index = None, None
         self.divergence = None
 
     def status(self) -> AgreementStatus:

@@ -46,10 +46,10 @@ class Election:
         self._clock = clock
         self._send = send
         self._connected = connected
-        # Both are None unless the member is a candidate. Both are set while it polls for the next term,
-        # and the votes of this term may still arrive.
+        # Both are None unless the member is a candidate. They are independent: after a timeout, it asks for
+        # pre-votes for the next term while late votes can still win it the current one.
         self._pre_votes: set[str] | None = None  # Who would vote for it in the next term, including itself.
-        self._candidacy: _Candidacy | None = None  # Its term, role and membership are unchanged since.
+        self._candidacy: _Candidacy | None = None  # It ends when the term, role or membership changes.
 
     def tick(self, now: float) -> None:
         if self._timer.is_due(now):
@@ -76,7 +76,8 @@ class Election:
             return
         self._standing.step_down(raft.term)
         now = self._clock()
-        turn = sum(voter < raft.name for voter in self._members.voters if voter != peer)
+        # The remaining voters take turns in the order of their names.
+        turn = len([voter for voter in self._members.voters if voter != peer and voter < raft.name])
         self._timer.leader_gone(now, turn)
         self.tick(now)
 
@@ -104,15 +105,15 @@ class Election:
         self._send(peer, PreVote(raft.term + 1, raft.last_index, raft.last_term), AT_ONCE)
 
     def on_pre_vote(self, peer: str, message: PreVote) -> None:
+        """Grants a pre-vote if this member supports nobody, and the peer's log could win its vote
+        (§5.4.1)."""
         raft = self._raft
-        granted = (
-            message.term > raft.term
-            and not raft.is_leader
-            and not self._timer.supports_someone(self._clock())
-            and (message.last_log_term, message.last_log_index) >= (raft.last_term, raft.last_index)
-        )
+        is_up_to_date = (message.last_log_term, message.last_log_index) >= (raft.last_term, raft.last_index)
+        is_free = not raft.is_leader and not self._timer.supports_someone(self._clock())
+        granted = message.term > raft.term and is_free and is_up_to_date
         # If two pre-votes cross, both could succeed and split the vote. So only the first name goes ahead.
-        if granted and peer in self._connected and (self._pre_votes is None or peer < raft.name):
+        peer_goes_first = self._pre_votes is None or peer < raft.name
+        if granted and peer_goes_first and peer in self._connected:
             self._pre_votes = None
             self._timer.give_way(self._clock())
         self._send(peer, PreVoteReply(message.term, granted, raft.term), AT_ONCE)
@@ -130,10 +131,11 @@ class Election:
         raft = self._raft
         if not self._members.is_voter or raft.is_leader:
             return
-        self._pre_votes, term = None, raft.term
+        self._pre_votes = None
+        previous_term = raft.term
         guards.hide_unsynced_entries(raft)  # a sole voter goes on to commit
         raft.pysyncobj_start_election()
-        if raft.term > term and not raft.is_leader:
+        if raft.term > previous_term and not raft.is_leader:
             self._timer.voted(self._clock())
             self._candidacy = _Candidacy(RequestVote(raft.term, raft.last_index, raft.last_term, handed_over))
             for peer in self._members.peers:

@@ -38,10 +38,11 @@ class FirstCommands:
         self._lasting = settings.lasting_history
         self._unix_time = unix_time
         self._cluster = core.membership.cluster
-        self.term = 0  # In which they were last appended. A leader of any other term must call `append`.
+        # The term in which they were last appended. A leader of any other term must call `append`.
+        self.term: int | None = None
         self._level = 0  # The cluster's level at that time.
         self.awaits_adoption = self._is_restored()
-        # Finding them reads every leased key, which would cost a new leader its first heartbeats.
+        # These are found now, because reading every leased key would cost a new leader its first heartbeats.
         self._locked_leases = machine().leases.with_locks() if self.awaits_adoption else []
 
     def entries_applied(self) -> None:
@@ -60,11 +61,11 @@ class FirstCommands:
         core.replication.broadcast_due = True
 
     def repeat(self) -> None:
-        """Makes them due again in the current term."""
-        self.term = 0
+        """Makes the first commands due again in the current term."""
+        self.term = None
 
     def membership_changed(self) -> None:
-        """Appends them again if an upgrade has just made `BeginTerm` available."""
+        """Appends the first commands again if an upgrade has just made `BeginTerm` available."""
         if self._core.leading and self._level < WITH_LOGGED_LEASES <= self._core.committed_membership.level:
             self.append()
 
@@ -84,4 +85,5 @@ class FirstCommands:
             yield commands[at : at + REVOKED_PER_ENTRY]
 
     def _is_restored(self) -> bool:
+        """Whether the state names another cluster as its owner. A new state names none."""
         return self._machine().open_history.cluster not in ("", self._cluster)

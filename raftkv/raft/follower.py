@@ -17,7 +17,7 @@ from raftkv.raft import guards
 from raftkv.raft.durability_gate import AT_ONCE, SendAfterSync
 from raftkv.raft.election_timer import ElectionTimer, Timing
 from raftkv.raft.liveness import Liveness
-from raftkv.raft.messages import AppendEntries, AppendReply, Commit, Echo
+from raftkv.raft.messages import NO_SEQUENCE, AppendEntries, AppendReply, Commit, Echo
 from raftkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from raftkv.raft.standing import Standing
 
@@ -45,7 +45,8 @@ class Follower:
         self._timing = timing
         self._clock = clock
         self._send = send
-        self.matched_term = 0  # The leader's, while its AppendEntries on this connection match our log.
+        # The leader's term, as long as its AppendEntries on the current connection match our log.
+        self.matched_term: int | None = None
         self._partial_message_at = -math.inf  # When a part of a message was last echoed.
 
     def accept_leader(self, peer: str, term: int, sequence: int) -> bool:
@@ -58,9 +59,11 @@ class Follower:
 
     def on_commit(self, peer: str, message: Commit) -> None:
         self._raft.pysyncobj_follow(peer, message.term, guards.matching_commit_index(self._raft, message))
-        self._leader_accepted(peer, message.term, 0)
+        self._leader_accepted(peer, message.term, NO_SEQUENCE)
 
     def on_append_entries(self, peer: str, message: AppendEntries) -> None:
+        """Appends the entries if the log matches before them. The guards narrow what PySyncObj sees, so
+        that it keeps the first two invariants above."""
         raft = self._raft
         term, sequence = message.term, message.sequence
         prev_index, prev_term, entries = guards.skip_known_entries(raft, message)
@@ -71,17 +74,15 @@ class Follower:
         if not self._leader_accepted(peer, term, sequence):
             return
         self._liveness.silent_ms = message.silent_ms
-        self.matched_term = term if success else 0
+        self.matched_term = term if success else None
         if message.echo:
             self._send(peer, Echo(term, sequence, self._timing.promise_ms), AT_ONCE)
         if success:
-            if (
-                index < message.commit_index
-                and raft.log.bytes_behind(raft.last_applied) > UNAPPLIED_BYTES_MAX
-            ):
+            is_catching_up = index < message.commit_index
+            if is_catching_up and raft.log.bytes_behind(raft.last_applied) > UNAPPLIED_BYTES_MAX:
                 index = min(index, raft.last_applied)
             self._send(peer, AppendReply(term, sequence, True, index), guards.after_sync(raft))
-        elif message.acknowledged:
+        elif message.acknowledged:  # We have acknowledged the very entry that we now lack.
             raise older_copy(raft.name, raft.last_index, prev_index)
         else:
             self._send(peer, AppendReply(term, sequence, False, self._skip_term(index, prev_index)), AT_ONCE)
@@ -90,11 +91,11 @@ class Follower:
         if peer == self._raft.leader and now >= self._partial_message_at + self._timing.heartbeat_s:
             self._partial_message_at = now
             self._timer.leader_heard(now)
-            self._send(peer, Echo(self._raft.term, 0, self._timing.promise_ms), AT_ONCE)
+            self._send(peer, Echo(self._raft.term, NO_SEQUENCE, self._timing.promise_ms), AT_ONCE)
 
     def peer_disconnected(self, peer: str) -> None:
         if peer == self._raft.leader:
-            self.matched_term = 0
+            self.matched_term = None
 
     def _leader_accepted(self, peer: str, term: int, sequence: int) -> bool:
         """Returns whether PySyncObj followed `peer`. It ignores a stale leader, which is told our term."""

@@ -25,6 +25,7 @@ import heapq
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from raftkv.errors import RaftkvError
 from raftkv.kv.command import encode
@@ -42,7 +43,16 @@ GRACE_S = 2.0
 # loss below a tenth of the next lease to end, and below a quarter of the leader's time in office.
 CHECKPOINT_S_MIN = 0.25
 CHECKPOINT_S_MAX = 10.0
-_SPARE = 1_000  # stale queue entries allowed, beyond one per live lease
+CHECKPOINTS_PER_TTL = 10
+CHECKPOINTS_PER_TENURE = 4
+_STALE_ENTRIES_MAX = 1_000  # stale queue entries allowed, beyond one per live lease
+
+
+class _Epoch(NamedTuple):
+    """Changes when the cluster begins to log renewals, or was restored. Then all timers are set again."""
+
+    level: int
+    leases_since_ms: int
 
 
 class Deadlines:
@@ -57,7 +67,7 @@ class Deadlines:
         self._machine = machine
         self._propose = propose
         self._clock = clock
-        self._clock_reading = clock()  # at the last `_advance`
+        self._clock_reading = clock()  # at the last `_advance_clock`
         self._now = 0.0  # The timers' clock, which skips pauses. All times in seconds below are on it.
         self._ends: dict[int, float] = {}  # the deadline of each lease
         # A heap of (time, lease). A lease that comes up before its deadline is queued again.
@@ -66,67 +76,67 @@ class Deadlines:
         self._leads = False
         self._started_at = 0.0  # the last `restart`
         self._started_ms = 0  # the log time at that moment
-        self._epoch = (0, 0)  # the `_current_epoch` at that moment
+        self._epoch = self._current_epoch()  # the epoch at that moment
         self._logged_ms = 0  # the newest log time that `_checkpoint` has seen
         self._logged_at = 0.0  # when that was reached, or a checkpoint was last proposed
-        self._unread: int | None = 0  # the id after which leases have yet to be read; None once all have been
+        # After a `restart`, the leases with a higher ID than this have yet to be read. None once all are.
+        self._read_after: int | None = 0
         self.restart(leads=False)
 
     def restart(self, *, leads: bool) -> None:
         """Sets all timers from the replicated state, because this node's role or its state has changed. The
         leases are read over the next ticks, since there may be a million."""
-        self._advance()
+        self._advance_clock()
         self._leads = leads
         self._machine().leases.news.clear()
         self._ends.clear()
         self._queue.clear()
         self._ending.clear()
-        self._started_at, self._unread = self._now, 0
+        self._started_at, self._read_after = self._now, 0
         self._started_ms, self._epoch = self._machine().log_time_ms, self._current_epoch()
 
-    def _current_epoch(self) -> tuple[int, int]:
-        """This changes when the cluster reaches level 5 or was restored. Then all leases start again."""
+    def _current_epoch(self) -> _Epoch:
         history = self._machine().open_history
-        return history.level, history.leases_since_ms
+        return _Epoch(history.level, history.leases_since_ms)
 
     def _inherited_end(self, lease: Lease) -> float:
         """Returns the end of a lease that was last granted or renewed before `restart`."""
-        machine, remaining_s = self._machine(), lease.ttl_ms / 1000
+        machine, ttl_s = self._machine(), lease.ttl_ms / 1000
         if machine.level >= WITH_LOGGED_LEASES:
-            remaining_s = min(
-                remaining_s,
-                (machine.lease_end_ms(lease) - self._started_ms) / 1000 + min(remaining_s, GRACE_S),
-            )
-        return self._started_at + remaining_s
+            logged_s = (machine.lease_end_ms(lease) - self._started_ms) / 1000  # negative if it is overdue
+            grace_s = min(ttl_s, GRACE_S)
+            return self._started_at + min(ttl_s, logged_s + grace_s)
+        return self._started_at + ttl_s
 
-    def _advance(self) -> None:
+    def _advance_clock(self) -> None:
         """Also called before setting a deadline, so that it counts from now rather than from the last
         tick."""
         previous, self._clock_reading = self._clock_reading, self._clock()
         self._now += min(self._clock_reading - previous, STEP_S_MAX)
 
     def _read_batch(self) -> None:
-        assert self._unread is not None
-        leases = self._machine().leases.after(self._unread, READS_PER_TICK)
+        assert self._read_after is not None
+        leases = self._machine().leases.after(self._read_after, READS_PER_TICK)
         for lease in leases:
             if lease.id not in self._ends:  # otherwise it was granted or renewed since
                 self._set(lease.id, self._inherited_end(lease))
-        self._unread = leases[-1].id if leases else None
+        self._read_after = leases[-1].id if leases else None
 
     def _set(self, lease: int, end: float) -> None:
         self._ends[lease] = end
         heapq.heappush(self._queue, (end, lease))
 
     def entries_applied(self) -> None:
+        """Updates the timers of the leases that were granted, renewed or ended."""
         if self._epoch != self._current_epoch():
             self.restart(leads=self._leads)
         updates = self._machine().leases.news
         if not updates:
             return
-        self._advance()
+        self._advance_clock()
         for lease, remaining_ms in updates:
             end = self._now + remaining_ms / 1000
-            if not remaining_ms:
+            if not remaining_ms:  # It has ended.
                 self._ends.pop(lease, None)
             elif self._ends.get(lease, math.inf) <= end and lease not in self._ending:
                 self._ends[lease] = end  # it is in the queue already
@@ -134,14 +144,14 @@ class Deadlines:
                 self._set(lease, end)
             self._ending.discard(lease)
         updates.clear()
-        if len(self._queue) > 2 * len(self._ends) + _SPARE:
+        if len(self._queue) > 2 * len(self._ends) + _STALE_ENTRIES_MAX:
             self._queue = [(end, lease) for lease, end in self._ends.items()]
             heapq.heapify(self._queue)
 
     def tick(self) -> None:
         """Must be called several times per second."""
-        self._advance()
-        if self._unread is not None:
+        self._advance_clock()
+        if self._read_after is not None:
             self._read_batch()
         if self._leads and self._machine().level >= WITH_LOGGED_LEASES:
             self._checkpoint()
@@ -180,8 +190,9 @@ class Deadlines:
         if idle_s < CHECKPOINT_S_MIN:
             return
         following = self._next_lease()
-        tenth_s = 0.0 if following is None else following.ttl_ms / 10_000
-        if idle_s >= min(tenth_s, (self._now - self._started_at) / 4, CHECKPOINT_S_MAX):
+        for_lease_s = 0.0 if following is None else following.ttl_ms / (1000 * CHECKPOINTS_PER_TTL)
+        for_tenure_s = (self._now - self._started_at) / CHECKPOINTS_PER_TENURE
+        if idle_s >= min(for_lease_s, for_tenure_s, CHECKPOINT_S_MAX):
             self._logged_at = self._now
             with suppress(RaftkvError):  # the next one makes up for it
                 self._propose(encode(RenewLeases(())))
@@ -198,7 +209,7 @@ class Deadlines:
     def keep(self, lease: int) -> int | None:
         """Renews a lease below level 5. Returns its time to live in ms, or None if it has ended or its end
         was proposed. The caller must confirm afterwards that this node still leads."""
-        self._advance()
+        self._advance_clock()
         granted = self._machine().leases.get(lease)
         if granted is None or lease in self._ending:
             return None

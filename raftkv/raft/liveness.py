@@ -52,18 +52,17 @@ class Liveness:
             return {
                 peer: silent_ms / 1000 for peer, silent_ms in self.silent_ms if peer in self._members.peers
             }
-        reachable = self._reachable() if raft.is_leader else frozenset()
-        if len(reachable) > len(self._members.peers):
-            return {}
-        now, started_at = self._clock(), max(self._timer.awake_since, self.last_leader_contact)
-        silent_s = {
-            peer: now - max(started_at, self.last_contact.get(peer, started_at))
-            for peer in self._members.peers
-        }
         if raft.is_leader:
-            return {peer: seconds for peer, seconds in silent_s.items() if peer not in reachable}
+            reachable = self._reachable()
+            return {peer: self._silence_s(peer) for peer in self._members.peers if peer not in reachable}
+        silences_s = {peer: self._silence_s(peer) for peer in self._members.peers}
         threshold_s = SILENT_ELECTIONS * self._timing.election_timeout_s_max
-        return {peer: seconds for peer, seconds in silent_s.items() if seconds > threshold_s}
+        return {peer: seconds for peer, seconds in silences_s.items() if seconds > threshold_s}
+
+    def _silence_s(self, peer: str) -> float:
+        """A pause of this process is not held against the peer."""
+        listening_since = max(self._timer.awake_since, self.last_leader_contact)
+        return self._clock() - max(listening_since, self.last_contact.get(peer, listening_since))
 
     def missing_quorum(self) -> str:
         """Describes the loss of quorum, or returns "" if a leader is known or a majority responds."""

@@ -13,7 +13,7 @@ decision, and has no effect on the result.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Put
@@ -22,7 +22,10 @@ from raftkv.raft.ports import Ports
 
 LONG_ENTRY_KEYS: Final = 20_000  # deleting as many takes about 10 ms
 
-Prepared = tuple[Machine, list[Applied]]  # the copy after the entry, and the entry's results
+
+class Prepared(NamedTuple):
+    machine: Machine  # the copy, after the entry
+    results: list[Applied]
 
 
 class LongEntries:
@@ -42,7 +45,8 @@ class LongEntries:
         again with the same entry, once `running` is False."""
         machine = self._machine()
         if self._prepared is not None:
-            (copy, results), self._prepared = self._prepared, None
+            copy, results = self._prepared
+            self._prepared = None
             machine.swap(copy)
             self._ports.run("snapshot", copy.discard, lambda _: None)
             return results
@@ -64,12 +68,12 @@ class LongEntries:
         def work() -> Prepared:
             results = [copy.apply(index, log_time_ms, command) for command in commands]
             copy.advance(index)  # hashes the changes and adds them to the history
-            return copy, results
+            return Prepared(copy, results)
 
         def finish(outcome: Prepared | BaseException) -> None:
             if isinstance(outcome, BaseException):
                 raise outcome
-            if machine is self._machine():
+            if machine is self._machine():  # Otherwise a snapshot has replaced it meanwhile.
                 self.running, self._prepared = False, outcome
 
         self.running = machine.frozen = True  # the copy is not frozen, so the swap ends that

@@ -214,9 +214,11 @@ def _check_learner(membership: Membership, name: str) -> None:
 
 def _check_addresses(membership: Membership, member: Member) -> None:
     for other in membership.members:
-        if other.name != member.name and member.peer == other.peer:
+        if other.name == member.name:
+            continue
+        if member.peer == other.peer:
             raise BadRequest(f"peer: {member.peer} is the raft address of {other.name}")
-        if other.name != member.name and member.client_url == other.client_url != "":
+        if member.client_url and member.client_url == other.client_url:  # A placeholder has none.
             raise BadRequest(f"client_url: {member.client_url} is the URL of {other.name}")
 
 
@@ -224,26 +226,22 @@ def _sorted_by_name(members: Collection[Member]) -> tuple[Member, ...]:
     return tuple(sorted(members, key=lambda member: member.name))
 
 
-# --- safety ----------------------------------------------------------------------------------------------
-
-
 def check_quorum(
     before: Membership, after: Membership, reachable: Collection[str], cut_off: str = ""
 ) -> None:
     """Raises QuorumAtRisk if too few of the new voters are reachable to commit anything. `cut_off` is a
     member that the change makes unreachable."""
+    if after.voters == before.voters and not cut_off:
+        return
     reachable = [name for name in reachable if name != cut_off]
     quorum = quorum_of(after.voters, after.learners, reachable)
-    if (after.voters == before.voters and not cut_off) or quorum.tolerance >= 0:
+    if quorum.tolerance >= 0:
         return
     silent = [name for name in after.voters if name not in reachable]
     raise QuorumAtRisk(
         f"after this change {quorum.quorum} of the voters {', '.join(after.voters)} must respond, but "
         f"{', '.join(silent)} do not, so the cluster would lose its quorum. Bring them back or remove them"
     )
-
-
-# --- encoding ----------------------------------------------------------------------------------------------
 
 
 def encode_membership(membership: Membership) -> bytes:

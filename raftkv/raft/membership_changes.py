@@ -64,17 +64,12 @@ class MembershipChanges:
         """Returns the membership after `change`, without proposing it. Raises the same errors as `begin`."""
         self._check_leads()
         core = self._core
-        if not core.leading or core.members.index > core.commit_index:
+        if self._must_wait():
             raise ChangeInFlight(
                 "the last change of membership is not committed yet; one at a time, so try again shortly"
             )
         after = changed(core.membership, change, term=core.term, index=core.last_index + 1)
-        cut_off = change.name if isinstance(change, Redirect) and len(after.voters) > 1 else ""
-        # A new leader takes every member for responsive at first, even one that it has no connection to.
-        reachable = core.replication.reachable & {core.name, *core.connected}
-        if isinstance(change, Redirect):
-            reachable -= self.awaiting_move()
-        check_quorum(core.membership, after, reachable, cut_off)
+        self._check_quorum(change, after)
         if isinstance(change, Promote):
             self._check_caught_up(change.name)
         return after
@@ -99,6 +94,22 @@ class MembershipChanges:
         self._core.replication.broadcast_due = True
         return after
 
+    def _must_wait(self) -> bool:
+        """Whether the leader's no-op or the previous change is still pending; see the module docstring."""
+        core = self._core
+        return not core.leading or core.members.index > core.commit_index
+
+    def _check_quorum(self, change: Change, after: Membership) -> None:
+        core = self._core
+        # A new leader takes every member for responsive at first, even one that it has no connection to.
+        reachable = core.replication.reachable & {core.name, *core.connected}
+        if isinstance(change, Redirect):
+            # A redirected member is lost until it restarts. A sole voter needs no connection to itself.
+            cut_off = change.name if len(after.voters) > 1 else ""
+            check_quorum(core.membership, after, reachable - self.awaiting_move(), cut_off)
+        else:
+            check_quorum(core.membership, after, reachable)
+
     def _check_caught_up(self, name: str) -> None:
         core = self._core
         match_index = core.match_index[name]
@@ -110,8 +121,6 @@ class MembershipChanges:
                 "commits. Try again when it has caught up, or add it with auto_promote"
             )
 
-    # --- automatic changes --------------------------------------------------------------------------------
-
     def begin_due(
         self, change_due: Callable[[str], Change | None], level: int, store: StoreList | None
     ) -> bool:
@@ -122,7 +131,7 @@ class MembershipChanges:
         caught up.
         """
         core = self._core
-        if not core.leading or core.members.index > core.commit_index:
+        if self._must_wait():
             return False
         membership = core.membership
         if level > membership.level and self._try(Raise(level)):

@@ -58,6 +58,7 @@ class MembershipTracker:
         return next(membership for at, membership in reversed(self.configurations) if at <= index)
 
     def committed(self, commit_index: int) -> Membership:
+        """Returns the latest membership that is committed. The oldest one that is kept always is."""
         newest_at, newest = self.configurations[-1]
         if newest_at <= commit_index:  # the common case, once per broadcast and forwarded write
             return newest
@@ -92,6 +93,7 @@ class MembershipTracker:
         self._set_configurations([Configuration(index, membership), *later])
 
     def forget_before(self, index: int) -> None:
+        """Drops the memberships that were superseded by `index`, which is applied and never truncated."""
         covered = [each for each in self.configurations if each.log_index <= index]
         self.configurations = covered[-1:] + self.configurations[len(covered) :]
 

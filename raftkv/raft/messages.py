@@ -10,7 +10,7 @@ Older releases ignore the trailing fields that they do not know.
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
@@ -18,6 +18,8 @@ from raftkv.model import Membership
 
 NUMBER_MAX = (1 << 63) - 1  # terms, indexes and sequences are 64 bits on disk
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
+NO_SEQUENCE: Final = 0  # A leader's numbers start at 1, so a response with this one confirms no message.
+NO_READ_INDEX: Final = -1
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=False):
@@ -113,10 +115,11 @@ class Heartbeat(_Message, frozen=True, tag="hb"):
 
 
 class Echo(_Message, frozen=True, tag="ec"):
-    """The follower has accepted the message `sequence` from the leader of `term`, or with 0, part of one.
+    """The follower has accepted the message `sequence` from the leader of `term`. With NO_SEQUENCE, only a
+    part of some message has arrived.
 
-    An echo claims nothing about the log and never waits for the disk. For `promise_ms`, the sender votes for
-    nobody else (`read_lease.py`).
+    An echo claims nothing about the log and never waits for the disk. For `promise_ms`, the sender votes
+    for nobody else (`read_lease.py`).
     """
 
     term: Number
@@ -164,11 +167,11 @@ class ReadIndexRequest(_Message, frozen=True, tag="rr"):
 
 
 class ReadIndexReply(_Message, frozen=True, tag="ri"):
-    """`index` is -1 if the sender is not the leader or could not confirm its leadership."""
+    """`index` is NO_READ_INDEX if the sender is not the leader or could not confirm its leadership."""
 
     term: Number
     request: Number
-    index: Annotated[int, msgspec.Meta(ge=-1, le=NUMBER_MAX)]
+    index: Annotated[int, msgspec.Meta(ge=NO_READ_INDEX, le=NUMBER_MAX)]
 
 
 class TimeoutNow(_Message, frozen=True, tag="tn"):

@@ -64,6 +64,7 @@ class Proposals:
         self._clock = clock
         self._commands_max = commands_max
         self._bytes_max = bytes_max
+        # The queue for the next batch, and its size. A ticket that has timed out stays until its turn.
         self._waiting: deque[Ticket] = deque()
         self._waiting_commands = 0
         self._waiting_bytes = 0
@@ -71,8 +72,10 @@ class Proposals:
         # proposals from its earlier term are still undecided.
         self._proposed: dict[int, dict[int, list[Ticket]]] = {}
         self._next_expiry_at = float("-inf")
-        self._log_time_ms = 0
-        self._log_time_base = (0.0, 0)  # (clock, log time) when this node began to lead
+        self._log_time_ms = 0  # The latest reading. It never decreases within a term.
+        # The clock and the log time when this node began to lead.
+        self._leading_since = 0.0
+        self._leading_since_ms = 0
         self.batch_commands = Histogram(COUNT_BUCKETS)
 
     @property
@@ -124,7 +127,8 @@ class Proposals:
 
     def lead(self, log_time_ms: int) -> None:
         """Starts log time for a new leader from `log_time_ms`, the latest stamp in its log."""
-        self._log_time_base = (self._clock(), log_time_ms)
+        self._leading_since = self._clock()
+        self._leading_since_ms = log_time_ms
         self._log_time_ms = log_time_ms
 
     def flush(self) -> bool:
@@ -141,7 +145,10 @@ class Proposals:
 
     def append_alone(self, payload: bytes, done: Done, timeout_s: float = math.inf) -> None:
         """Appends an entry that is not a batch of commands. `done` is called as for a command."""
-        self._append(payload, [Ticket((), 1, 0, done, self._clock() + timeout_s, timeout_s)])
+        ticket = Ticket(
+            (), count=1, size=0, done=done, deadline=self._clock() + timeout_s, timeout_s=timeout_s
+        )
+        self._append(payload, [ticket])
 
     def _append(self, payload: bytes, tickets: list[Ticket]) -> None:
         index = self._core.append(payload)
@@ -152,6 +159,7 @@ class Proposals:
         self._core.append(encode_entry(self._now_ms(), commands, COMMANDS))
 
     def _take_batch(self) -> tuple[list[Ticket], list[bytes]]:
+        """Takes as many tickets from the queue as fit into one entry, and drops those that have timed out."""
         tickets: list[Ticket] = []
         commands: list[bytes] = []
         waiting = self._waiting
@@ -181,8 +189,8 @@ class Proposals:
         return self._now_ms()
 
     def _now_ms(self) -> int:
-        started_at, base = self._log_time_base
-        self._log_time_ms = max(self._log_time_ms, base + int((self._clock() - started_at) * 1000))
+        led_ms = int((self._clock() - self._leading_since) * 1000)
+        self._log_time_ms = max(self._log_time_ms, self._leading_since_ms + led_ms)
         return self._log_time_ms
 
     def applied(self, index: int, term: int, results: Sequence[Applied]) -> None:
@@ -215,6 +223,7 @@ class Proposals:
 
 
 def _complete(tickets: list[Ticket], results: Sequence[Applied]) -> None:
+    """Gives each ticket its slice of an entry's results."""
     at = 0
     for ticket in tickets:
         start, at = at, at + ticket.count

@@ -30,13 +30,14 @@ from dataclasses import dataclass
 from raftkv.errors import NoLeader, NotReady, Overloaded, RaftkvError
 from raftkv.raft.core import Core
 from raftkv.raft.durability_gate import AT_ONCE
-from raftkv.raft.messages import ReadIndexReply, ReadIndexRequest
+from raftkv.raft.messages import NO_READ_INDEX, ReadIndexReply, ReadIndexRequest
 from raftkv.raft.read_lease import ReadLease
 
 # Each pending read takes about 200 bytes, so this limits their memory to 20 MB.
 READS_MAX = 100_000
 
 EXPIRE_S = 0.05  # how late a caller may learn that its deadline has passed
+FIRST_REQUEST_ID_BITS = 48  # This leaves ample room to count up within the 63 bits of a message.
 BACKOFF_MAX = 2  # A request is tiny, so the pause between two repeats grows only this much.
 
 Done = Callable[[RaftkvError | None], None]
@@ -71,12 +72,14 @@ class ReadIndex:
         self._core = core
         self._clock = clock
         self._lease = ReadLease(core, clock)
+        # A read moves from `_new` through `_rounds` to `_confirmed`. A follower's request waits for the next
+        # round like a new read, but is done once that round is confirmed.
         self._new: list[_Read] = []
         self._follower_requests: list[IndexDone] = []
         self._rounds: deque[_Round] = deque()  # Unconfirmed, oldest first, and of the current role and term.
         self._confirmed: deque[_Round] = deque()  # They wait until their index is applied.
         # IDs start at random, so that a response to a request from before a restart does not match.
-        self._request_id = rng.getrandbits(48)
+        self._request_id = rng.getrandbits(FIRST_REQUEST_ID_BITS)
         self._waiting = 0  # The number of reads in `_new`, `_rounds` and `_confirmed`.
         self.rounds = 0  # confirmation rounds, or requests to the leader, since startup
         self._next_expiry_at = float("-inf")
@@ -109,14 +112,18 @@ class ReadIndex:
             reads, self._new = self._new, []
             self._finish(reads, NoLeader(core.liveness.why_no_leader()))
         for reads in [self._new, *[each.reads for each in (*self._rounds, *self._confirmed)]]:
-            late = [read for read in reads if read.deadline <= now]
-            if late:
-                reads[:] = [read for read in reads if read.deadline > now]
-                self._waiting -= len(late)
-                for read in late:
-                    read.done(self._timed_out(read.timeout_s))
+            self._expire(reads, now)
         while self._rounds and not (self._rounds[0].reads or self._rounds[0].follower_requests):
-            self._rounds.popleft()
+            self._rounds.popleft()  # Nobody waits for it any more.
+
+    def _expire(self, reads: list[_Read], now: float) -> None:
+        """Removes the overdue reads from the list, and fails them."""
+        late = [read for read in reads if read.deadline <= now]
+        if late:
+            reads[:] = [read for read in reads if read.deadline > now]
+            self._waiting -= len(late)
+            for read in late:
+                read.done(self._timed_out(read.timeout_s))
 
     def _timed_out(self, timeout_s: float) -> RaftkvError:
         if self._core.leader is None:
@@ -134,7 +141,7 @@ class ReadIndex:
             core.send(peer, ReadIndexReply(core.term, message.request, index), AT_ONCE)
 
         if not core.is_leader or message.term != core.term:
-            respond(-1)
+            respond(NO_READ_INDEX)
         elif core.members.is_majority_with(peer, instance) and core.last_applied >= core.noop_index:
             respond(core.commit_index)
         else:
@@ -145,7 +152,7 @@ class ReadIndex:
         rounds = self._rounds
         if not rounds or peer != self._core.leader or message.request > self._request_id:
             return
-        if message.term != rounds[0].term or message.index < 0:
+        if message.term != rounds[0].term or message.index == NO_READ_INDEX:
             return  # It no longer leads. The reads start over with the next leader.
         while rounds and rounds[0].sequence <= message.request:
             rounds[0].index = message.index
@@ -160,7 +167,7 @@ class ReadIndex:
         if not self._core.is_leader:
             follower_requests, self._follower_requests = self._follower_requests, []
             for respond in follower_requests:
-                respond(-1)
+                respond(NO_READ_INDEX)
 
     def advance(self) -> None:
         """Moves every read as far as it can go. Call it after each input of the engine."""
@@ -196,7 +203,8 @@ class ReadIndex:
             self._confirm(rounds.popleft())
 
     def _request_index(self) -> None:
-        """Without new reads, it asks again in case a message was lost, and waits longer each time."""
+        """Starts a follower's round. Without new reads, the request is repeated in case a message was
+        lost."""
         core = self._core
         if self._new:
             pause_s = core.timing.heartbeat_s
@@ -207,7 +215,7 @@ class ReadIndex:
         if not self._has_started_within(pause_s):
             self._request_id += 1
             self.rounds += 1
-            self._rounds.append(self._new_round(0, self._request_id))
+            self._rounds.append(self._new_round(index=0, sequence=self._request_id))
             assert core.leader is not None
             core.send(core.leader, ReadIndexRequest(core.term, self._request_id), AT_ONCE)
 
@@ -215,6 +223,7 @@ class ReadIndex:
         return bool(self._rounds) and self._clock() - self._rounds[-1].started < seconds
 
     def _new_round(self, index: int, sequence: int) -> _Round:
+        """Moves all new reads and requests into a round."""
         started = _Round(index, sequence, self._core.term, self._clock(), self._new, self._follower_requests)
         self._new, self._follower_requests = [], []
         return started

@@ -36,12 +36,18 @@ class Standing:
     def report(self) -> None:
         raft = self._raft
         before = self._reported
-        if before != (raft.role, raft.leader, raft.term):
-            if before is not None and (before.leader is not None or before.term != raft.term):
-                timeouts = AWAITED_ELECTIONS if before.term == raft.term else 2 * AWAITED_ELECTIONS
-                self._awaits_leader_until = self._clock() + timeouts * self._timing.election_timeout_s_max
-            self._reported = _Report(raft.role, raft.leader, raft.term)
-            self._on_role()
+        if before == (raft.role, raft.leader, raft.term):
+            return
+        if before is not None:
+            if before.term != raft.term:  # An election has begun.
+                self._await_leader(2 * AWAITED_ELECTIONS)
+            elif before.leader is not None:  # The leader is lost.
+                self._await_leader(AWAITED_ELECTIONS)
+        self._reported = _Report(raft.role, raft.leader, raft.term)
+        self._on_role()
+
+    def _await_leader(self, timeouts: int) -> None:
+        self._awaits_leader_until = self._clock() + timeouts * self._timing.election_timeout_s_max
 
     def step_down(self, term: int) -> None:
         """Becomes a follower without a leader. PySyncObj cannot learn a newer term from a response."""

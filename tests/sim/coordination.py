@@ -436,7 +436,7 @@ MUTANTS = tuple(
             "a clock jump counts against a lease's TTL",
             (
                 lease_deadlines.Deadlines,
-                "_advance",
+                "_advance_clock",
                 "min(self._clock_reading - previous, STEP_S_MAX)",
                 "self._clock_reading - previous",
             ),

@@ -377,7 +377,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a change of membership begins before the last one is committed [9]",
         (
             membership_changes.MembershipChanges,
-            "plan",
+            "_must_wait",
             "core.members.index > core.commit_index",
             "False",
         ),
@@ -386,7 +386,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "change-before-no-op",
         "a new leader changes the membership before an entry of its term is committed (the 2015 correction)",
-        (membership_changes.MembershipChanges, "plan", "not core.leading or core", "core"),
+        (membership_changes.MembershipChanges, "_must_wait", "not core.leading or core", "core"),
         nodes=4,
         members=True,
     ),
@@ -566,7 +566,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "log-time-jumps",
         "log time jumps by the machine's uptime at each election",
-        (proposals.Proposals, "lead", "(self._clock(), log_time_ms)", "(0.0, log_time_ms)"),
+        (proposals.Proposals, "lead", "self._clock()", "0.0"),
     ),
     _mutant(
         "result-of-another-term",

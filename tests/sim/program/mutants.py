@@ -298,7 +298,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "log-time-by-uptime",
         "a new leader moves log time forward by as long as its machine has been up",
-        (Edit(proposals.Proposals, "lead", "(self._clock(), log_time_ms)", "(0.0, log_time_ms)"),),
+        (Edit(proposals.Proposals, "lead", "self._clock()", "0.0"),),
     ),
     Mutant(
         "batch-keys-by-part",
