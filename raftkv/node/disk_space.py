@@ -64,23 +64,23 @@ class DiskSpace:
 
     @property
     def least_room_of_others(self) -> int | None:
-        return self._engine.fitness.least_room_bytes()
+        return self._engine.fitness.rooms.least_room_bytes()
 
     @property
     def followers_stage(self) -> Stage:
-        return self._engine.fitness.followers_stage()
+        return self._engine.fitness.rooms.followers_stage()
 
     def expected_room_of_followers(self, copies: int) -> int | None:
-        """See `FitnessMonitor.expected_room_bytes`."""
-        return self._engine.fitness.expected_room_bytes(copies)
+        """See `PeerRooms.expected_room_bytes`."""
+        return self._engine.fitness.rooms.expected_room_bytes(copies)
 
     @property
     def low_rooms_of_others(self) -> Collection[int]:
-        return self._engine.fitness.low_rooms().values()
+        return self._engine.fitness.rooms.low_rooms().values()
 
     @property
     def spaces_of_full_members(self) -> Collection[int]:
-        return self._engine.fitness.spaces_of_full_members()
+        return self._engine.fitness.rooms.spaces_of_full_members()
 
     @property
     def space_bytes(self) -> int | None:

@@ -98,19 +98,32 @@ class Disk:
 
 
 def stage_of(disk: Disk, shortage: Shortage | None = None) -> Stage:
-    room, minimum = disk.room, disk.room_bytes_min
-    before, lasted_s, data_has_halved = shortage or Shortage(Stage.AMPLE)
-    inodes_min = clear_level(ROOM_INODES_MIN) if before is Stage.NO_INODES else ROOM_INODES_MIN
-    if room.inodes is not None and room.inodes < inodes_min:
+    """Returns the stage for these readings. During a `shortage`, it also depends on the stage before."""
+    room = disk.room
+    if room.inodes is not None and room.inodes < _inodes_needed(shortage):
         return Stage.NO_INODES
-    # On a volume that is little larger than the minimum, no deletes could reach the clear level.
-    bytes_min = clear_level(minimum) if before is Stage.LOW and not data_has_halved else minimum
-    if room.bytes >= bytes_min:
-        return Stage.SAVING if room.bytes < minimum + SAVING_BYTES else Stage.AMPLE
-    # The estimate is made once, when a shortage begins, or the alarm would flap as files are replaced.
+    if room.bytes >= _bytes_needed(disk, shortage):
+        return Stage.SAVING if room.bytes < disk.room_bytes_min + SAVING_BYTES else Stage.AMPLE
+    # Whether the node can help itself is estimated only once, or the alarm would flap as files are replaced.
     if shortage is None:
-        return Stage.RECLAIMING if _recovers(disk, cut_bytes=disk.usage.spare_history_bytes) else Stage.LOW
-    return Stage.RECLAIMING if before is Stage.RECLAIMING and lasted_s < RECLAIMING_S_MAX else Stage.LOW
+        can_reclaim = _recovers(disk, cut_bytes=disk.usage.spare_history_bytes)
+    else:
+        can_reclaim = shortage.stage is Stage.RECLAIMING and shortage.lasted_s < RECLAIMING_S_MAX
+    return Stage.RECLAIMING if can_reclaim else Stage.LOW
+
+
+def _inodes_needed(shortage: Shortage | None) -> int:
+    if shortage is not None and shortage.stage is Stage.NO_INODES:
+        return clear_level(ROOM_INODES_MIN)
+    return ROOM_INODES_MIN
+
+
+def _bytes_needed(disk: Disk, shortage: Shortage | None) -> int:
+    """On a volume that is little larger than the minimum, no deletes could reach the clear level. So the
+    minimum itself is enough once half of the data is gone."""
+    if shortage is not None and shortage.stage is Stage.LOW and not shortage.data_has_halved:
+        return clear_level(disk.room_bytes_min)
+    return disk.room_bytes_min
 
 
 def running_out_of(room: Room) -> Literal["bytes", "inodes"] | None:
@@ -136,6 +149,7 @@ def compressed_snapshot_bytes(usage: Usage) -> int:
 
 
 def clear_level(minimum: int) -> int:
+    """Returns the reading at which an alarm for this minimum ends."""
     return minimum + minimum // CLEAR_DIVISOR
 
 
@@ -191,11 +205,12 @@ def _recovers(disk: Disk, *, cut_bytes: int) -> bool:
     """Whether cutting that much history, and the early snapshot after it, would end the shortage."""
     usage = disk.usage
     image_bytes = usage.image_bytes - cut_bytes
-    raw_bytes = image_bytes - max(0, min(usage.snapshot_shared_bytes, usage.history_bytes) - cut_bytes)
+    shared_bytes = max(0, min(usage.snapshot_shared_bytes, usage.history_bytes) - cut_bytes)
+    raw_bytes = image_bytes - shared_bytes
     growth_bytes = raw_bytes - usage.snapshot_raw_bytes  # New data may not compress at all.
-    if growth_bytes < 0:
+    if growth_bytes < 0:  # Data that goes away frees only its compressed size.
         growth_bytes = growth_bytes * usage.snapshot_bytes // usage.snapshot_raw_bytes
     gain_bytes = usage.journal_bytes - growth_bytes
     if gain_bytes < snapshot_gain_bytes_min(disk.room, image_bytes):
-        gain_bytes = 0
+        gain_bytes = 0  # No snapshot would be taken for so little.
     return disk.room.bytes + cut_bytes + gain_bytes >= clear_level(disk.room_bytes_min)

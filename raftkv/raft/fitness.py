@@ -101,7 +101,8 @@ def _defects(condition: Condition) -> Iterator[Defect]:
         yield Defect("disk_slow", f"the journal has waited {condition.slow_syncs_s:.0f} s for {cause}")
     if condition.lacks_room:
         yield Defect("no_room", "; ".join(condition.lacks_room))
-    if expired := dict.fromkeys((*condition.expired_api_certificates, *condition.expired_peer_certificates)):
+    expired = dict.fromkeys((*condition.expired_api_certificates, *condition.expired_peer_certificates))
+    if expired:
         yield Defect(
             "certificate_expired",
             f"{', '.join(expired)} has expired, so new connections fail: replace the file",
@@ -120,7 +121,7 @@ def _store_defects(condition: Condition) -> Iterator[Defect]:
     if condition.store_silent_s > STORE_SILENCE_S_MAX:
         cause = condition.store_error or "it does not respond"
         yield Defect("store_unreachable", f"this node can't use the backup store: {cause}")
-    elif condition.stores == 0 < condition.stores_of_others:
+    elif condition.stores == 0 and condition.stores_of_others > 0:
         yield Defect("store_unreachable", "other members have a backup store: restart with their --snapshots")
     if condition.mirror_silent_s > STORE_SILENCE_S_MAX:
         cause = condition.mirror_error or "it does not respond"

@@ -20,10 +20,10 @@ from typing import Final
 
 from raftkv.levels import WITH_FITNESS
 from raftkv.raft.core import Core
-from raftkv.raft.disk_stages import Stage
 from raftkv.raft.durability_gate import AT_ONCE
 from raftkv.raft.fitness import Condition, Defect, assess, severity, symptoms
 from raftkv.raft.messages import FitnessReport
+from raftkv.raft.peer_rooms import PeerRooms
 from raftkv.raft.quorum import is_majority
 from raftkv.raft.sync_timer import SyncTimer
 
@@ -39,6 +39,7 @@ REPORT_INTERVALS: Final = 3
 JOB_MEMORY_S: Final = 600.0
 SYMPTOM_MEMORY_S: Final = 30.0  # A flaky store hardly passes all 15 probes of this time.
 ROOM_CHANGE_DIVISOR: Final = 8  # A member reports at once when its room has changed by this share.
+_OVERDUE: Final = -math.inf  # as the time of the next assessment or report
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +63,7 @@ class FitnessMonitor:
         self.observe = observe
         self.on_room = on_room  # another member has reported the room on its disk
         self.defects: tuple[Defect, ...] = ()
+        self.rooms = PeerRooms(core, self._current_reports)
         self._core = core
         self._syncs = syncs
         self._clock = clock
@@ -72,7 +74,7 @@ class FitnessMonitor:
         self._symptom_at: dict[str, float] = {}  # when this node last had each, within SYMPTOM_MEMORY_S
         self._job_failed_at: dict[str, float] = {}  # when each peer last reported a failing job
         self._fitter_since: dict[str, float] = {}  # on a leader, the voters that are fitter than it
-        self._assess_at = self._report_at = -math.inf
+        self._assess_at = self._report_at = _OVERDUE
 
     def tick(self) -> None:
         now = self._clock()
@@ -88,21 +90,27 @@ class FitnessMonitor:
         self._fitter_since = {peer: self._fitter_since.get(peer, now) for peer in fitter if core.is_leader}
 
     def _assess(self) -> None:
+        """Updates this node's defects. Any news makes a report due."""
         condition = self.observe()
-        change_bytes = abs((condition.room_bytes or 0) - self._reported_room_bytes)
-        if (
-            condition.low_room_bytes != self._condition.low_room_bytes
-            or change_bytes > abs(self._reported_room_bytes) // ROOM_CHANGE_DIVISOR
-        ):
-            self._report_at = -math.inf
+        if self._room_has_changed(condition):
+            self._report_at = _OVERDUE
         stores = max((report.stores for report in self._current_reports().values()), default=0)
         self._condition = replace(condition, slow_syncs_s=self._syncs.slow_s, stores_of_others=stores)
         self._note_symptoms()
         self.defects = assess(self._condition)
         before, self._reasons = self._reasons, frozenset(defect.reason for defect in self.defects)
-        if self._reasons == before:
-            return
-        self._report_at = -math.inf
+        if self._reasons != before:
+            self._report_at = _OVERDUE
+            self._log_defects(before)
+
+    def _room_has_changed(self, condition: Condition) -> bool:
+        """Whether the others should learn the room at once. Any change counts while it is low."""
+        if condition.low_room_bytes != self._condition.low_room_bytes:
+            return True
+        change_bytes = abs((condition.room_bytes or 0) - self._reported_room_bytes)
+        return change_bytes > abs(self._reported_room_bytes) // ROOM_CHANGE_DIVISOR
+
+    def _log_defects(self, before: frozenset[str]) -> None:
         for defect in self.defects:
             if defect.reason not in (*before, "stopping"):
                 event = 'node_unfit node=%s reason=%s detail="%s"'
@@ -115,10 +123,8 @@ class FitnessMonitor:
         recent = {reason: at for reason, at in self._symptom_at.items() if now - at < SYMPTOM_MEMORY_S}
         recent.update(dict.fromkeys(symptoms(self._condition), now))
         if recent.keys() != self._symptom_at.keys():
-            self._report_at = -math.inf
+            self._report_at = _OVERDUE
         self._symptom_at = recent
-
-    # --- reports ------------------------------------------------------------------------------------------
 
     @property
     def is_shared(self) -> bool:
@@ -127,7 +133,7 @@ class FitnessMonitor:
 
     def report_soon(self) -> None:
         """Call it for each new connection. A leader must know the room of its followers before it writes."""
-        self._assess_at = self._report_at = -math.inf
+        self._assess_at = self._report_at = _OVERDUE
 
     def _report(self) -> None:
         core, condition = self._core, self._condition
@@ -168,64 +174,12 @@ class FitnessMonitor:
             if self.reasons_of(peer) is not None
         }
 
-    def low_rooms(self) -> dict[str, int]:
-        """Returns the room of each other member whose disk is low."""
-        return {
-            peer: report.low_room_bytes
-            for peer, report in self._current_reports().items()
-            if report.low_room_bytes is not None
-        }
-
-    def spaces_of_full_members(self) -> list[int]:
-        reports = self._current_reports().values()
-        return [report.space_bytes for report in reports if report.space_bytes is not None]
-
-    def least_room_bytes(self) -> int | None:
-        rooms = (report.room_bytes for report in self._current_reports().values())
-        return min((room for room in rooms if room is not None), default=None)
-
-    def followers_stage(self) -> Stage:
-        """On a leader, returns the shortage of the followers that it can't commit without, or else AMPLE. A
-        member that reports a low room, but not the defect, is reclaiming space.
-
-        Followers must store whatever the leader accepts. Once too many are full, not even a delete
-        commits."""
-        rooms = self.low_rooms()
-        if self._room_of_majority(rooms) is None:
-            return Stage.AMPLE
-        lasting = {peer: room for peer, room in rooms.items() if "no_room" in self._reports[peer].reasons}
-        return Stage.RECLAIMING if self._room_of_majority(lasting) is None else Stage.LOW
-
-    def expected_room_bytes(self, copies: int) -> int | None:
-        """On a leader, returns the room that a majority will have left once its log is applied, if each byte
-        takes `copies` bytes. A burst of writes can fill a small disk before its next report arrives."""
-        core, rooms = self._core, {}
-        for peer, report in self._current_reports().items():
-            if report.room_bytes is not None:
-                index = min(max(report.applied_index, core.first_index), core.last_index)
-                rooms[peer] = report.room_bytes - copies * core.log.bytes_behind(index)
-        return self._room_of_majority(rooms)
-
-    def _room_of_majority(self, rooms: dict[str, int]) -> int | None:
-        """Returns the least of these rooms in the roomiest majority, or None if that needs none of them."""
-        core = self._core
-        if not core.is_leader:
-            return None
-        reachable = core.replication.reachable
-        members = set(reachable).difference(rooms)
-        if is_majority(members, core.members.voters):
-            return None
-        for peer in sorted(rooms.keys() & reachable, key=rooms.__getitem__, reverse=True):
-            members.add(peer)
-            if is_majority(members, core.members.voters):
-                return rooms[peer]
-        return None
-
-    # --- leadership ---------------------------------------------------------------------------------------
-
     def _is_fitter(self, peer: str) -> bool:
-        """A defect that is only suspected of the peer counts against it if this node has that defect
-        itself."""
+        """Whether `peer` is a voter with less severe defects than this node.
+
+        A peer is also suspected of the defects that it might get as the leader. Those count against it
+        only if this node has them too, because a handover would then cure nothing.
+        """
         reasons = self.reasons_of(peer)
         if reasons is None or peer not in self._core.members.voters:
             return False
@@ -244,8 +198,8 @@ class FitnessMonitor:
         return fitter if fitter and self._has_prompt_majority() else []
 
     def _has_prompt_majority(self) -> bool:
-        """Without one, commits would be as slow under any leader. And if those disks hang, so would the
-        election, whereas this leader still serves reads."""
+        """Whether a majority has fast disks. Otherwise commits would be as slow under any leader. And if
+        those disks hang, so would the election, whereas this leader still serves reads."""
         core = self._core
         prompt = (
             name for name in core.replication.reachable if "disk_slow" not in (self.reasons_of(name) or ())

@@ -212,7 +212,7 @@ def test_no_fitness_is_reported_to_an_older_release() -> None:
 
 def test_a_leader_knows_the_room_of_the_followers_that_it_cannot_do_without() -> None:
     cluster = Cluster()
-    room_bytes = partial(cluster.leader.engine.fitness.expected_room_bytes, 0)
+    room_bytes = partial(cluster.leader.engine.fitness.rooms.expected_room_bytes, 0)
     afflict(cluster.second, replace(NO_ROOM, room_bytes=200))
     cluster.wait(0.5)
     assert room_bytes() is None
@@ -244,10 +244,10 @@ def test_a_leader_counts_its_own_writes_against_the_room_of_its_followers() -> N
     afflict(cluster.third, Condition(room_bytes=20_000))
     cluster.wait(0.5)
     fitness = cluster.leader.engine.fitness
-    assert fitness.expected_room_bytes(3) == 50_000
+    assert fitness.rooms.expected_room_bytes(3) == 50_000
     cluster.leader.put(b"a" * 10_000)
     cluster.settle()
-    assert 19_000 < fitness.expected_room_bytes(3) <= 20_000
+    assert 19_000 < fitness.rooms.expected_room_bytes(3) <= 20_000
 
 
 @pytest.mark.parametrize(("stores", "reason"), [(0, "store_unreachable"), (1, "mirror_unreachable")])
@@ -280,4 +280,4 @@ def test_a_leader_takes_on_the_stage_of_the_best_majority() -> None:
     for stage, condition in stages.items():
         afflict(cluster.third, condition)
         cluster.wait(0.5)
-        assert cluster.leader.engine.fitness.followers_stage() is stage
+        assert cluster.leader.engine.fitness.rooms.followers_stage() is stage

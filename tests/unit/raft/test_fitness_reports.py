@@ -71,7 +71,11 @@ def test_a_node_without_peers_assesses_itself() -> None:
 
 def test_a_report_counts_until_its_sender_has_missed_several() -> None:
     def known() -> tuple:
-        return fitness.least_room_bytes(), fitness.low_rooms(), fitness.spaces_of_full_members()
+        return (
+            fitness.rooms.least_room_bytes(),
+            fitness.rooms.low_rooms(),
+            fitness.rooms.spaces_of_full_members(),
+        )
 
     cluster = Cluster()
     fitness = cluster.third.engine.fitness

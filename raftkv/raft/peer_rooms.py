@@ -1,0 +1,77 @@
+"""What a member knows about the room on the others' disks (`disk_stages.py`). No I/O.
+
+Followers must store whatever the leader accepts. Once too many of them are full, not even a delete commits.
+So a leader must stop accepting data when the followers that it needs for a majority run short, however much
+room it has itself. The figures come from the members' fitness reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftkv.raft.core import Core
+from raftkv.raft.disk_stages import Stage
+from raftkv.raft.messages import FitnessReport
+from raftkv.raft.quorum import is_majority
+
+
+class PeerRooms:
+    """`current_reports` returns the latest report of each peer, unless that has expired."""
+
+    def __init__(self, core: Core, current_reports: Callable[[], dict[str, FitnessReport]]) -> None:
+        self._core = core
+        self._current_reports = current_reports
+
+    def low_rooms(self) -> dict[str, int]:
+        """Returns the room of each other member whose disk is low."""
+        return {
+            peer: report.low_room_bytes
+            for peer, report in self._current_reports().items()
+            if report.low_room_bytes is not None
+        }
+
+    def spaces_of_full_members(self) -> list[int]:
+        """Returns how large a snapshot each member could take whose journal waits for space."""
+        reports = self._current_reports().values()
+        return [report.space_bytes for report in reports if report.space_bytes is not None]
+
+    def least_room_bytes(self) -> int | None:
+        rooms = (report.room_bytes for report in self._current_reports().values())
+        return min((room for room in rooms if room is not None), default=None)
+
+    def followers_stage(self) -> Stage:
+        """On a leader, returns the shortage of the followers that it can't commit without, or else AMPLE.
+        A member that reports a low room, but not the defect `no_room`, is reclaiming space."""
+        rooms = self.low_rooms()
+        if self._room_of_majority(rooms) is None:
+            return Stage.AMPLE
+        unfit = {peer for peer, report in self._current_reports().items() if "no_room" in report.reasons}
+        lasting = {peer: room for peer, room in rooms.items() if peer in unfit}
+        return Stage.RECLAIMING if self._room_of_majority(lasting) is None else Stage.LOW
+
+    def expected_room_bytes(self, copies: int) -> int | None:
+        """On a leader, returns the room that a majority will have left once its log is applied, if each byte
+        takes `copies` bytes. A burst of writes can fill a small disk before its next report arrives."""
+        core, rooms = self._core, {}
+        for peer, report in self._current_reports().items():
+            if report.room_bytes is not None:
+                index = min(max(report.applied_index, core.first_index), core.last_index)
+                rooms[peer] = report.room_bytes - copies * core.log.bytes_behind(index)
+        return self._room_of_majority(rooms)
+
+    def _room_of_majority(self, rooms: dict[str, int]) -> int | None:
+        """Forms a majority of reachable members, taking those in `rooms` last and the roomiest of them
+        first. Returns the room of the last one taken, or None if none is needed, or if there is no such
+        majority."""
+        core = self._core
+        if not core.is_leader:
+            return None
+        reachable = core.replication.reachable
+        members = set(reachable).difference(rooms)
+        if is_majority(members, core.members.voters):
+            return None
+        for peer in sorted(rooms.keys() & reachable, key=rooms.__getitem__, reverse=True):
+            members.add(peer)
+            if is_majority(members, core.members.voters):
+                return rooms[peer]
+        return None
