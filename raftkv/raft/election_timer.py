@@ -70,8 +70,6 @@ class ElectionTimer:
         self._leader_heard_at = -math.inf
         self._votes = 0  # How often the member has voted since there last was a leader.
 
-    # --- events -------------------------------------------------------------------------------------------
-
     def restart(self, now: float) -> None:
         """The member has started, or has stopped leading."""
         self._votes = 0
@@ -110,8 +108,6 @@ class ElectionTimer:
             stopped_s = min(elapsed_s, now - self._since)
             self._since += stopped_s
             self._deadline += stopped_s
-
-    # --- questions ----------------------------------------------------------------------------------------
 
     def is_due(self, now: float) -> bool:
         return now >= self._deadline + (self._head_start_s if self.goes_last else 0.0)

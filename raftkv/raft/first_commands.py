@@ -1,4 +1,4 @@
-"""The commands that a new leader logs ahead of every client's write. Sans-IO.
+"""The commands that a new leader logs ahead of every client's write. No I/O.
 
 The first one sets the history's window, the leader's clock and the cluster's level. If the state was restored
 from another cluster, the leader then **adopts** it: revisions jump ahead (`kv/bounds.py`), and every lease

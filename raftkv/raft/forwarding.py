@@ -1,4 +1,4 @@
-"""Forwards a follower's writes to the leader, many in one message, so that each is applied once. Sans-IO.
+"""Forwards a follower's writes to the leader, many in one message, so that each is applied once. No I/O.
 
 The leader sends no results back. It puts a `Forwarded` marker in front of the commands in its log entry, and
 the follower finds the results when it applies that entry itself. So the log decides the fate of every write:

@@ -1,4 +1,4 @@
-"""The timers that end leases. Sans-IO.
+"""The timers that end leases. No I/O.
 
 The log says which leases exist (`kv.leases`). The leader runs a timer for each, and proposes `EndLease` when
 it runs out. Followers run the same timers, but only to estimate the time that a key has left.

@@ -1,4 +1,4 @@
-"""Applies log entries, and keeps those that touch very many keys from blocking the loop. Sans-IO.
+"""Applies log entries, and keeps those that touch very many keys from blocking the loop. No I/O.
 
 Deleting millions of keys takes seconds. On the loop, that would stop the heartbeats and depose the leader. In
 steps, readers would see half of a revision. So an executor thread applies such an entry to a copy of the

@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import takewhile
 from typing import NamedTuple
 
 from raftkv.errors import SnapshotMissing
@@ -76,9 +77,10 @@ class PartStream:
             return None  # The response to a needless probe, or one for an earlier transfer.
         if len(message.data) != self._size_of(part):
             raise SnapshotMissing(f"the sender no longer has the snapshot {message.snapshot}")
-        while (oldest := next(iter(self._requested))) != part:
-            self._end_request(oldest)
-            self._wanted.appendleft(oldest)
+        overtaken = list(takewhile(lambda each: each != part, self._requested))
+        for lost in overtaken:
+            self._end_request(lost)
+            self._wanted.appendleft(lost)
         request = self._end_request(part)
         self._window.delivered(request.queue_bytes, now - request.sent_at)
         self._probe_at = now + self._probe_s

@@ -99,7 +99,9 @@ def _skip(*_: object) -> None:
 
 
 class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySyncObj has no type annotations
-    """One Raft member. It is driven through `pysyncobj_*`, and `Core` implements the abstract callbacks.
+    """One Raft member. The `pysyncobj_*` methods let PySyncObj decide something, and the `set_*` methods
+    tell it what raftkv has decided. It calls back the abstract methods, which `Core` implements. Names
+    that begin with `_SyncObj__` are its private ones, as Python mangles them.
 
     Setting `visible_index` hides the entries after it from PySyncObj for the duration of the next tick or
     append.
@@ -138,7 +140,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         self.visible_index = _WHOLE_LOG
         self._message_bytes_max = APPEND_BYTES_MAX
         self._journal = _Journal(log, self._append_entry, self._truncate_log)
-        self._response: dict[str, Any] | None = None
+        self._response: dict[str, Any] | None = None  # PySyncObj's response to the message that it handles
         settings = SyncObjConf(autoTick=False, onStateChanged=self._state_changed)
         transport = _Transport(self._route)
         # The constructor reconfigures a process-wide resolver, which belongs to the host program.
@@ -149,8 +151,6 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         settings.appendEntriesPeriod = settings.leaderFallbackTimeout = inf
         self._poller = transport
         self.noop_index = 0
-
-    # --- what PySyncObj decides ---------------------------------------------------------------------------
 
     def pysyncobj_start_election(self) -> None:
         """Enters the next term, and votes for itself. A sole voter takes office at once."""
@@ -240,8 +240,6 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         """Applies the committed entries in order. If `_apply_entry` raises, that entry remains unapplied."""
         SyncObj._SyncObj__applyLogEntries(self)
 
-    # --- what it calls back -------------------------------------------------------------------------------
-
     @abstractmethod
     def _role_changed(self, previous: Role) -> None:
         """Called in the middle of PySyncObj's methods, when `term` and `leader` may not be final yet."""
@@ -256,8 +254,6 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
     @abstractmethod
     def _apply_entry(self, payload: bytes) -> None:
         """Applies the entry after `last_applied`."""
-
-    # --- what it is told ----------------------------------------------------------------------------------
 
     def set_members(self, peers: Collection[str], voters: Collection[str]) -> None:
         """Names the other members. PySyncObj calls learners read-only nodes."""
@@ -275,8 +271,6 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
     def set_term(self, term: int) -> None:
         """Enters `term` without a vote."""
         self._SyncObj__setCurrentTerm(term, None)
-
-    # --- the log ------------------------------------------------------------------------------------------
 
     @property
     def first_index(self) -> int:
@@ -297,8 +291,6 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         offset = index - entries[0][INDEX]
         return entries[offset][TERM] if 0 <= offset < len(entries) else None
 
-    # --- PySyncObj's surroundings, replaced ---------------------------------------------------------------
-
     # The constructor creates a journal and then reads the term and the vote from it. It gets ours instead.
     _SyncObj__raftLog = property(attrgetter("_journal"), _skip)
     _SyncObj__getCurrentLogIndex = vars()["last_index"].fget
@@ -310,7 +302,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         self._apply_entry(command)  # the original unpickles it
 
     def _SyncObj__generateRaftTimeout(self) -> float:
-        return inf
+        return inf  # `election_timer.py` decides when to campaign.
 
     def _SyncObj__connectedToAnyone(self) -> bool:
         return True  # an election follows a pre-vote or a leader's request
@@ -324,7 +316,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         start = index - first_index
         if start < 0:
             return []
-        if batch_bytes is not None:
+        if batch_bytes is not None:  # It asks for a message, whose size our flow control decides.
             return entries[start : _end_of_batch(entries, start, self._message_bytes_max)]
         if count is not None and index + count <= self.visible_index:
             return entries[start : start + count]
@@ -348,6 +340,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
 
 
 def _end_of_batch(entries: list[LogEntry], start: int, bytes_max: int) -> int:
+    """Returns the offset after the entries from `start` on that fit into a message. The first always does."""
     end, size = start + 1, len(entries[start][PAYLOAD])
     while end < len(entries):
         size += len(entries[end][PAYLOAD])
