@@ -8,7 +8,7 @@ member that it claims to be, on the disk that the cluster knows. A refusal says 
 **Where to start.**
 
     transport.py      the interface for the node: members, secrets, sending
-    outbound.py       dials each member, reconnects, and sends
+    outbound.py       keeps a connection to each member, with `dialing.py` and `outbound_connection.py`
     inbound.py        accepts connections, and receives
     context.py        the limits, callbacks and checks that both directions share
     handshake.py      proves the secret

@@ -24,6 +24,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from types import TracebackType
+from typing import NamedTuple
 
 from raftkv.errors import ConfigError
 from raftkv.model import Member
@@ -36,6 +37,7 @@ from raftkv.peers.frames import KIND_CONTROL, KIND_RAFT, KIND_TUNNEL
 from raftkv.peers.handshake import SECRET_BYTES_MIN
 from raftkv.peers.inbound import Listener
 from raftkv.peers.outbound import Connector
+from raftkv.peers.outbound_connection import OutboundConnection
 from raftkv.peers.sockets import split_address
 from raftkv.peers.tunnel import Segment, encode_segment
 from raftkv.raft import messages
@@ -46,6 +48,12 @@ __all__ = ["RELEASE", "Callbacks", "Limits", "Transport", "split_address"]
 _CONTROL_PREFIX = bytes([KIND_CONTROL])
 _RAFT_PREFIX = bytes([KIND_RAFT])
 _TUNNEL_PREFIX = bytes([KIND_TUNNEL])
+
+
+class LinkStatus(NamedTuple):
+    peer: str
+    round_trip_s: float | None
+    backlog_bytes: int
 
 
 class Transport:
@@ -79,7 +87,13 @@ class Transport:
         self._context = PeerContext(
             accepted_secrets, admission_state, callbacks, limits or Limits(), credentials
         )
-        self._listener = Listener(self._context, self._on_admitted, self._dialed, self._both_run, self._probe)
+        self._listener = Listener(
+            self._context,
+            on_admitted=self._on_admitted,
+            dialed=self._dialed,
+            both_run=self._both_run,
+            probe=self._probe,
+        )
         self._connectors: dict[str, Connector] = {}
         self._rng = random.Random()
         self._resolver = Resolver()
@@ -112,8 +126,6 @@ class Transport:
         """The bound address, with the real port if port 0 was requested."""
         return self._listener.address
 
-    # --- members and secrets ------------------------------------------------------------------------------
-
     def set_members(self, members: Iterable[Member]) -> None:
         """Dials exactly these members from now on, and disconnects peers that are no longer admitted.
 
@@ -145,13 +157,17 @@ class Transport:
         for connector in self._connectors.values():
             connector.recheck_peer()
 
+    def _link(self, name: str) -> OutboundConnection | None:
+        connector = self._connectors.get(name)
+        return None if connector is None else connector.link
+
     def _dialed(self, name: str) -> Hello | None:
         connector = self._connectors.get(name)
         return None if connector is None else connector.peer
 
     def _probe(self, name: str) -> bool:
-        connector = self._connectors.get(name)
-        return connector is not None and connector.link is not None and connector.link.probe()
+        link = self._link(name)
+        return link is not None and link.probe()
 
     def _both_run(self, rival: Hello) -> bool:
         connector = self._connectors.get(rival.name)
@@ -165,6 +181,7 @@ class Transport:
         return [member.peer for member in (*announced, *configured) if member.name == name]
 
     def _on_closed_port(self, name: str) -> None:
+        """A peer whose own connection is still open has not ended, whatever its port says."""
         if self._listener.caller(name) is None:
             self._context.callbacks.on_gone(name)
 
@@ -199,14 +216,11 @@ class Transport:
 
     def uses_old_secret(self, peer: str) -> bool:
         """Returns whether a connection from or to `peer` uses any secret but the newest."""
-        connector = self._connectors.get(peer)
-        connections = (connector.link if connector is not None else None, self._listener.admitted.get(peer))
+        connections = (self._link(peer), self._listener.admitted.get(peer))
         return any(
             connection is not None and connection.secret != self._context.secrets[0]
             for connection in connections
         )
-
-    # --- sending ------------------------------------------------------------------------------------------
 
     def send(self, peer: str, message: Message) -> bool:
         """Returns False if the message was dropped because `peer` is not connected or is too slow.
@@ -221,34 +235,31 @@ class Transport:
         return self._send(peer, _CONTROL_PREFIX + encode_control(control))
 
     def send_segment(self, peer: str, segment: Segment) -> bool:
-        connector = self._connectors.get(peer)
-        return connector is not None and connector.send(_TUNNEL_PREFIX, encrypted=encode_segment(segment))
+        link = self._link(peer)
+        return link is not None and link.send(_TUNNEL_PREFIX, encrypted=encode_segment(segment))
 
     def _send(self, peer: str, payload: bytes | bytearray) -> bool:
         assert len(payload) <= self._context.limits.frame_bytes_max
         connector = self._connectors.get(peer)
-        return connector is not None and connector.send(payload)
-
-    # --- status -------------------------------------------------------------------------------------------
+        return connector is not None and connector.link is not None and connector.link.send(payload)
 
     def connected(self, peer: str) -> bool:
-        connector = self._connectors.get(peer)
-        return connector is not None and connector.link is not None
+        return self._link(peer) is not None
 
     def backlog_bytes(self, peer: str) -> int:
         """Returns the number of bytes that `send` has accepted and the kernel has not."""
-        connector = self._connectors.get(peer)
-        return connector.backlog_bytes() if connector is not None else 0
+        link = self._link(peer)
+        return 0 if link is None else link.backlog_bytes()
 
-    def links(self) -> Iterator[tuple[str, float | None, int]]:
-        """Yields (name, round-trip time in seconds if known, `backlog_bytes`) for each connected peer."""
+    def links(self) -> Iterator[LinkStatus]:
+        """Yields the status of each outbound connection that is up."""
         for name, connector in self._connectors.items():
             if connector.link is not None:
-                yield name, connector.link.round_trip_s(), connector.backlog_bytes()
+                yield LinkStatus(name, connector.link.round_trip_s(), connector.link.backlog_bytes())
 
     def round_trip_s(self, peer: str) -> float | None:
-        connector = self._connectors.get(peer)
-        return None if connector is None or connector.link is None else connector.link.round_trip_s()
+        link = self._link(peer)
+        return None if link is None else link.round_trip_s()
 
     def problem(self, peer: str) -> str:
         """Explains why the outbound connection to `peer` is down, or returns "" if it is up."""

@@ -15,7 +15,7 @@ from raftkv.errors import ConfigError
 from raftkv.peers import inbound
 from raftkv.peers.admission import AdmissionState
 from raftkv.peers.frames import HEADER_BYTES, Sealer
-from raftkv.peers.outbound import OutboundConnection
+from raftkv.peers.outbound_connection import OutboundConnection
 from raftkv.peers.pings import PING, PONG, RECEIPT
 from raftkv.peers.sockets import round_trip_seconds, set_socket_options, split_address
 from raftkv.peers.transport import Limits

@@ -252,8 +252,8 @@ def test_a_rejected_node_receives_the_reason_and_keeps_retrying(loop: str) -> No
             peer, refusal = n2.refusals[0]
             assert (peer, refusal.code) == ("n1", "empty_disk")
             assert refusal.reason in n2.transport.problem("n1")
-            before = n2.transport._connectors["n1"]._failures
-            await until(lambda: n2.transport._connectors["n1"]._failures >= before + 3)
+            before = n2.transport._connectors["n1"]._doublings
+            await until(lambda: n2.transport._connectors["n1"]._doublings >= before + 3)
             assert set(n2.refusals) == {("n1", refusal)}
 
             n1.admission_state = AdmissionState(Identity("n1", instance_of("n1"), ""), None, members)

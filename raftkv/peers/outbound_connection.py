@@ -1,0 +1,199 @@
+"""One connection that this node has dialed: first the handshake, then frames out and pongs back.
+
+If a slow peer's backlog exceeds `backlog_bytes_max`, the connection is closed instead of dropping single
+messages, so that it never has gaps. It is also closed if the peer does not respond to pings (`pings.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+from collections.abc import Callable
+from time import monotonic
+from typing import cast
+
+from raftkv.levels import WITH_PINGS
+from raftkv.net.tls.port import reason_of
+from raftkv.peers.context import PeerContext, describe_failure
+from raftkv.peers.frames import FrameError, Opener, Sealer, reverse_key
+from raftkv.peers.handshake import NONCE_BYTES, Dialer, Established, HandshakeFailed, Refused, Send
+from raftkv.peers.pings import PING, PONG, STALL_TIMEOUTS_MAX, Pings
+from raftkv.peers.sockets import round_trip_seconds, set_socket_options
+
+# A larger payload is written separately from its header, which is cheaper than copying it.
+_JOIN_BYTES_MAX = 64 * 1024
+
+
+class OutboundConnection(asyncio.Protocol):
+    """A connection to the member `name`. `on_response` is called when the peer's first bytes arrive.
+
+    Two futures hold its state. `ready` gets the outcome of the handshake. `lost` gets the reason why the
+    connection has ended, which may happen before that.
+    """
+
+    def __init__(
+        self,
+        context: PeerContext,
+        name: str,
+        address: str,
+        secret: bytes,
+        on_response: Callable[[OutboundConnection], None],
+    ) -> None:
+        self.has_responded = False
+        self.pings = Pings(monotonic())
+        self._on_response = on_response
+        self._pongs: Opener | None = None  # None during the handshake, and if the peer knows no pings
+        self._context = context
+        self._name = name
+        self._address = address
+        self.secret = secret
+        self.transport: asyncio.Transport | None = None
+        self.tcp_transport: asyncio.Transport | None = None  # the TCP transport under TLS, if there is TLS
+        self.sealer: Sealer | None = None  # None until the handshake has succeeded
+        loop = asyncio.get_running_loop()
+        self.ready: asyncio.Future[Established | Refused] = loop.create_future()
+        self.lost: asyncio.Future[str] = loop.create_future()
+        self._handshake = Dialer(
+            secret=secret,
+            nonce=os.urandom(NONCE_BYTES),
+            hello=context.hello(name),
+            check_admission=context.check_peer,
+        )
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        if self.lost.done():  # abandoned while connecting
+            self.transport.abort()
+            return
+        set_socket_options(self.transport, self._context.limits.peer_timeout_ms)
+        refusal = self._context.check_certificate(self.transport, self._name, self._address)
+        if refusal is not None:  # before this node sends anything
+            self.end(f"this node refuses {self._name}: {refusal.reason}")
+            return
+        self.transport.set_write_buffer_limits(high=self._context.limits.backlog_bytes_max)
+        self.transport.write(self._handshake.greeting)
+
+    def send(self, payload: bytes | bytearray, *, encrypted: bytes = b"") -> bool:
+        """Sends one frame: `payload` as it is, and then the encryption of `encrypted`. Returns False if
+        the frame was dropped, which happens only on a connection that has ended or is not established."""
+        if self.sealer is None or self.transport is None or self.lost.done():
+            return False
+        if self.backlog_bytes() > self._context.limits.backlog_bytes_max:
+            self.end("the peer reads its messages too slowly: disconnected because of its backlog")
+            return False
+        if encrypted:
+            payload = payload + self.sealer.encrypt(encrypted)
+        header = self.sealer.seal(payload)
+        if len(payload) <= _JOIN_BYTES_MAX:
+            self.transport.write(header + payload)
+        else:
+            self.transport.writelines((header, payload))
+        return True
+
+    def backlog_bytes(self) -> int:
+        """Returns the number of bytes that the kernel has not accepted yet."""
+        size = 0 if self.transport is None else self.transport.get_write_buffer_size()
+        return size if self.tcp_transport is None else size + self.tcp_transport.get_write_buffer_size()
+
+    def data_received(self, data: bytes) -> None:
+        assert self.transport is not None
+        if self.lost.done():
+            return
+        if self.ready.done():
+            self._read_pongs(data)
+            return
+        if not self.has_responded:
+            self.has_responded = True
+            self._on_response(self)
+        try:
+            events = self._handshake.feed(data)
+        except HandshakeFailed as error:
+            self.end(describe_failure(error, data))
+            return
+        for event in events:
+            match event:
+                case Send():
+                    self.transport.write(event.data)
+                case Established():
+                    self._established(self.transport, event)
+                case Refused():
+                    self.ready.set_result(event)
+
+    def _established(self, transport: asyncio.Transport, event: Established) -> None:
+        self.sealer = Sealer(event.frame_key, event.frame_form)
+        if event.peer.protocol >= WITH_PINGS:
+            self._pongs = Opener(reverse_key(event.frame_key), frame_bytes_max=len(PONG))
+            # From now on pings detect a dead peer, so the kernel need not give up on a slow one.
+            set_socket_options(transport, STALL_TIMEOUTS_MAX * self._context.limits.peer_timeout_ms)
+        self.ready.set_result(event)
+
+    async def watch(self, is_sending: Callable[[], bool]) -> str:
+        """Keeps pinging the peer until the connection ends, and returns why it did."""
+        while self._pongs is not None and not self.lost.done():
+            await asyncio.wait((self.lost,), timeout=self._context.limits.ping_seconds)
+            is_excused = self.pings.may_be_crowded_out and is_sending()
+            if self.pings.is_silent and not is_excused:
+                self.end("the connection is open, but the peer does not respond")
+            else:
+                self.ping()
+        return await self.lost
+
+    def ping(self) -> None:
+        if self._pongs is not None:
+            self.pings.sent(monotonic())
+            self._write_ping()
+
+    def probe(self) -> bool:
+        """Sends an extra ping, and returns whether the peer has responded to the latest ones."""
+        if self._pongs is None:
+            return False
+        now = monotonic()
+        self.pings.probed(now)
+        self._write_ping()
+        return self.pings.is_prompt(now)
+
+    def challenge(self) -> None:
+        """Makes the peer show that it is alive. Without pings, only a new handshake can do that."""
+        if self._pongs is None:
+            self.end("another process has called in its name, so it is dialed again")
+
+    def round_trip_s(self) -> float | None:
+        """Without a pong there is only the kernel's figure, which ends at the first proxy."""
+        seconds = self.pings.round_trip_s
+        if seconds is None and self.transport is not None and not self.transport.is_closing():
+            return round_trip_seconds(self.transport.get_extra_info("socket"))
+        return seconds
+
+    def _write_ping(self) -> None:
+        assert self.transport is not None
+        assert self.sealer is not None
+        if not self.transport.is_closing():
+            self.transport.write(self.sealer.seal(PING) + PING)
+
+    def _read_pongs(self, data: bytes) -> None:
+        try:
+            if self._pongs is None:
+                raise FrameError("it was sent no ping")
+            for payload in self._pongs.feed(data):
+                self.pings.received(bytes(payload), monotonic())
+        except FrameError as error:
+            self.end(f"the peer sent bytes on a connection that it may only read from: {error}")
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self.ready.done():
+            self.end(f"connection lost ({error or 'closed by the peer'})")
+        elif isinstance(error, ssl.SSLError):
+            self.end(reason_of(error))
+        else:
+            self.end(
+                "the peer closed the connection during the handshake: is its secret this node's, is it a "
+                "raftkv raft port, and do both speak TLS or neither? Its log says more"
+            )
+
+    def end(self, reason: str) -> None:
+        """Closes the connection at once. Only the first reason is kept."""
+        if not self.lost.done():
+            self.lost.set_result(reason)
+        if self.transport is not None:
+            self.transport.abort()
