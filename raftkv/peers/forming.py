@@ -37,6 +37,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import Enum, auto
+from typing import NamedTuple
 
 import msgspec
 
@@ -44,8 +46,6 @@ from raftkv.errors import ConfigError
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.admission import Hello
 from raftkv.raft import protocol
-
-# --- messages between members ---------------------------------------------------------------------------
 
 
 class _Control(msgspec.Struct, frozen=True, array_like=True, tag_field="t"):
@@ -97,9 +97,6 @@ def decode_control(payload: bytes | memoryview) -> Control:
         raise ValueError(f"not a control message of this protocol version: {error}") from error
 
 
-# --- actions for the node -------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True, slots=True)
 class SendControl:
     """Send `control` to the peer. It may be lost if the connection breaks."""
@@ -129,6 +126,19 @@ class Formed:
 Action = SendControl | Persist | Formed
 
 
+class _State(Enum):
+    """A node only moves down this list."""
+
+    EMPTY = auto()  # It knows of no cluster, and so may help to found one.
+    PERSISTING = auto()  # It is writing the founding membership, which no peer may learn yet.
+    FORMED = auto()  # That membership is on its disk.
+
+
+class _ReceivedProbe(NamedTuple):
+    instance: str  # the coordinator's
+    round: str
+
+
 class Forming:
     """The bootstrap state machine. Each event returns the actions to take, in order.
 
@@ -152,14 +162,15 @@ class Forming:
         if founding is None:
             _check_members(identity.name, self._names)
         self._draw = draw
-        self._membership = founding  # peers may learn it only once it is `_durable`
+        self._state = _State.EMPTY if founding is None else _State.FORMED
+        # These two are None exactly while the node is EMPTY.
+        self._founding = founding  # the first one of the cluster
         self._current = founding  # the newest membership known to be committed
-        self._durable = founding is not None
         self._connected: dict[str, Hello] = {}  # the peers with an outbound connection
         self._formed_peers: set[str] = set()  # the peers that are known to have a cluster on disk
         self._rounds: dict[str, str] = {}  # on the coordinator: the round sent to each connected peer
         self._ready: dict[str, str] = {}  # on the coordinator: the instance of each peer that is ready
-        self._pending_probe: tuple[str, str] | None = None  # (the coordinator's instance, its round)
+        self._pending_probe: _ReceivedProbe | None = None  # on the others: the latest one
 
     @property
     def identity(self) -> Identity:
@@ -174,18 +185,16 @@ class Forming:
     @property
     def membership(self) -> Membership | None:
         """The founding membership, once it is on disk."""
-        return self._membership if self._durable else None
+        return self._founding if self._state is _State.FORMED else None
 
     @property
     def coordinator(self) -> str:
         return self._names[0]
 
-    # --- events ---
-
     def start(self) -> tuple[Action, ...]:
-        if self._durable:
-            assert self._membership is not None
-            return (Formed(self._membership),)
+        if self._state is _State.FORMED:
+            assert self._founding is not None
+            return (Formed(self._founding),)
         return self._form_if_complete()
 
     def peer_connected(self, peer: Hello) -> tuple[Action, ...]:
@@ -196,11 +205,9 @@ class Forming:
             self._formed_peers.add(peer.name)
             return ()
         self._formed_peers.discard(peer.name)
-        if self._durable:
+        if self._state is _State.FORMED:
             return self._send_found(peer.name)
-        if self._membership is not None:
-            return ()
-        if self._joining:
+        if self._state is _State.PERSISTING or self._joining:
             return ()
         if self.coordinator == self._identity.name:
             self._rounds[peer.name] = self._draw()
@@ -210,7 +217,7 @@ class Forming:
     def membership_committed(self, membership: Membership) -> tuple[Action, ...]:
         """Handles a newly committed membership, whose new members may already be connected."""
         self._current = membership
-        if not self._durable:
+        if self._state is not _State.FORMED:
             return ()
         return tuple(action for name in sorted(self._connected) for action in self._send_found(name))
 
@@ -235,18 +242,15 @@ class Forming:
 
     def persisted(self) -> tuple[Action, ...]:
         """Handles the completion of the last Persist."""
-        assert self._membership is not None
-        assert not self._durable
-        self._durable = True
+        assert self._founding is not None
+        assert self._state is _State.PERSISTING
+        self._state = _State.FORMED
         found = [action for name in sorted(self._connected) for action in self._send_found(name)]
-        confirmed = [
-            SendControl(name, Confirmed(self._membership.cluster)) for name in sorted(self._connected)
-        ]
-        return (Formed(self._membership), *found, *confirmed)
-
-    # --- the coordinator ---
+        confirmed = [SendControl(name, Confirmed(self._founding.cluster)) for name in sorted(self._connected)]
+        return (Formed(self._founding), *found, *confirmed)
 
     def _receive_ready(self, sender: Hello, ready: Ready) -> tuple[Action, ...]:
+        """On the coordinator, counts a Ready only if it responds to the probe on the current connection."""
         connected = self._connected.get(sender.name)
         if (
             connected is None
@@ -258,70 +262,70 @@ class Forming:
         return self._form_if_complete()
 
     def _form_if_complete(self) -> tuple[Action, ...]:
-        if self._membership is not None or self.coordinator != self._identity.name or self._joining:
+        """On the coordinator, founds the cluster once all members are ready and none has one already."""
+        if self._state is not _State.EMPTY or self.coordinator != self._identity.name or self._joining:
             return ()
         instances = {self._identity.name: self._identity.instance, **self._ready}
         if set(instances) != set(self._names) or self._formed_peers:
             return ()
         level = min([protocol.PROTOCOL, *(self._connected[name].protocol for name in self._ready)])
-        self._membership = Membership(
+        self._founding = Membership(
             self._draw(), self._initial, tuple(sorted(instances.items())), level=level
         )
-        self._current = self._membership
-        return (Persist(self._membership),)
-
-    # --- the others ---
+        self._current = self._founding
+        self._state = _State.PERSISTING
+        return (Persist(self._founding),)
 
     def _receive_probe(self, sender: Hello, probe: Probe) -> tuple[Action, ...]:
         if sender.name != self.coordinator or self._joining:
             return ()
-        self._pending_probe = (sender.instance, probe.round)
+        self._pending_probe = _ReceivedProbe(sender.instance, probe.round)
         return self._send_ready()
 
     def _send_ready(self) -> tuple[Action, ...]:
         """Responds only while this node is empty and is connected to the same instance that probed it."""
         connected = self._connected.get(self.coordinator)
-        if self._membership is not None or self._pending_probe is None or connected is None:
+        if self._state is not _State.EMPTY or self._pending_probe is None or connected is None:
             return ()
         instance, round_id = self._pending_probe
         return (SendControl(self.coordinator, Ready(round_id)),) if connected.instance == instance else ()
 
     def _receive_found(self, sender: Hello, found: Found) -> tuple[Action, ...]:
+        """Joins the sender's cluster, provided that it names both this node's disk and the sender's."""
         membership, current = found.membership, found.current or found.membership
         own = self._identity
         if current.instance(own.name) != own.instance or current.instance(sender.name) != sender.instance:
             return ()
-        if self._membership is None:
+        if self._state is _State.EMPTY:
             self._formed_peers.add(sender.name)
-            self._membership, self._current = membership, current
+            self._founding, self._current = membership, current
+            self._state = _State.PERSISTING
             return (Persist(membership, None if current == membership else current),)
-        if self._membership.cluster == membership.cluster:
+        assert self._founding is not None
+        if self._founding.cluster == membership.cluster:
             self._formed_peers.add(sender.name)
-            if self._durable and sender.name in self._connected:
+            if self._state is _State.FORMED and sender.name in self._connected:
                 return (SendControl(sender.name, Confirmed(membership.cluster)),)
         return ()
 
-    # --- every formed node ---
-
     def _send_found(self, name: str) -> tuple[Action, ...]:
-        assert self._membership is not None
+        """Tells a peer about the cluster, if the peer has none and its disk is a member."""
+        assert self._founding is not None
         assert self._current is not None
         peer = self._connected[name]
         if name in self._formed_peers or self._current.instance(name) != peer.instance:
             return ()
-        current = None if self._current == self._membership else self._current
-        return (SendControl(name, Found(self._membership, current)),)
-
-    # --- for operators ---
+        current = None if self._current == self._founding else self._current
+        return (SendControl(name, Found(self._founding, current)),)
 
     def waiting_for(self, problem: Callable[[str], str]) -> tuple[str, ...]:
         """Describes each thing that this node is waiting for. Returns () once it has formed.
 
         `problem(peer)` says why the connection to a peer is down (`Transport.problem`).
         """
-        if self._durable:
+        if self._state is _State.FORMED:
             return ()
-        if self._membership is not None:
+        if self._state is _State.PERSISTING:
             return ("its own disk, to write the membership",)
         if self._joining:
             return (f"a cluster that it is added to (raftkv member add {self._identity.name} …)",)

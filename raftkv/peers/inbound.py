@@ -17,6 +17,7 @@ import math
 import os
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from time import monotonic
 from typing import cast
 
@@ -45,17 +46,23 @@ from raftkv.peers.tunnel import decode_segment
 from raftkv.raft import messages
 
 _LISTEN_BACKLOG = 1024
+_CLOSE_WAIT_S = 1.0  # A connection that fails to close must not hold up a shutdown.
+_CONNECTIONS_PER_HANDSHAKE = 4  # A TLS port also counts those that are admitted or closing.
 
 
 class Listener:
-    """The raft port and its connections. `on_admitted` is called for each peer that passes the handshake.
-    `dialed` returns who is at the other end of the outbound connection to a member, if there is one.
-    `both_run` returns whether that process is known to run at the same time as the given one.
-    `probe` calls `OutboundConnection.probe` for a member, or returns False if it is not connected."""
+    """The raft port and its connections. A connection is in `unauthenticated` at first, and in `admitted`
+    after its handshake, when `on_admitted` is called. A rejection moves it to `_closing` until it is gone.
+
+    The other arguments ask about this node's outbound connection to a member. `dialed` returns who is at
+    its other end. `both_run` is `Connector.runs_beside`, and `probe` is `OutboundConnection.probe`.
+    Without such a connection, they return None or False.
+    """
 
     def __init__(
         self,
         context: PeerContext,
+        *,
         on_admitted: Callable[[Hello], None],
         dialed: Callable[[str], Hello | None],
         both_run: Callable[[Hello], bool],
@@ -92,7 +99,7 @@ class Listener:
             lambda: InboundConnection(self),
             handshake_seconds_max=limits.handshake_seconds_max,
             handshakes_max=limits.unauthenticated_connections_max,
-            connections_max=4 * limits.unauthenticated_connections_max,
+            connections_max=_CONNECTIONS_PER_HANDSHAKE * limits.unauthenticated_connections_max,
         )
 
     @property
@@ -112,7 +119,7 @@ class Listener:
     async def wait_closed(self) -> None:
         assert self._server is not None
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(1.0):
+            async with asyncio.timeout(_CLOSE_WAIT_S):
                 await self._server.wait_closed()
 
     def caller(self, name: str) -> Hello | None:
@@ -123,10 +130,8 @@ class Listener:
     def _active_caller(self, name: str) -> Hello | None:
         """Ignores a silent connection, which some kernels and proxies keep long after its peer has died."""
         connection = self.admitted.get(name)
-        if (
-            connection is None
-            or monotonic() - connection.heard_at > self.context.limits.peer_timeout_ms / 1000
-        ):
+        timeout_s = self.context.limits.peer_timeout_ms / 1000
+        if connection is None or monotonic() - connection.heard_at > timeout_s:
             return None
         return connection.peer
 
@@ -148,8 +153,6 @@ class Listener:
         for connection in list(self.admitted.values()):
             if connection.secret not in self.context.secrets:
                 connection.reject(SECRET_REVOKED)
-
-    # --- called by the connections ------------------------------------------------------------------------
 
     def add(self, connection: InboundConnection) -> None:
         if len(self.unauthenticated) >= self.context.limits.unauthenticated_connections_max:
@@ -181,6 +184,16 @@ class Listener:
             del self.admitted[connection.peer.name]
 
 
+@dataclass(frozen=True, slots=True)
+class _Session:
+    """What a successful handshake yields."""
+
+    peer: Hello
+    secret: bytes = field(repr=False)
+    opener: Opener  # for the peer's frames
+    sealer: Sealer  # for pongs and receipts
+
+
 class InboundConnection(asyncio.Protocol):
     """One inbound connection: first the handshake, then the peer's frames."""
 
@@ -192,14 +205,10 @@ class InboundConnection(asyncio.Protocol):
         self._stall_check: asyncio.TimerHandle | None = None  # Set whenever a message is incomplete.
         self._address = "?"
         self._closed = False  # Once set, nothing more is delivered, although the socket may still be open.
-        # These two, `peer` and `secret` are set together, when the handshake succeeds.
-        self._opener: Opener | None = None  # for the peer's frames
-        self._sealer: Sealer | None = None  # for pongs and receipts
+        self._session: _Session | None = None  # None during the handshake
         self._receipt_at = math.inf  # Bytes that arrive after this time are confirmed.
         self._accepted_at = asyncio.get_running_loop().time()  # before the TLS handshake, if there is one
-        self.peer: Hello | None = None
         self.heard_at = monotonic()  # when bytes last arrived
-        self.secret = b""
         self._handshake = Acceptor(
             secrets=context.secrets,
             nonce=os.urandom(NONCE_BYTES),
@@ -214,18 +223,30 @@ class InboundConnection(asyncio.Protocol):
         return refusal or self._listener.check_peer(hello)
 
     @property
+    def peer(self) -> Hello | None:
+        return None if self._session is None else self._session.peer
+
+    @property
+    def secret(self) -> bytes | None:
+        return None if self._session is None else self._session.secret
+
+    @property
     def host(self) -> str:
         """The remote address without the port."""
         return self._address.rpartition(":")[0]
 
     @property
     def has_partial_message(self) -> bool:
-        return self._opener is not None and self._opener.buffered_bytes > 0
+        return self._session is not None and self._session.opener.buffered_bytes > 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports don't subclass it
         peername = transport.get_extra_info("peername")
-        self._address = f"{peername[0]}:{peername[1]}" if isinstance(peername, tuple) else str(peername)
+        if isinstance(peername, tuple):
+            host, port, *_ = peername
+            self._address = f"{host}:{port}"
+        else:
+            self._address = str(peername)
         set_socket_options(self._transport, self._context.limits.peer_timeout_ms)
         self._deadline = asyncio.get_running_loop().call_at(
             self._accepted_at + self._context.limits.handshake_seconds_max,
@@ -238,11 +259,11 @@ class InboundConnection(asyncio.Protocol):
         if self._closed:
             return
         self.heard_at = monotonic()
-        if self._opener is None:
+        if self._session is None:
             self._continue_handshake(data)
             return
         try:
-            self._deliver(self._opener, data)
+            self._deliver(self._session, data)
         except FrameError as error:
             self.reject(str(error))
 
@@ -267,10 +288,13 @@ class InboundConnection(asyncio.Protocol):
         if event.secret not in self._context.secrets:  # revoked during the handshake
             self.reject(SECRET_REVOKED, name=event.peer.name)
             return
-        self.peer, self.secret = event.peer, event.secret
         frame_bytes_max = self._context.limits.frame_bytes_max
-        self._opener = Opener(event.frame_key, event.frame_form, frame_bytes_max=frame_bytes_max)
-        self._sealer = Sealer(reverse_key(event.frame_key))
+        self._session = _Session(
+            event.peer,
+            event.secret,
+            Opener(event.frame_key, event.frame_form, frame_bytes_max=frame_bytes_max),
+            Sealer(reverse_key(event.frame_key)),
+        )
         if event.peer.protocol >= WITH_PINGS:  # The dialer decides when the connection is dead.
             assert self._transport is not None
             set_socket_options(self._transport, STALL_TIMEOUTS_MAX * self._context.limits.peer_timeout_ms)
@@ -278,9 +302,9 @@ class InboundConnection(asyncio.Protocol):
             self._deadline.cancel()
         self._listener.admit(self, event.peer)
 
-    def _deliver(self, opener: Opener, data: bytes) -> None:
+    def _deliver(self, session: _Session, data: bytes) -> None:
         """Passes each message to its callback. If a callback closes the connection, the rest is discarded."""
-        assert self.peer is not None
+        peer, opener = session.peer, session.opener
         callbacks = self._context.callbacks
         for payload in opener.feed(data):
             if self._closed:
@@ -302,15 +326,15 @@ class InboundConnection(asyncio.Protocol):
             except ValueError as error:
                 raise FrameError(str(error)) from error
             if kind == KIND_RAFT:
-                callbacks.on_message(self.peer, message)
+                callbacks.on_message(peer, message)
             elif kind == KIND_TUNNEL:
-                callbacks.on_segment(self.peer, segment)
+                callbacks.on_segment(peer, segment)
             else:
-                callbacks.on_control(self.peer, control)
+                callbacks.on_control(peer, control)
         if opener.buffered_bytes and not self._closed:
-            callbacks.on_part(self.peer)
+            callbacks.on_part(peer)
             if self._stall_check is None:
-                self._check_stall_later(opener, self.peer)
+                self._check_stall_later(opener, peer)
         if self.heard_at >= self._receipt_at and not self._closed:
             self._respond(RECEIPT)
 
@@ -319,7 +343,8 @@ class InboundConnection(asyncio.Protocol):
         self._stall_check = loop.call_later(STALL_CHECK_S, self._check_stall, opener, peer)
 
     def _check_stall(self, opener: Opener, peer: Hello) -> None:
-        """Bridges TCP's recovery from packet loss; see `pings.py`."""
+        """While a message is incomplete, takes a response on the other connection as a sign of life. That
+        bridges the time in which TCP recovers from packet loss; see `pings.py`."""
         now = monotonic()
         stalled_s_max = STALL_TIMEOUTS_MAX * self._context.limits.peer_timeout_ms / 1000
         if self._closed or not opener.buffered_bytes or now > self.heard_at + stalled_s_max:
@@ -333,10 +358,10 @@ class InboundConnection(asyncio.Protocol):
 
     def _respond(self, payload: bytes) -> None:
         assert self._transport is not None
-        assert self._sealer is not None
+        assert self._session is not None
         self._receipt_at = monotonic() + RECEIPT_S
         if not self._transport.is_closing():
-            self._transport.write(self._sealer.seal(payload) + payload)
+            self._transport.write(self._session.sealer.seal(payload) + payload)
 
     def pause_writing(self) -> None:
         """Thousands of pongs are unread, and would pile up without a limit."""

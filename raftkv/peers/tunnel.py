@@ -34,6 +34,7 @@ from raftkv.system.futures import callback_for
 
 WINDOW_BYTES: Final = 64 << 10  # at first, and the most credit that one segment can carry
 WINDOW_BYTES_MAX: Final = 2 << 20  # A reader that stops holds this much, and there may be many.
+NUMBER_BITS: Final = 63  # of a stream's random number
 
 
 class Segment(msgspec.Struct, frozen=True, array_like=True):
@@ -70,9 +71,8 @@ class Tunnel:
 
     async def open(self, peer: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Connects `protocol` to the peer. Raises ConnectionError. The caller sets a timeout."""
-        stream = Stream(self, peer, secrets.randbits(63), protocol)
         accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        stream.on_opened = callback_for(accepted)
+        stream = Stream(self, peer, secrets.randbits(NUMBER_BITS), protocol, on_opened=callback_for(accepted))
         stream.send(credit=WINDOW_BYTES, opens=True)
         try:
             await accepted
@@ -83,13 +83,20 @@ class Tunnel:
 
     def receive(self, peer: str, segment: Segment) -> None:
         stream = self.streams.get((peer, segment.stream))
-        if stream is None and segment.opens and (protocol := self.accept()) is not None:
-            stream = Stream(self, peer, segment.stream, protocol)
-            stream.send(credit=WINDOW_BYTES)
+        if stream is None and segment.opens:
+            stream = self._accept_stream(peer, segment.stream)
         if stream is not None:
             stream.receive(segment)
         elif not segment.closes:
             self.send(peer, Segment(segment.stream, closes=True))
+
+    def _accept_stream(self, peer: str, number: int) -> Stream | None:
+        protocol = self.accept()
+        if protocol is None:
+            return None
+        stream = Stream(self, peer, number, protocol)
+        stream.send(credit=WINDOW_BYTES)
+        return stream
 
     def reset(self, peer: str) -> None:
         """Ends all streams with the peer. Call this whenever segments from or to it may have been lost."""
@@ -133,10 +140,17 @@ class Stream(asyncio.Transport):
     """One end of a stream. Apart from `connection_made` and flow control, its protocol is called in a later
     iteration of the loop, so that it can neither delay nor break the Raft connection's own callbacks."""
 
-    def __init__(self, tunnel: Tunnel, peer: str, number: int, protocol: asyncio.Protocol) -> None:
+    def __init__(
+        self,
+        tunnel: Tunnel,
+        peer: str,
+        number: int,
+        protocol: asyncio.Protocol,
+        on_opened: Callable[[ConnectionError | None], None] = lambda error: None,
+    ) -> None:
         super().__init__({"peername": (peer, 0)})
         self.peer = peer
-        self.on_opened: Callable[[ConnectionError | None], None] = lambda error: None
+        self._on_opened = on_opened  # called once, when the stream leaves OPENING
         self._tunnel = tunnel
         self._number = number
         self._protocol = protocol
@@ -146,6 +160,7 @@ class Stream(asyncio.Transport):
         self._unsent = bytearray()
         self._unread = bytearray()
         self._phase = _OPENING
+        # As in TCP, each direction pauses and closes by itself, so these four are independent.
         self._is_reading = True  # false while the protocol has paused reading
         self._is_writing = True  # false while the protocol has been told to pause writing
         self._is_closing = False  # Writes are ignored, and the stream ends once everything is sent.
@@ -168,25 +183,32 @@ class Stream(asyncio.Transport):
         if self._phase is _OPENING:
             self._phase = _OPEN
             self._protocol.connection_made(self)
-            self.on_opened(None)
+            self._on_opened(None)
         self._loop.call_soon(self._deliver)
 
     def _deliver(self) -> None:
         # A closing end discards what it gets. Without credit, the peer might never get to read either.
         if self._unread and (self._is_reading or self._is_closing) and self._phase is not _ENDED:
             data, self._unread = bytes(self._unread), bytearray()
-            for credit in range(self._read_window.credit_for(len(data), monotonic()), 0, -WINDOW_BYTES):
-                self.send(credit=min(credit, WINDOW_BYTES))
+            self._grant(self._read_window.credit_for(len(data), monotonic()))
             if not self._is_closing:
                 self._protocol.data_received(data)
         if self._peer_closed and not self._unread:
             self.abort()
         self._flush()
 
+    def _grant(self, credit: int) -> None:
+        while credit > 0:
+            self.send(credit=min(credit, WINDOW_BYTES))
+            credit -= WINDOW_BYTES
+
     def _flush(self) -> None:
+        """Sends what the credit allows. Then completes a close, or pauses or resumes the protocol's
+        writes."""
         if self._phase is _ENDED:
             return
-        if size := min(self._credit, len(self._unsent)):
+        size = min(self._credit, len(self._unsent))
+        if size > 0:
             data = bytes(self._unsent[:size])
             del self._unsent[:size]
             self._credit -= size
@@ -199,8 +221,6 @@ class Stream(asyncio.Transport):
         elif not self._is_writing and not self._unsent:
             self._is_writing = True
             self._protocol.resume_writing()
-
-    # --- the interface of a transport --------------------------------------------------------------
 
     def write(self, data: Any) -> None:
         if not self._is_closing:
@@ -238,4 +258,4 @@ class Stream(asyncio.Transport):
         if was_open:
             self._loop.call_soon(self._protocol.connection_lost, None)
         else:
-            self.on_opened(ConnectionRefusedError(f"{self.peer} is not connected, or is not serving"))
+            self._on_opened(ConnectionRefusedError(f"{self.peer} is not connected, or is not serving"))
