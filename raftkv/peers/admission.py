@@ -114,9 +114,9 @@ def check_admission(hello: Hello, admission_state: AdmissionState) -> Refusal | 
         return admit(hello, identity, None, admission_state.initial_members, joining=admission_state.joining)
     if hello.instance in admission_state.departing and hello.target == identity.name:
         return None
-    own = (
-        [committed] if effective is None or effective.version <= committed.version else [effective, committed]
-    )
+    own = [committed]
+    if effective is not None and effective.version > committed.version:
+        own = [effective, committed]  # A refusal gives the reason under the first.
     reported = [
         membership
         for membership in (hello.membership, *admission_state.reported)
@@ -187,9 +187,10 @@ def _admit_protocol(hello: Hello, own_name: str, membership: Membership | None) 
 def _admit_unformed(
     hello: Hello, own: Identity, initial: tuple[Member, ...], joining: bool
 ) -> Refusal | None:
+    """The rules of a node that belongs to no cluster yet."""
     own_name = own.name
     if hello.membership is not None and hello.membership.instance(own_name) in ("", own.instance):
-        return None
+        return None  # The peer's cluster has this node, on this disk or on one that is yet to be recorded.
     if not hello.cluster and (joining or hello.joining):
         joiner = own_name if joining else hello.name
         return Refusal(
@@ -219,6 +220,7 @@ def _admit_unformed(
 
 
 def _admit_formed(hello: Hello, own_name: str, membership: Membership) -> Refusal | None:
+    """The rules of a member: the peer must be one too, on the disk that the membership names."""
     peer = hello.name
     if peer not in {member.name for member in membership.members}:
         return Refusal(

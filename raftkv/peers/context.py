@@ -99,7 +99,8 @@ class PeerContext:
             return None
         expected = f"{name} or {name}{PEER_SUFFIX}"
         if self.credentials.accepts_hosts and connection is not None:
-            names, host = alternative_names(connection, "DNS", "IP Address"), address.rpartition(":")[0]
+            names = alternative_names(connection, "DNS", "IP Address")
+            host, _, _ = address.rpartition(":")
             if names_host(names, host.strip("[]")):
                 return None
             expected += f", or its host {host} (if it has moved, see docs/membership.md)"

@@ -37,9 +37,11 @@ KIND_RAFT = 1
 KIND_TUNNEL = 2
 KIND_PING = 3
 
-FORM = 2  # the latest form that this release supports
+GMAC_FORM = 2
+FORM = GMAC_FORM  # the latest form that this release supports
 MAC_BYTES = 16
-HEADER_BYTES = 4 + MAC_BYTES
+LENGTH_BYTES = 4
+HEADER_BYTES = LENGTH_BYTES + MAC_BYTES
 
 _LENGTH = struct.Struct("<I")
 _SEQUENCE = struct.Struct("<Q")
@@ -54,7 +56,7 @@ Mac = Callable[[int, bytes | bytearray | memoryview], bytes]  # (sequence, paylo
 
 
 def mac_of(key: bytes, form: int) -> Mac:
-    if form >= 2:
+    if form >= GMAC_FORM:
         encrypt = AESGCM(key).encrypt
         return lambda sequence, payload: encrypt(_NONCE.pack(sequence, 0), b"", payload)
     keyed = hashlib.blake2b(key=key, digest_size=MAC_BYTES)
@@ -129,13 +131,14 @@ class Opener:
             if end - body < length:
                 break
             payload = view[body : body + length]
-            if not hmac.compare_digest(self._mac(self._sequence, payload), view[start + 4 : body]):
+            if not hmac.compare_digest(self._mac(self._sequence, payload), view[start + LENGTH_BYTES : body]):
                 raise FrameError(f"frame {self._sequence} was not sent by the peer, or is out of sequence")
             self._sequence += 1
             start = body + length
             yield payload
         if start < end:
-            self._frame_bytes = HEADER_BYTES + self._length(view, start) if end - start >= 4 else 0
+            has_length = end - start >= LENGTH_BYTES
+            self._frame_bytes = HEADER_BYTES + self._length(view, start) if has_length else 0
             self._parts.append(bytes(view[start:]))
             self.buffered_bytes = end - start
 

@@ -63,6 +63,8 @@ class _File(msgspec.Struct, frozen=True):
 
 
 class _Format(msgspec.Struct, frozen=True):
+    """Is decoded first, so that a newer format is reported as such and not as damage."""
+
     format: int
 
 
@@ -141,6 +143,7 @@ def end_restore(directory: Path) -> None:
 
 
 def _finish_or_refuse(directory: Path) -> None:
+    """Removes the marker if another directory of the same restore has lost its own; see `begin_restore`."""
     marker = _read_unfinished(directory)
     others = [] if marker is None else [Path(path) for path in marker.directories]
     if not any((path / FILE).exists() and not (path / UNFINISHED).exists() for path in others):
@@ -199,9 +202,7 @@ def reconcile(directory: Path, stored: Stored, membership: Membership | None) ->
                 f"there is no journal and no snapshot: put them back as they were last, or {READMIT}"
             )
         return stored
-    founds = membership.instance(identity.name) == identity.instance
-    joins = stored.joined is not None and stored.joined.cluster == membership.cluster
-    if identity.cluster != membership.cluster and (identity.cluster or not (founds or joins)):
+    if not _belongs_to(stored, membership):
         raise Fatal(
             f"the data in {directory} belongs to cluster {membership.cluster}, which knows {identity.name} "
             f"as instance {membership.instance(identity.name)}; {FILE} says instance {identity.instance}, "
@@ -211,6 +212,18 @@ def reconcile(directory: Path, stored: Stored, membership: Membership | None) ->
     if stored.founding is not None:
         return stored
     return record_founding(directory, stored, membership, stored.joined)
+
+
+def _belongs_to(stored: Stored, membership: Membership) -> bool:
+    identity = stored.identity
+    if identity.cluster == membership.cluster:
+        return True
+    if identity.cluster:
+        return False
+    # A crash came between the journal's first entry and `record_founding`.
+    was_founding = membership.instance(identity.name) == identity.instance
+    was_joining = stored.joined is not None and stored.joined.cluster == membership.cluster
+    return was_founding or was_joining
 
 
 def _load(path: Path, name: str) -> Stored:

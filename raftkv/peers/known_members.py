@@ -15,11 +15,17 @@ have to be sure that nobody needs it, and two members that were removed together
 counts on the other.
 
 Votes and acknowledgements are always counted by the membership in the log (`raft/core.py`).
+
+The handshakes also show where each member runs, and on which disk. If the membership lacks that, `change_due`
+tells the leader to record it. But an address can differ for two reasons: the member was restarted elsewhere,
+or an operator has announced its next address, which must not be undone. So a member is **settled** once its
+running process has matched the membership, and is not moved again until it restarts.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.admission import AdmissionState, Hello
@@ -30,6 +36,13 @@ from raftkv.raft.quorum import majority
 
 # These refusals are permanent: this disk is not the one that the cluster knows under this name.
 IDENTITY_REFUSALS = frozenset({"empty_disk", "other_instance", "other_cluster", "unknown_name"})
+
+
+class Exclusion(NamedTuple):
+    """Why a majority rejects this node."""
+
+    code: str  # one of IDENTITY_REFUSALS
+    membership: Membership  # as one of those members knows it
 
 
 class KnownMembers:
@@ -48,11 +61,8 @@ class KnownMembers:
         self._joining = joining
         self._inbound: dict[str, Hello] = {}  # the latest Hello from each peer that dialed us
         self._outbound: dict[str, Hello] = {}  # the Hello of each peer that we are connected to
-        # Members whose running process has matched the membership. A later difference is a `Redirect`.
-        self._settled: set[str] = set()
+        self._settled: set[str] = set()  # see the module docstring
         self.refusals: dict[str, Refused] = {}  # from the members that we dialed
-
-    # --- events ---------------------------------------------------------------------------------------------
 
     def learn(self, membership: Membership | None) -> None:
         """Records a membership that this node's own log has committed."""
@@ -86,8 +96,11 @@ class KnownMembers:
 
         A newer membership that names this peer may have been reported earlier, by another peer.
         """
-        before, self._inbound[hello.name] = self._inbound.get(hello.name), hello
-        if before is None or not hello.process or hello.process != before.process:
+        before = self._inbound.get(hello.name)
+        self._inbound[hello.name] = hello
+        # Older releases name no process, so any new connection of theirs may follow a restart.
+        may_have_restarted = before is None or not hello.process or hello.process != before.process
+        if may_have_restarted:
             self._settled.discard(hello.name)
         return bool(self._reported)
 
@@ -119,8 +132,6 @@ class KnownMembers:
             for hello in hellos
             if hello.membership and self._is_newer(hello.membership)
         }
-
-    # --- queries --------------------------------------------------------------------------------------------
 
     def admission_state(self, identity: Identity) -> AdmissionState:
         committed = self.committed if identity.cluster else None
@@ -168,8 +179,8 @@ class KnownMembers:
         """Looks up a member, even one that our own log does not name yet, such as a new leader."""
         return next((member for member in self.dialed if member.name == name), None)
 
-    def refused_by_majority(self, identity: Identity) -> tuple[str, Membership] | None:
-        """Returns (code, one peer's membership) if a majority of the other voters rejects this node's disk.
+    def refused_by_majority(self, identity: Identity) -> Exclusion | None:
+        """Returns the reason if a majority of the other voters rejects this node's disk.
 
         Peers without data do not count, because they know no members. Nor do peers that have yet to learn of
         a membership that added this node again.
@@ -190,7 +201,7 @@ class KnownMembers:
                 if membership is not None and all(membership.version > reported.version for reported in added)
             ]
             if len(agree) >= majority(len(others)):
-                return code, agree[0]
+                return Exclusion(code, agree[0])
         return None
 
     def common_protocol(self, own: str) -> int:
@@ -209,11 +220,13 @@ class KnownMembers:
         running = {name: hello.me for name, hello in self._inbound.items()}
         if self._own is not None:
             running[self._own.name] = self._own
-        return {
-            member.name
-            for member in (() if membership is None else membership.members)
-            if member.name in self._settled and (me := running.get(member.name)) and me.peer != member.peer
-        }
+        awaiting = set()
+        for name in self._settled:
+            recorded = None if membership is None else membership.member(name)
+            actual = running.get(name)
+            if recorded is not None and actual is not None and actual.peer != recorded.peer:
+                awaiting.add(name)
+        return awaiting
 
     def change_due(self, name: str) -> Change | None:
         """Returns the change that is needed if `name` has a disk or an address that the membership lacks."""
@@ -224,7 +237,7 @@ class KnownMembers:
         if member.is_placeholder:
             return self._introduction_due(member)
         instance = membership.instance(name)
-        if instance == "":
+        if instance == "":  # It was added, but its disk is not recorded yet.
             return self._binding_due(name)
         announced = self._announced(name, instance)
         if announced is None:
@@ -258,7 +271,8 @@ class KnownMembers:
                 is_displaced = other.peer == arrival.peer or other.client_url == arrival.client_url
                 if is_displaced and all(other.name != each.name for each in arrivals):
                     announced = self._announced(other.name, membership.instance(other.name))
-                    arrivals += [] if announced is None else [announced]
+                    if announced is not None:
+                        arrivals.append(announced)
         return tuple(arrivals[1:])
 
     def _announced(self, name: str, instance: str | None) -> Member | None:
