@@ -14,6 +14,7 @@ its result to the loop as a callback. No code here needs a lock.
     disk_space.py      keeps enough room on the disk for the next snapshot, by `raft/disk_stages.py`
     settings.py        its settings
     links.py           joins a cluster, admits peers, and delivers their messages
+    refusals.py        stops a node that the other members reject
     witness.py         notices that a member runs on an older copy of its disk
     commit_delay.py    lets the next append carry the commit index while writes follow each other closely
     threads.py         executor threads for blocking work

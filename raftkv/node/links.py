@@ -1,32 +1,31 @@
-"""The connections to other members: joining a cluster, admitting peers, and being rejected by them.
+"""The connections to other members: joining a cluster, admitting peers, and delivering their messages.
 
 `Forming` bootstraps the cluster, `KnownMembers` decides which peers may connect, and `Transport` owns the
-connections. `Links` keeps the three in sync, and delivers messages to the engine.
+connections. `Links` keeps the three in sync, and passes their events to the engine.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember, ReleaseTooOld
+from raftkv.errors import Fatal, ReleaseTooOld
 from raftkv.levels import WITH_DECODED_SECRET
-from raftkv.model import Member, Membership
 from raftkv.net.tls.credentials import Credentials
 from raftkv.node.commit_delay import CommitDelay
 from raftkv.node.data_directory import DataDirectory
+from raftkv.node.refusals import Refusals, exclusion_error
+from raftkv.node.settings import NodeSettings
 from raftkv.node.threads import Executors
 from raftkv.node.witness import Witness
-from raftkv.peers.admission import DUPLICATE, AdmissionState, Hello, Refusal
+from raftkv.peers.admission import AdmissionState, Hello
 from raftkv.peers.forming import Action, Formed, Forming, Persist, SendControl
-from raftkv.peers.handshake import Refused
 from raftkv.peers.identity import draw_id
-from raftkv.peers.known_members import IDENTITY_REFUSALS, KnownMembers
-from raftkv.peers.transport import Callbacks, Limits, Transport
+from raftkv.peers.known_members import KnownMembers
+from raftkv.peers.transport import Callbacks, Transport
 from raftkv.peers.tunnel import Tunnel
 from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
@@ -35,7 +34,6 @@ from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.node")
 
-EMPTY_DISK_REFUSED: dict[str, type[IdentityRefused]] = {"empty_disk": DiskLost, "unknown_name": NotAMember}
 
 RELAY_S_MAX = 5.0  # the default timeout of a request
 
@@ -48,15 +46,10 @@ class Links:
 
     def __init__(
         self,
+        settings: NodeSettings,
         disk: DataDirectory,
-        workers: Executors,
+        executors: Executors,
         *,
-        members: tuple[Member, ...],
-        joining: bool,
-        listen: tuple[str, int],
-        secrets: tuple[bytes, ...],
-        legacy_secret: bytes | None,
-        limits: Limits,
         credentials: Credentials | None,
         engine: Callable[[], Engine | None],
         on_formed: Callable[[Formed], None],
@@ -64,18 +57,16 @@ class Links:
         on_fatal: Callable[[Fatal], None],
         on_removed: Callable[[Fatal], None],
     ) -> None:
-        """`members` is the configured membership. A `joining` node waits to be added instead of bootstrapping
-        a cluster. `credentials` enable peer TLS.
-        """
+        """`credentials` enable peer TLS."""
+        members, joining = settings.members, settings.joining
         self.known = KnownMembers(
             members, disk.stored.joined, joining=joining, name=disk.stored.identity.name
         )
         self.known.learn(disk.opened.membership)
         self._engine = engine
         self._name = disk.stored.identity.name
-        self._joining = joining
         self._disk = disk
-        self._workers = workers
+        self._executors = executors
         self._on_formed = on_formed
         self._on_members = on_members
         self._on_fatal = on_fatal
@@ -83,11 +74,17 @@ class Links:
         self._waits_for: tuple[str, ...] = ()  # as last logged
         self._witness: Witness | None = None  # once the engine runs
         self._addresses: dict[str, str] = {}  # that the transport dials, by member
-        self._dial_by = math.inf  # when `_dial` stops postponing new addresses; infinite if it has none
-        self._limits = limits
-        self._duplicate_since = math.inf  # since when it is a proven duplicate that no member admits
+        self._dial_by: float | None = None  # while `_dial` postpones new addresses, when it stops waiting
         self._forming = Forming(
             disk.stored.identity, members, founding=disk.stored.founding, draw=draw_id, joining=joining
+        )
+        self._refusals = Refusals(
+            self.known,
+            self._forming,
+            joining=joining,
+            limits=settings.transport,
+            engine=engine,
+            on_fatal=on_fatal,
         )
         self._commits = CommitDelay(
             lambda peer, message: self.transport.send(peer, message),
@@ -100,9 +97,9 @@ class Links:
             lambda peer: self.transport.round_trip_s(peer) or 0.0,
         )
         self.transport = Transport(
-            listen=listen,
-            secrets=secrets,
-            legacy_secret=legacy_secret,
+            listen=settings.listen,
+            secrets=settings.secrets,
+            legacy_secret=settings.legacy_secret,
             admission_state=self._admission_state,
             callbacks=Callbacks(
                 on_message=self._on_message,
@@ -111,11 +108,11 @@ class Links:
                 on_control=lambda sender, control: self._act(self._forming.receive(sender, control)),
                 on_connected=self._on_connected,
                 on_disconnected=self._on_disconnected,
-                on_refused=self._on_refused,
+                on_refused=self._refusals.on_refused,
                 on_called=self._on_called,
                 on_gone=self._on_gone,
             ),
-            limits=limits,
+            limits=settings.transport,
             credentials=credentials,
         )
 
@@ -139,7 +136,7 @@ class Links:
         return f"the cluster has not formed yet: {self._name} waits for {waiting}"
 
     def tick(self) -> None:
-        if self._dial_by < math.inf:
+        if self._dial_by is not None:
             self._dial()
         if self._witness is None:
             self._log_waiting()
@@ -169,7 +166,7 @@ class Links:
     def _become_witness(self) -> None:
         engine, disk = self.engine, self._disk
         assert engine is not None
-        self._witness = Witness(engine.core, disk.marks, disk.path, self._workers, self.send)
+        self._witness = Witness(engine.core, disk.marks, disk.path, self._executors, self.send)
 
     def _persist(self, action: Persist) -> None:
         def persisted(result: Any) -> None:
@@ -179,7 +176,7 @@ class Links:
             else:
                 self._act(self._forming.persisted())
 
-        self._workers.run("journal", lambda: self._disk.join_cluster(action), persisted)
+        self._executors.run("journal", lambda: self._disk.join_cluster(action), persisted)
 
     def _admission_state(self) -> AdmissionState:
         return self.known.admission_state(self._forming.identity)
@@ -198,22 +195,26 @@ class Links:
                 self.transport.drop_legacy_secret()
             self.known.learn(engine.core.committed_membership)
         self._on_members()
-        self._dial_by = min(self._dial_by, now_s() + RELAY_S_MAX)
         self._dial()
         committed = self.known.committed
         if committed is not None:
             self._act(self._forming.membership_committed(committed))
 
     def _dial(self) -> None:
-        """Waits while a member whose address has changed relays a request, which may be the one that changed
-        it. Its response would be lost with the old connection."""
+        """Gives the transport the members' current addresses.
+
+        That is postponed while a member whose address has changed relays a request, which may be the one
+        that changed it. The response would be lost with the old connection.
+        """
+        if self._dial_by is None:
+            self._dial_by = now_s() + RELAY_S_MAX
         dialed = self.known.dialed
         relaying = {peer for peer, _ in self.tunnel.streams}
         moved = {
             member.name for member in dialed if self._addresses.get(member.name, member.peer) != member.peer
         }
         if moved.isdisjoint(relaying) or now_s() >= self._dial_by:
-            self._dial_by = math.inf
+            self._dial_by = None
             self._addresses = {member.name: member.peer for member in dialed}
             self.transport.set_members(dialed)
 
@@ -228,7 +229,7 @@ class Links:
             engine.handle(partial(self._witness.on_marks, message))
         elif type(message) is Removed:
             if peer.name == engine.core.leader:  # Only a leader speaks for a majority.
-                self._on_removed(_excluded(self._name, message.membership, "unknown_name"))
+                self._on_removed(exclusion_error(self._name, message.membership, "unknown_name"))
         else:
             engine.receive(peer.name, peer.instance, message)
 
@@ -245,7 +246,7 @@ class Links:
 
     def _on_connected(self, peer: Hello) -> None:
         """This node's connection to the peer was admitted."""
-        self._duplicate_since = math.inf
+        self._refusals.on_admitted()
         if self._witness is not None:
             self._witness.tell(peer.name)
         if self.known.linked(peer):
@@ -264,70 +265,3 @@ class Links:
     def _on_gone(self, peer: str) -> None:
         if self.engine is not None:
             self.engine.peer_gone(peer)
-
-    def _stop_if_duplicate(self, peer: str, refusal: Refusal) -> None:
-        """Stops a copy that no member admits. It would take the original's place at its next restart.
-
-        One member may have met the copy first, so the others get the time of a handshake to admit this node.
-        """
-        if not refusal.proven or self.known.reached:
-            return
-        self._duplicate_since = min(self._duplicate_since, now_s())
-        if now_s() - self._duplicate_since > self._limits.handshake_seconds_max:
-            self._on_fatal(IdentityRefused(f"{peer} refuses this node: {refusal.reason}"))
-
-    def _on_refused(self, peer: str, refused: Refused) -> None:
-        """A node without data stops at the first rejection of its identity. A member stops only if a majority
-        rejects it, so that one misconfigured peer can't stop it.
-        """
-        refusal = refused.refusal
-        waiting = self._joining and self.engine is None  # rejections are expected until it is added
-        before = self.known.refusals.get(peer)
-        if before is None or before.refusal != refusal:
-            self._log_refusal(peer, refusal, waiting=waiting)
-        self.known.refused(peer, refused)
-        if waiting:
-            return
-        if refusal.code == DUPLICATE:
-            self._stop_if_duplicate(peer, refusal)
-        elif self._forming.membership is not None:
-            self._stop_if_refused_by_majority(refusal)
-        elif refusal.code in IDENTITY_REFUSALS:
-            kind = EMPTY_DISK_REFUSED.get(refusal.code, IdentityRefused)
-            self._on_fatal(kind(f"{peer} refuses this node: {refusal.reason}"))
-
-    def _log_refusal(self, peer: str, refusal: Refusal, *, waiting: bool) -> None:
-        member = self.known.member(peer)
-        is_suspicion = refusal.code == DUPLICATE and not refusal.proven
-        is_expected = waiting or (member is not None and member.is_placeholder)
-        log.log(
-            logging.INFO if is_expected else logging.WARNING if is_suspicion else logging.ERROR,
-            "refused_by_peer node=%s peer=%s code=%s reason=%s",
-            self._name,
-            peer,
-            refusal.code,
-            refusal.reason,
-        )
-
-    def _stop_if_refused_by_majority(self, refusal: Refusal) -> None:
-        agreed = self.known.refused_by_majority(self._forming.identity)
-        has_leader = self.engine is not None and self.engine.core.leader in self.known.reached
-        if agreed is not None and not has_leader:  # The leader lets a removed member finish its requests.
-            code, surviving = agreed
-            if code == "other_cluster":
-                self._on_fatal(IdentityRefused(f"a majority refuses this node: {refusal.reason}"))
-            else:
-                self._on_fatal(_excluded(self._name, surviving, code))
-
-
-def _excluded(name: str, surviving: Membership, code: str) -> IdentityRefused:
-    """Returns the error for a disk that is no longer a member. `code` is the peers' rejection code."""
-    if code == "unknown_name":
-        return IdentityRefused(
-            f"{name} was removed from cluster {surviving.cluster}, which continues with "
-            f"{', '.join(surviving.names)}. To rejoin, add it (raftkv member add {name} …) and start it again"
-        )
-    return IdentityRefused(
-        f"{name} was added to cluster {surviving.cluster} with another disk: this data directory no longer "
-        "belongs to a member. Remove it, or keep it away from the node"
-    )

@@ -131,14 +131,9 @@ class RaftNode:
         settings = self._settings
         self._disk = disk = await self._open_disk()
         self._links: Links = Links(
+            settings,
             disk,
             self._executors,
-            members=settings.members,
-            joining=settings.joining,
-            listen=settings.listen,
-            secrets=settings.secrets,
-            legacy_secret=settings.legacy_secret,
-            limits=settings.transport,
             credentials=self._credentials,
             engine=self.engine_if_formed,
             on_formed=self._start_engine,

@@ -196,10 +196,12 @@ async def test_a_node_stops_as_a_duplicate_only_on_proof_and_if_nobody_admits_it
         links, refusal = n1._links, Refusal(DUPLICATE, "it runs twice", proven)
         if not is_admitted:
             links.known.unlinked("n2")
-        links._stop_if_duplicate("n3", refusal)
+        links._refusals._stop_if_duplicate("n3", refusal)
         assert not fatals
-        monkeypatch.setattr("raftkv.node.links.now_s", lambda: now_s() + Limits().handshake_seconds_max + 1)
-        links._stop_if_duplicate("n3", refusal)
+        monkeypatch.setattr(
+            "raftkv.node.refusals.now_s", lambda: now_s() + Limits().handshake_seconds_max + 1
+        )
+        links._refusals._stop_if_duplicate("n3", refusal)
         assert bool(fatals) == (proven and not is_admitted)
 
 
