@@ -1,9 +1,11 @@
-"""Lets the next append carry the commit index, while writes follow each other closely.
+"""Saves the `Commit` messages between writes that follow each other closely.
 
-A client that writes one key after another gets its response while the leader sends `Commit` to each follower.
-The next append says the same a moment later, so those messages only compete with it for the CPU. If the last
-`Commit` was overtaken like that, the next one is held for `HOLD_S`. It is not held for an isolated write, nor
-for a follower that waits for it because it has forwarded writes or requested a read index.
+After each commit, the leader sends `Commit` to its followers. If a client writes one key after another, the
+next append carries the same commit index a moment later, and those messages only compete with it for the CPU.
+
+So if an append has followed the last `Commit` within `HOLD_S`, the next `Commit` is held for that long, and
+dropped if an append comes first. Nothing is held after an isolated write, nor for a follower that waits for
+the commit because it has forwarded writes or requested a read index.
 
 A `Commit` only makes a follower apply sooner, so holding or dropping one never affects safety.
 """

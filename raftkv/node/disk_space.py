@@ -27,7 +27,7 @@ from raftkv.raft.status import Room
 from raftkv.snapshot.codec import Manifest
 
 
-class _Mark(NamedTuple):
+class _Sizes(NamedTuple):
     """The node's sizes at one moment."""
 
     appended_bytes: int  # `Wal.appended_bytes`, from which later writes are counted
@@ -45,18 +45,18 @@ class DiskSpace:
         self._directory = directory
         self._engine = engine
         # These three are as of the latest `measure`.
-        self._last_mark = self._mark()
+        self._last_sizes = self._current_sizes()
         self._room_bytes_min = 0
         self._next_snapshot_bytes = engine.machine.image_bytes
 
     async def measure(self, room_bytes_min: int) -> Room:
         """Adjusts the reserve, and saves space if little more than `room_bytes_min` is left. Raises OSError.
         A hung disk blocks only an executor thread."""
-        engine, mark = self._engine, self._mark()
+        engine, sizes = self._engine, self._current_sizes()
         replaceable = engine.compaction.replaceable_bytes
-        snapshot_bytes = self._estimate_snapshot(mark, room_bytes_min)
+        snapshot_bytes = self._estimate_snapshot(sizes, room_bytes_min)
         room = await asyncio.to_thread(self._reserve_and_read, snapshot_bytes - replaceable)
-        self._last_mark = mark
+        self._last_sizes = sizes
         self._room_bytes_min = room_bytes_min
         self._next_snapshot_bytes = snapshot_bytes
         engine.handle(lambda: self._save(room, room_bytes_min, replaceable))
@@ -92,10 +92,10 @@ class DiskSpace:
 
     def usage(self) -> Usage:
         """Like the room, this counts the writes since `measure`, but not the files deleted since."""
-        return self._usage_since(self._last_mark)
+        return self._usage_since(self._last_sizes)
 
-    def _usage_since(self, mark: _Mark) -> Usage:
-        machine, snapshot = self._engine.machine, mark.snapshot
+    def _usage_since(self, sizes: _Sizes) -> Usage:
+        machine, snapshot = self._engine.machine, sizes.snapshot
         return Usage(
             image_bytes=machine.image_bytes,
             data_bytes=machine.bytes,
@@ -103,28 +103,28 @@ class DiskSpace:
             snapshot_bytes=0 if snapshot is None else snapshot.bytes,
             snapshot_raw_bytes=0 if snapshot is None else snapshot.raw_bytes,
             snapshot_shared_bytes=0 if snapshot is None else snapshot.shared_bytes or 0,
-            journal_bytes=mark.journal_bytes + self._appended_since(mark),
+            journal_bytes=sizes.journal_bytes + self._appended_since(sizes),
         )
 
     def used_since_measured(self) -> int:
         """How much less room there is than `measure` found. One second of writes can take more than is
         left."""
-        snapshot_bytes = self._estimate_snapshot(self._last_mark, self._room_bytes_min)
-        return self._appended_since(self._last_mark) + snapshot_bytes - self._next_snapshot_bytes
+        snapshot_bytes = self._estimate_snapshot(self._last_sizes, self._room_bytes_min)
+        return self._appended_since(self._last_sizes) + snapshot_bytes - self._next_snapshot_bytes
 
-    def _estimate_snapshot(self, mark: _Mark, room_bytes_min: int) -> int:
+    def _estimate_snapshot(self, sizes: _Sizes, room_bytes_min: int) -> int:
         if counts_on_compression(room_bytes_min):
-            return compressed_snapshot_bytes(self._usage_since(mark))
+            return compressed_snapshot_bytes(self._usage_since(sizes))
         return self._engine.machine.image_bytes
 
-    def _appended_since(self, mark: _Mark) -> int:
-        return self._engine.wal.appended_bytes - mark.appended_bytes
+    def _appended_since(self, sizes: _Sizes) -> int:
+        return self._engine.wal.appended_bytes - sizes.appended_bytes
 
-    def _mark(self) -> _Mark:
+    def _current_sizes(self) -> _Sizes:
         wal, compaction = self._engine.wal, self._engine.compaction
         # Just after a snapshot, few entries follow it, but the segments before it are still on the disk.
         journal_bytes = max(compaction.journal_bytes, wal.closed_bytes)
-        return _Mark(wal.appended_bytes, journal_bytes, compaction.manifest)
+        return _Sizes(wal.appended_bytes, journal_bytes, compaction.manifest)
 
     def _reserve_and_read(self, needed_bytes: int) -> Room:
         """Reserves what the next snapshot needs, and returns what would be left after it. Blocks.

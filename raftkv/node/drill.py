@@ -64,8 +64,10 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
     target = Target(cluster=expected.cluster, to_index=expected.index, tokens_index=expected.index)
     recovered = recover(store, target, report)
     restored = manifest_like(expected, recovered.machine)
-    same_cutting = restored.cutting == expected.cutting  # false if an older release made the node's snapshot
-    for attribute in ("keys", "state_hash", *(["sha256"] if same_cutting else [])):
+    compared = ["keys", "state_hash"]
+    if restored.cutting == expected.cutting:  # It differs if an older release made the node's snapshot.
+        compared.append("sha256")
+    for attribute in compared:
         expected_value, actual_value = getattr(expected, attribute), getattr(restored, attribute)
         if expected_value != actual_value:
             return (
@@ -80,8 +82,11 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
 
 
 def new_losses(store: BackupStore, cluster: str, since_ms: int) -> str:
-    """The leader replaces a damaged backup within seconds, which would hide from drills that the store loses
-    data. So damage that could not be repaired fails one drill, too."""
+    """Describes what the store has lost for good since `since_ms`, or returns an empty string.
+
+    The leader replaces a damaged backup within seconds, which would hide from drills that the store loses
+    data. So such a loss fails one drill, even if the newest state can be restored.
+    """
     catalogue = store.catalogue(cluster)
     if not catalogue.losses or catalogue.damaged_ms <= since_ms:
         return ""

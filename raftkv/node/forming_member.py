@@ -5,9 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from raftkv.errors import (
-    NotReady,
-)
+from raftkv.errors import NotReady
 from raftkv.raft.engine import Engine
 from raftkv.raft.status import NodeStatus
 from raftkv.system.clock import Deadline

@@ -1,9 +1,8 @@
 """A member's metrics, as `/metrics` exports them.
 
-Events are counted where they happen: batches in `proposals.py`, rounds in `read_index.py`, applies and
-campaigns in `engine.py`, snapshots in `compaction.py` and `catch_up.py`. `Measures` counts what happens
-outside the engine: syncs, timer lag, leader changes and GC pauses. Counting only adds to plain numbers on the
-event loop. Expensive work, such as checking free disk space, happens at scrape time.
+The engine's parts count their own events, such as batches, read rounds and snapshots. `Measures` counts the
+rest: syncs, timer lag, leader changes and GC pauses. Counting only adds to plain numbers on the event loop.
+Expensive work, such as checking free disk space, happens at scrape time.
 """
 
 from __future__ import annotations
@@ -13,8 +12,10 @@ import os
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from raftkv.metrics import COUNT_BUCKETS, SHORT_BUCKETS, Distribution, Histogram, Sample
+from raftkv.peers.transport import LinkStatus
 from raftkv.raft.engine import Engine
 from raftkv.raft.status import NodeStatus
 
@@ -62,8 +63,6 @@ class Measures:
             self.collector_seconds += time.perf_counter() - self._collecting_since
 
 
-# --- samples ----------------------------------------------------------------------------------------------
-
 Samples = Iterable[Sample | Distribution]
 
 
@@ -84,55 +83,63 @@ def _snapshot_time_s(engine: Engine) -> float:
     return 0.0 if manifest is None else manifest.time_ms / 1000
 
 
-_EngineMetrics = tuple[tuple[str, str, Callable[[Engine], float]], ...]
+class _Metric(NamedTuple):
+    name: str
+    help: str
+    value: Callable[[Engine], float]
 
-_GAUGES: _EngineMetrics = (
-    (
+
+_GAUGES = (
+    _Metric(
         "proposals_in_flight",
         "Commands accepted and not yet applied.",
         lambda engine: engine.proposals.outstanding,
     ),
-    (
+    _Metric(
         "snapshot_running",
         "1 while a local snapshot is being taken.",
         lambda engine: engine.compaction.running,
     ),
-    (
+    _Metric(
         "snapshot_failing",
         "1 if the last local snapshot failed.",
         lambda engine: engine.compaction.failures_in_row > 0,
     ),
-    (
+    _Metric(
         "snapshot_seconds",
         "Duration of the last local snapshot.",
         lambda engine: engine.compaction.seconds_last,
     ),
-    (
+    _Metric(
         "snapshot_time_seconds",
         "Unix time of the newest local snapshot, or 0 if there is none.",
         _snapshot_time_s,
     ),
 )
-_COUNTERS: _EngineMetrics = (
-    (
+_COUNTERS = (
+    _Metric(
         "campaigns",
         "Elections in which this node was a candidate.",
         lambda engine: engine.transitions.campaigns,
     ),
-    ("commands_applied", "Client commands applied.", lambda engine: engine.applier.commands),
-    ("writes_forwarded", "Writes forwarded to the leader.", lambda engine: engine.forwarder.writes),
-    ("read_rounds", "ReadIndex rounds. Each serves all waiting reads.", lambda engine: engine.reads.rounds),
-    ("snapshots_made", "Local snapshots taken.", lambda engine: engine.compaction.snapshots_taken),
-    (
+    _Metric("commands_applied", "Client commands applied.", lambda engine: engine.applier.commands),
+    _Metric("writes_forwarded", "Writes forwarded to the leader.", lambda engine: engine.forwarder.writes),
+    _Metric(
+        "read_rounds", "ReadIndex rounds. Each serves all waiting reads.", lambda engine: engine.reads.rounds
+    ),
+    _Metric("snapshots_made", "Local snapshots taken.", lambda engine: engine.compaction.snapshots_taken),
+    _Metric(
         "snapshot_failures",
         "Failed attempts to take a local snapshot.",
         lambda engine: engine.compaction.failures,
     ),
-    ("snapshots_installed", "Snapshots received from a leader.", lambda engine: engine.catch_up.installed),
+    _Metric(
+        "snapshots_installed", "Snapshots received from a leader.", lambda engine: engine.catch_up.installed
+    ),
 )
 
 
-def shell_samples(measures: Measures) -> Samples:
+def node_samples(measures: Measures) -> Samples:
     yield Sample(
         "leader_changes",
         "New leaders, or new terms of the same leader.",
@@ -186,7 +193,7 @@ def membership_samples(status: NodeStatus) -> Samples:
             yield Sample("peer_contact_seconds", help, peer.last_contact_ms / 1000, labels)
 
 
-def link_samples(links: Iterable[tuple[str, float | None, int]]) -> Samples:
+def link_samples(links: Iterable[LinkStatus]) -> Samples:
     """Yields the metrics of the peer connections, given the output of `Transport.links`."""
     for peer, seconds, backlog in links:
         labels = {"peer": peer}

@@ -9,13 +9,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken
 from raftkv.kv.operations.users import AuthCommand
 from raftkv.kv.tokens import AuthState, IdentityToken
-from raftkv.levels import (
-    FIRST_LEVEL,
-    WITH_ANNOUNCEMENTS,
-    WITH_HISTORY,
-    WITH_OWNED_KEYS,
-    WITH_ROLES,
-)
+from raftkv.levels import FIRST_LEVEL, WITH_ANNOUNCEMENTS, WITH_HISTORY, WITH_OWNED_KEYS, WITH_ROLES
 
 
 def level_of(machine: Machine) -> int:

@@ -6,9 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from raftkv.errors import (
-    Fatal,
-)
+from raftkv.errors import Fatal
 from raftkv.node.links import Links
 from raftkv.node.threads import Executors
 from raftkv.raft.messages import Message

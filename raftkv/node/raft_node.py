@@ -16,13 +16,7 @@ from dataclasses import replace
 from enum import Enum, auto
 
 from raftkv.backup.store import BackupStore
-from raftkv.errors import (
-    Draining,
-    Fatal,
-    NotReady,
-    Overloaded,
-    RaftkvError,
-)
+from raftkv.errors import Draining, Fatal, Overloaded, RaftkvError
 from raftkv.journal.kernel_sync import KernelSync
 from raftkv.kv.command import encode
 from raftkv.kv.machine import Machine
@@ -235,22 +229,25 @@ class RaftNode:
         isn't to `on_waiting`."""
         reported, timeout_s = "", self._settings.timing.election_timeout_s_max
         while True:
-            try:
-                if reason := self._not_ready():
-                    if reason != reported:
-                        reported = reason
-                        on_waiting(reason)
-                    raise NotReady(reason)
-                future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                deadline = deadline_in(timeout_s)
+            reason = self._not_ready()
+            if not reason:
+                if await self._can_read(timeout_s):
+                    self._running_member().was_ready = True
+                    return
                 timeout_s = min(2 * timeout_s, READY_READ_S_MAX)
-                self.read_soon(callback_for(future), deadline=deadline)
-                await future
-            except (RaftkvError, TimeoutError):
-                await asyncio.sleep(TICK_S)
-            else:
-                self._running_member().was_ready = True
-                return
+            elif reason != reported:
+                reported = reason
+                on_waiting(reason)
+            await asyncio.sleep(TICK_S)
+
+    async def _can_read(self, timeout_s: float) -> bool:
+        confirmed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        try:
+            self.read_soon(callback_for(confirmed), deadline=deadline_in(timeout_s))
+            await confirmed
+        except (RaftkvError, TimeoutError):
+            return False
+        return True
 
     def drain(self) -> None:
         """Stops accepting writes."""
@@ -324,7 +321,7 @@ class RaftNode:
     def samples(self) -> Iterable[Sample | Distribution]:
         """Yields this member's metrics for `Metrics.source`. The service layer reports those of the data."""
         yield from measures.engine_samples(self.engine_if_formed())
-        yield from measures.shell_samples(self._measures)
+        yield from measures.node_samples(self._measures)
         yield from measures.membership_samples(self.status())
         yield from measures.disk_samples(self._settings.data_dir)
         yield from measures.link_samples(self._links.transport.links())

@@ -32,10 +32,7 @@ from raftkv.errors import BadRequest, Fatal
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
 from raftkv.kv.bounds import LONG_REVISION
-from raftkv.levels import (
-    FIRST_LEVEL,
-    WITH_SHORT_REVISIONS,
-)
+from raftkv.levels import FIRST_LEVEL, WITH_SHORT_REVISIONS
 from raftkv.model import Member, Membership
 from raftkv.node import startup
 from raftkv.node.older_data import level_of
@@ -99,8 +96,11 @@ def restore(
 def choose_revisions(recovered: Recovered, report: Callable[[str], None], wanted: Revisions) -> None:
     """Lets the new cluster have short revisions, unless clients may have seen long ones.
 
-    A restore leaves no trace in its source, so only the source's level rules out one by an earlier release.
-    With "short", the operator rules it out. "long" leaves the state exactly as it was saved."""
+    Revisions jump ahead at a restore (`kv/bounds.py`), and earlier releases jumped to long ones, of 16
+    digits. Such a restore leaves no trace in the backup. So "auto" allows short revisions only if the
+    backup's level is too new for those releases. With "short", the operator vouches that there was no such
+    restore. "long" leaves the state exactly as it was saved.
+    """
     if wanted == "long":
         return
     if max(recovered.machine.revision, recovered.source_revision) >= LONG_REVISION:

@@ -1,4 +1,8 @@
-"""A node whose cluster has formed. It builds the engine, ticks it, and hands over leadership."""
+"""A node whose cluster has formed. It builds the engine, and connects it to the rest of the node.
+
+The engine does no I/O and never waits. This module adds what needs either: the periodic checks of the data
+directory and the wall clock, and the calls that wait until leadership has moved.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from raftkv.errors import (
-    Fatal,
-    TransferFailed,
-)
+from raftkv.errors import Fatal, TransferFailed
 from raftkv.levels import WITH_HISTORY, WITH_SPACED_FRAMES
 from raftkv.node import startup
 from raftkv.node.data_directory import DataDirectory
@@ -167,7 +168,8 @@ class RunningMember:
         elif self.engine.machine.objects.count:
             error = "the cluster has values there, but this node was started without --snapshots"
             condition = replace(condition, store_silent_s=math.inf, store_error=error)
-        if (divergence := self.engine.agreement.divergence) is not None:
+        divergence = self.engine.agreement.divergence
+        if divergence is not None:
             detail = f"at index {divergence.index} the state here differed from that of {divergence.leader}"
             condition = replace(condition, divergence=detail)
         return condition

@@ -72,6 +72,7 @@ def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
 def _final_state(
     directory: Path, keys: DiskKeys, entries: list[LogEntry], journal_term: int, committed: int
 ) -> Salvaged:
+    """Applies the whole log to the newest snapshot."""
     manifest, machine = _newest_snapshot(directory, keys)
     start = machine.applied_index
     later = _entries_after(start, manifest, entries, directory)

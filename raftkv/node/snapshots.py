@@ -89,7 +89,8 @@ class Snapshots:
             return written
         if compaction.running or compaction.manifest is None:
             return written / 2
-        return (1 + min(backup.chunks_done / max(len(compaction.manifest.chunks), 1), 1.0)) / 2
+        uploaded = min(backup.chunks_done / max(len(compaction.manifest.chunks), 1), 1.0)
+        return (1 + uploaded) / 2
 
     async def listed(self) -> Sequence[Listed]:
         """Lists the snapshots in the backup store, or the local ones without a store, oldest first.

@@ -79,7 +79,7 @@ def open_state(
 def found(wal: Wal, membership: Membership) -> None:
     """Durably writes the first entry of a new cluster's log, which is the same on every member."""
     if len(wal) == 0:
-        wal.add(encode_membership(membership), 1, 0)
+        wal.add(encode_membership(membership), idx=1, term=0)
         sync(wal)
 
 
@@ -137,18 +137,18 @@ def configurations_of(
                 f"the journal in {directory} starts at index {index} and there is no snapshot of what came "
                 f"before: put back the snapshots directory, or {READMIT}"
             )
-        base_index, base = 1, _read(payload, 1, directory)
+        base_index, base = 1, _read_membership(payload, 1, directory)
     else:
         base_index, base = snapshot.index, snapshot.membership
     later = [
-        (index, _read(payload, index, directory))
+        (index, _read_membership(payload, index, directory))
         for payload, index, _ in wal[:]
         if index > base_index and payload[:1] == MEMBERSHIP
     ]
     return ((base_index, base), *later)
 
 
-def _read(payload: bytes, index: int, directory: str) -> Membership:
+def _read_membership(payload: bytes, index: int, directory: str) -> Membership:
     try:
         return decode_membership(payload)
     except ValueError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Literal
 
 from raftkv.journal.wal import Wal
 from raftkv.model import Member
@@ -78,23 +79,29 @@ def journal_status(wal: Wal, data_dir: Path) -> JournalStatus:
 def snapshot_status(engine: Engine | None, data_dir: Path) -> SnapshotStatus:
     store = str(data_dir / "snapshots")
     if engine is None:
-        return SnapshotStatus(None, 0, 0, 0, store=store)
+        return SnapshotStatus(id=None, index=0, term=0, bytes=0, store=store)
     compaction, manifest = engine.compaction, engine.compaction.manifest
     return SnapshotStatus(
         id=None if manifest is None else manifest.id,
         index=0 if manifest is None else manifest.index,
         term=0 if manifest is None else manifest.term,
         bytes=0 if manifest is None else manifest.bytes,
-        state="installing" if engine.catch_up.running else "writing" if compaction.running else "idle",
+        state=_snapshot_state(engine),
         store=store,
         failures_in_row=compaction.failures_in_row,
     )
 
 
+def _snapshot_state(engine: Engine) -> Literal["installing", "writing", "idle"]:
+    if engine.catch_up.running:
+        return "installing"
+    return "writing" if engine.compaction.running else "idle"
+
+
 def leadership_of(engine: Engine, links: Links) -> Leadership:
     core = engine.core
     leader = None if core.leader is None else links.known.member(core.leader)
-    role: Role = core.role if core.members.is_voter or core.role != "follower" else "learner"
+    role: Role = "learner" if core.role == "follower" and not core.members.is_voter else core.role
     url = None if leader is None else leader.client_url
     membership, committed = core.membership, links.known.committed
     # A node that has just joined knows the membership that added it, and so its etcd id, before its log does.
@@ -115,16 +122,17 @@ def peer_statuses(name: str, leadership: Leadership, links: Links) -> tuple[Peer
     """Returns the status of every member, including this node, which is `name`."""
     silent = _silent(links)
     return tuple(
-        _peer_status(member, member.name == name, member.name in silent, leadership, links)
+        _peer_status(member, leadership, links, is_self=member.name == name, silent=member.name in silent)
         for member in links.known.members
     )
 
 
 def quorum_status(peers: Sequence[PeerStatus], links: Links) -> Quorum:
     """Before the cluster has formed, a member counts once this node is connected to it."""
-    silent = _silent(links)
-    formed = links.engine is not None
-    responsive = {peer.name for peer in peers if (peer.name not in silent if formed else peer.reachable)}
+    if links.engine is None:
+        responsive = {peer.name for peer in peers if peer.reachable}
+    else:
+        responsive = {peer.name for peer in peers}.difference(_silent(links))
     voters = [peer.name for peer in peers if peer.role != "learner"]
     learners = [peer.name for peer in peers if peer.role == "learner"]
     return quorum_of(voters, learners, responsive)
@@ -135,15 +143,14 @@ def _silent(links: Links) -> Collection[str]:
 
 
 def _peer_status(
-    member: Member, is_self: bool, silent: bool, leadership: Leadership, links: Links
+    member: Member, leadership: Leadership, links: Links, *, is_self: bool, silent: bool
 ) -> PeerStatus:
-    leads = leadership.leader == member.name
     round_trip_s = links.transport.round_trip_s(member.name)
     status = PeerStatus(
         name=member.name,
         peer=member.peer,
         client_url=member.client_url,
-        role=leadership.role if is_self else "leader" if leads else _role_of(member.name, links),
+        role=leadership.role if is_self else _role_of(member.name, leadership, links),
         match_index=None,
         lag=None,
         reachable=is_self or (links.transport.connected(member.name) and not silent),
@@ -160,11 +167,14 @@ def _with_progress(peer: PeerStatus, engine: Engine) -> PeerStatus:
     if core.is_leader:
         match = core.last_index if is_self else core.match_index.get(peer.name, 0)
         peer = replace(peer, match_index=match, lag=core.last_index - match)
-    if not is_self and (last_contact := core.liveness.last_contact.get(peer.name)) is not None:
+    last_contact = core.liveness.last_contact.get(peer.name)
+    if not is_self and last_contact is not None:
         peer = replace(peer, last_contact_ms=int((now_s() - last_contact) * 1000))
     return replace(peer, unfit=tuple(sorted(engine.fitness.reasons_of(peer.name) or ())))
 
 
-def _role_of(name: str, links: Links) -> Role:
+def _role_of(name: str, leadership: Leadership, links: Links) -> Role:
+    if name == leadership.leader:
+        return "leader"
     membership = links.known.effective or links.known.committed
     return "learner" if membership is not None and name in membership.learners else "follower"

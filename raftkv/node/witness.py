@@ -64,15 +64,21 @@ class Witness:
         self._share_at = 0.0  # the earliest time for the leader's next message
 
     def tick(self) -> None:
-        core = self._core
-        if core.is_leader and core.clock() >= self._share_at and self._merge(self._acknowledged()):
-            self._share_at = core.clock() + SHARE_S
-            for peer in core.members.peers:
-                self.tell(peer)
+        if self._core.is_leader and self._core.clock() >= self._share_at:
+            self._share_new_marks()
         if self._marks is not self._saved and not self._is_saving:
-            self._is_saving, self._saved = True, self._marks
-            content = self._encoded()
-            self._executors.run("snapshot-read", lambda: _write(self._directory, content), self._save_ended)
+            self._save()
+
+    def _share_new_marks(self) -> None:
+        if self._merge(self._acknowledged()):
+            self._share_at = self._core.clock() + SHARE_S
+            for peer in self._core.members.peers:
+                self.tell(peer)
+
+    def _save(self) -> None:
+        self._is_saving, self._saved = True, self._marks
+        content = self._encoded()
+        self._executors.run("snapshot-read", lambda: _write(self._directory, content), self._save_ended)
 
     def tell(self, peer: str) -> None:
         """Call it on each new connection, before any other message is sent."""
@@ -90,6 +96,7 @@ class Witness:
             raise
 
     def _acknowledged(self) -> dict[str, int]:
+        """On a leader, returns the last committed index that each disk is known to hold."""
         core = self._core
         if core.committed_membership.level < WITH_MARKS:
             return {}
@@ -130,7 +137,8 @@ def check_mark(marks: Mapping[str, int], name: str, instance: str, last_index: i
 def load_marks(directory: Path, cluster: str) -> dict[str, int]:
     """Returns the mark of each disk that the directory knows of. Blocks."""
     with suppress(OSError, ValueError, msgspec.MsgspecError):
-        checksum, document = (directory / FILE).read_bytes().partition(b"\n")[0].split(b" ", 1)
+        line, _, _ = (directory / FILE).read_bytes().partition(b"\n")
+        checksum, document = line.split(b" ", 1)
         if int(checksum, 16) == zlib.crc32(document):
             stored = msgspec.json.decode(document, type=_Stored)
             if stored.cluster == cluster:
