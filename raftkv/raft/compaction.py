@@ -7,6 +7,9 @@ the entries.
 A snapshot rewrites the whole state. So that a write costs the same at any size of data, the journal grows
 about as large as the state before the next snapshot is due. Only its end stays in memory. The rest is read
 from disk for a follower that lacks it (`raft/log_catch_up.py`), and at a restart (`node/checkpoint.py`).
+
+A snapshot is taken earlier if a restart would spend too long on the journal (`snapshot/lull.py`), if the disk
+is nearly full (`save_space`), if a follower needs one (`manifest_to_offer`), or on `request`.
 """
 
 from __future__ import annotations
@@ -89,7 +92,7 @@ class Compaction:
         self._waiting: list[Done] = []  # those who have requested it
         self._suspended = False  # from `suspend` until `resume`
         self._not_before = float("-inf")  # After a failure, only a request starts one before this time.
-        self._failed_index = 0  # of the last snapshot that failed
+        self._failed_index: int | None = None  # of the last snapshot that failed
         self._forced_layout: Layout | None = None  # see `HistoryDisagrees`; it lasts until a restart
         self._room_bytes: int | None = None  # see `save_space`
         # This lifts the throttle, since a snapshot keeps the old records of all keys that change before it
@@ -178,7 +181,7 @@ class Compaction:
         if self._trimmer.holds_released_entries and self._clock() >= self._next_drop_at:
             self._next_drop_at = self._clock() + DROP_INTERVAL_S
             self._drop_entries()
-        if self.failures_in_row and self._may_start():  # It may have been requested, and not be due.
+        if self.failures_in_row and self._may_start():  # Repeat a failed snapshot even if none is due.
             self.start()
         in_lull = self._lull.has_passed(self._clock(), self._machine().open_history.unsaved_writes)
         if in_lull and self._replay_in_loads >= 1:
@@ -191,12 +194,12 @@ class Compaction:
     def _scale(self) -> float:
         """The factor by which the journal may exceed the limits: up to the size of the state.
 
-        A limit below the default is meant to keep the journal small, so the history does not cancel it.
+        A limit below the default is meant to keep the journal small. So the history of changes is measured
+        against the default at least, or its size alone would undo such a limit.
         """
         limit, history_bytes = self._limits.log_bytes_max, self._machine().open_history.bytes_kept
-        return max(
-            1.0, (self.state_bytes - history_bytes) / limit + history_bytes / max(limit, LOG_BYTES_MAX)
-        )
+        data_bytes = self.state_bytes - history_bytes
+        return max(1.0, data_bytes / limit + history_bytes / max(limit, LOG_BYTES_MAX))
 
     def _is_urgent(self) -> bool:
         """Whether finishing the snapshot matters more than the CPU that it takes from clients."""
@@ -251,8 +254,10 @@ class Compaction:
         return not self.running and self._clock() >= self._not_before
 
     def _may_start(self) -> bool:
+        """Whether an unrequested snapshot may start, and would cover any new entries."""
         if self._failed_index == self._core.last_applied and self._journal_waits():
-            return False  # It would fail again, and the journal would get what it took from the reserve.
+            # The same snapshot would fail again, and the journal would take the reserve that it had released.
+            return False
         return self._is_idle() and self._core.last_applied > self._snapshot_end().index
 
     def _evict_if_due(self) -> None:
