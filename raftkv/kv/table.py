@@ -33,15 +33,21 @@ from weakref import WeakSet
 from raftkv.kv.collector import release, untracked
 
 BLOCK_KEYS_MAX = 340
-_BLOCK_KEYS_HALF = BLOCK_KEYS_MAX // 2
-_BLOCK_KEYS_LOW = BLOCK_KEYS_MAX // 4
+_BLOCK_KEYS_HALF = BLOCK_KEYS_MAX // 2  # A merged block stays within this, so it is not split again soon.
+_BLOCK_KEYS_LOW = BLOCK_KEYS_MAX // 4  # Below this, a deletion tries to merge the block with a neighbour.
 _BLOCK_KEYS_LOADED = BLOCK_KEYS_MAX * 3 // 4  # room for some inserts before the first split
+
+_ABSENT = b""  # in place of a value: see `Table`
 
 Block = dict[bytes, bytes]
 
 
 class Table:
-    """Values are never empty. In a view, an empty value means that the key didn't exist."""
+    """Values are never empty. That leaves the empty value free to mean "no such key", both in the list of
+    changes and among the old values that a view keeps.
+
+    A range [start, end) has no upper bound if `end` is None. A table belongs to one thread at a time.
+    """
 
     __slots__ = (
         "__weakref__",
@@ -66,18 +72,17 @@ class Table:
         # Has the id of every block that another table may hold. A leftover id only causes a needless copy.
         self._shared: set[int] = set()
         self._family: WeakSet[Table] | None = None  # the tables that may share blocks, including this one
-        self._views: list[TableView] = []
-        self.count = 0
+        self._views: list[TableView] = []  # the open ones, which must hear of each change before it is made
+        self.count = 0  # of keys
         self.bytes = 0  # lengths of all keys and values
-        # What a value counts towards the byte limit of a read, in addition to its length.
+        # What a value counts towards the byte limit of a read, in addition to its length. The items get
+        # `record.cold_bytes` once the log has allowed values in the store. Until then, reads skip the calls.
         self.extra_bytes: Callable[[bytes], int] | None = None
 
     def __del__(self) -> None:
-        """The last owner of a large table is often a reader on the event loop: of a past revision, or of a
-        state that was replaced meanwhile."""
+        """Leaves the freeing of a large table to a thread. Its last owner is often on the event loop, such as
+        the reader of a past revision, and would block the loop otherwise."""
         release(self._blocks, self.count)
-
-    # --- one key -----------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         return self._blocks[bisect_right(self._lows, key) - 1].get(key)
@@ -87,10 +92,13 @@ class Table:
         return self._blocks[bisect_right(self._lows, key) - 1]
 
     def store(self, block: Block, key: bytes, old: bytes | None, new: bytes) -> None:
-        """Writes `key` into `block = locate(key)`, where `old = block.get(key)`."""
+        """Writes `key` into `block = locate(key)`, where `old = block.get(key)`.
+
+        A write has to read the old value first, so this saves it the second search that `set` would make.
+        """
         if self._views:
             for view in self._views:
-                view._keep_old(key, old)
+                view.keep_old(key, old)
         if self._shared and id(block) in self._shared:
             block = self._unshare(key)
         if old is not None:
@@ -116,12 +124,12 @@ class Table:
             return None
         if self._views:
             for view in self._views:
-                view._keep_old(key, old)
+                view.keep_old(key, old)
         if self._shared and id(block) in self._shared:
             block = self._unshare(key)
         del block[key]
         if self._changes is not None:
-            self._changes += (key, b"")
+            self._changes += (key, _ABSENT)
         self.count -= 1
         self.bytes -= len(key) + len(old)
         if len(block) < _BLOCK_KEYS_LOW and len(self._blocks) > 1:
@@ -157,7 +165,7 @@ class Table:
         return self._blocks[at] if key < middle else self._blocks[at + 1]
 
     def _merge(self, key: bytes) -> None:
-        """Joins a small block with a neighbour, if both together are at most half full."""
+        """Joins the block of `key` with a neighbour, if one is empty or both fit into half a block."""
         at = bisect_right(self._lows, key) - 1
         for left in (at, at - 1):
             if 0 <= left < len(self._blocks) - 1:
@@ -167,9 +175,8 @@ class Table:
                     del self._lows[left + 1]
                     return
 
-    # --- many keys ---------------------------------------------------------------------------------
-
     def locate_many(self, keys: Sequence[bytes]) -> list[Block]:
+        """Like `locate` for each key, without the cost of a call for each."""
         blocks, lows = self._blocks, self._lows
         return [blocks[bisect_right(lows, key) - 1] for key in keys]
 
@@ -177,8 +184,8 @@ class Table:
         """Yields the pairs in [start, end) without sorting them. The blocks ascend, and none is empty.
         They are read only, and valid while the table exists and does not change."""
         at = bisect_right(self._lows, start) - 1
-        while at < len(self._blocks) and (end is None or self._lows[at] < end):
-            block, entire, upper = self._segment(at, start, end, None)
+        while self._begins_below(at, end):
+            block, entire, upper = self._portion(at, start, end, None)
             if not entire:
                 block = {key: block[key] for key in _within(block, start, upper)}
             if block:
@@ -197,69 +204,77 @@ class Table:
     ) -> tuple[list[bytes], list[bytes], bytes | None]:
         """Returns `(keys, values, next)` for the pairs in [start, end), in key order.
 
-        An `end` of None is unbounded. Stops after `count` pairs, or after the pair that reaches `bytes_max`.
-        `next` is where to continue, or None at the end. Values in `overlay` replace the table's own, and an
-        empty one means that the key is absent. With `raw`, `extra_bytes` does not apply.
+        It stops after `count` pairs, or after the pair that reaches `bytes_max`. So even a tiny `bytes_max`
+        yields a pair. With `raw`, `extra_bytes` does not count towards that limit. `next` is the `start` from
+        which to continue, or None at the end of the range.
+
+        Values in `overlay` replace the table's own, and an empty one hides its key.
         """
         keys: list[bytes] = []
         values: list[bytes] = []
         size = 0
         at = bisect_right(self._lows, start) - 1
-        while len(keys) < count and (bytes_max is None or not keys or size < bytes_max):
+        while len(keys) < count:
             if end is not None and start >= end:
                 return keys, values, None
-            block, entire, upper = self._segment(at, start, end, overlay)
+            block, entire, upper = self._portion(at, start, end, overlay)
             block_keys = sorted(block) if entire else sorted(_within(block, start, upper))
             if len(block_keys) > count - len(keys):
                 del block_keys[count - len(keys) :]
-                upper = block_keys[-1] + b"\0"
-            block_records = list(map(block.__getitem__, block_keys))
+                upper = block_keys[-1] + b"\0"  # the lowest key above the last one
+            block_values = list(map(block.__getitem__, block_keys))
             if bytes_max is not None:
-                lengths: Iterator[int] = map(add, map(len, block_keys), map(len, block_records))
-                if self.extra_bytes is not None and not raw:
-                    lengths = map(add, lengths, map(self.extra_bytes, block_records))
-                sizes = list(accumulate(lengths, initial=size))
-                cut = bisect_left(sizes, bytes_max, 1)  # the number of pairs needed to reach it
+                sizes = list(accumulate(self._sizes(block_keys, block_values, raw=raw), initial=size))
+                cut = bisect_left(sizes, bytes_max, 1)  # the number of pairs needed to reach the limit
                 if cut < len(block_keys):
-                    del block_keys[cut:], block_records[cut:]
+                    del block_keys[cut:], block_values[cut:]
                     upper = block_keys[-1] + b"\0"
                 size = sizes[len(block_keys)]
             keys += block_keys
-            values += block_records
+            values += block_values
             if upper is None:
                 return keys, values, None
             start = upper
-            if at + 1 < len(self._lows) and upper >= self._lows[at + 1]:
+            if keys and bytes_max is not None and size >= bytes_max:
+                break
+            if upper == self._high(at):  # With an overlay, a block may take several portions.
                 at += 1
         return keys, values, start
 
-    def _segment(
+    def _sizes(self, keys: list[bytes], values: list[bytes], *, raw: bool) -> Iterator[int]:
+        """Returns what each pair counts towards the byte limit of a read."""
+        lengths = map(add, map(len, keys), map(len, values))
+        if raw or self.extra_bytes is None:
+            return lengths
+        return map(add, lengths, map(self.extra_bytes, values))
+
+    def _portion(
         self, at: int, start: bytes, end: bytes | None, overlay: Table | None
     ) -> tuple[Block, bool, bytes | None]:
-        """Returns a dict with the pairs from `start`, whether it has only those pairs, and where they end.
+        """Returns `(block, entire, upper)` for the next step of a read, which covers [start, upper).
 
-        They end with block `at`, the overlay's block or the range, whichever comes first. The overlay's block
-        is a bound because, after many deletions, one block may span thousands of overlay pairs.
+        `block` is block `at`, with the overlay applied. If `entire`, all its keys belong to the step, and
+        the caller need not filter them.
+
+        The step ends with that block, the overlay's block or the range, whichever comes first. The overlay's
+        block is a bound because, after many deletions, one block may span thousands of overlay pairs.
         """
-        block = self._blocks[at]
-        high = self._lows[at + 1] if at + 1 < len(self._lows) else None
+        block, high = self._blocks[at], self._high(at)
         upper = _lower(high, end)
-        entire = upper == high and self._lows[at] >= start
         if overlay is not None:
             overlay_at = bisect_right(overlay._lows, start) - 1
-            kept = overlay._blocks[overlay_at]
-            upper = _lower(
-                upper, overlay._lows[overlay_at + 1] if overlay_at + 1 < len(overlay._lows) else None
-            )
-            if changed := _within(kept, start, upper):
-                block = block.copy()
-                for key in changed:
-                    if kept[key]:
-                        block[key] = kept[key]
-                    else:
-                        block.pop(key, None)
-            entire = entire and upper == high
+            upper = _lower(upper, overlay._high(overlay_at))
+            block = _overlaid(block, overlay._blocks[overlay_at], start, upper)
+        entire = start <= self._lows[at] and upper == high
         return block, entire, upper
+
+    def _high(self, at: int) -> bytes | None:
+        """Returns the upper bound of block `at`, or None for the last block."""
+        return self._lows[at + 1] if at + 1 < len(self._lows) else None
+
+    def _begins_below(self, at: int, end: bytes | None) -> bool:
+        """Whether there is a block `at`, and it may hold keys below `end`."""
+        return at < len(self._lows) and (end is None or self._lows[at] < end)
 
     def count_within(self, start: bytes, end: bytes | None) -> int:
         """Counts the keys in [start, end). It examines individual keys only in the first and the last block,
@@ -267,8 +282,8 @@ class Table:
         """
         if end is not None and end <= start:
             return 0
-        if end == start + b"\0":
-            return int(self.get(start) is not None)
+        if end == start + b"\0":  # the range of a single key
+            return 0 if self.get(start) is None else 1
         blocks, lows = self._blocks, self._lows
         first = bisect_right(lows, start) - 1
         last = len(blocks) if end is None else bisect_left(lows, end) - 1
@@ -280,7 +295,7 @@ class Table:
     def end_of(self, start: bytes, end: bytes | None, count: int) -> bytes | None:
         """Returns a bound above the first `count` keys of the range, which is at most a block too far."""
         at = bisect_right(self._lows, start)
-        while count > 0 and at < len(self._blocks) and (end is None or self._lows[at] < end):
+        while count > 0 and self._begins_below(at, end):
             count -= len(self._blocks[at])
             at += 1
         return _lower(self._lows[at], end) if at < len(self._lows) else end
@@ -305,21 +320,13 @@ class Table:
         keys: list[bytes] = []
         values: list[bytes] = []
         at = bisect_right(self._lows, start) - 1
-        while len(keys) < count and at < len(self._blocks) and (end is None or self._lows[at] < end):
-            block, entire, upper = self._segment(at, start, end, None)
+        while len(keys) < count and self._begins_below(at, end):
+            block, entire, upper = self._portion(at, start, end, None)
             removed = sorted(block if entire else _within(block, start, upper))[: count - len(keys)]
             olds = list(map(block.__getitem__, removed))
             keys += removed
             values += olds
-            for view in self._views:
-                for key, old in zip(removed, olds, strict=True):
-                    view._keep_old(key, old)
-            if self._changes is not None:
-                deletions = [b""] * (2 * len(removed))
-                deletions[::2] = removed
-                self._changes += deletions
-            self.count -= len(removed)
-            self.bytes -= sum(map(len, removed)) + sum(map(len, olds))
+            self._note_deletions(removed, olds)
             if len(removed) == len(block):
                 self._shared.discard(id(block))
                 del self._blocks[at], self._lows[at]
@@ -330,8 +337,20 @@ class Table:
                 at += 1
         if not self._blocks:
             self._blocks, self._lows = [{}], [b""]
-        self._lows[0] = b""
+        self._lows[0] = b""  # in case the first block was detached
         return keys, values
+
+    def _note_deletions(self, keys: list[bytes], olds: list[bytes]) -> None:
+        """Updates everything but the blocks: the views, the list of changes, and the totals."""
+        for view in self._views:
+            for key, old in zip(keys, olds, strict=True):
+                view.keep_old(key, old)
+        if self._changes is not None:
+            deletions = [_ABSENT] * (2 * len(keys))
+            deletions[::2] = keys
+            self._changes += deletions
+        self.count -= len(keys)
+        self.bytes -= sum(map(len, keys)) + sum(map(len, olds))
 
     def first(self) -> tuple[bytes, bytes] | None:
         """Returns the smallest key and its value. Valid only if keys were always added in ascending order."""
@@ -348,7 +367,9 @@ class Table:
     def last_below(self, end: bytes | None) -> bytes:
         """Returns the highest key below `end` (None: no end). There must be one."""
         at = len(self._blocks) if end is None else bisect_left(self._lows, end)
-        return max(_within(self._blocks[at - 1], b"", end), default=None) or max(self._blocks[at - 2])
+        # Block `at - 1` is the last whose lower bound is below `end`, but all its keys may be higher.
+        below = _within(self._blocks[at - 1], b"", end)
+        return max(below) if below else max(self._blocks[at - 2])
 
     def extend(self, keys: Sequence[bytes], values: Sequence[bytes], *, placeholders: bool = False) -> None:
         """Adds pairs whose keys all come after the table's last. Raises ValueError if they are out of order.
@@ -360,7 +381,8 @@ class Table:
         if not keys:
             return
         block = self._unshare(self._lows[-1])
-        if (self.count and max(block) >= keys[0]) or not all(map(lt, keys, keys[1:])):
+        follows_table = not block or max(block) < keys[0]
+        if not (follows_table and all(map(lt, keys, keys[1:]))):
             raise ValueError("keys are not in ascending order")
         is_complete = all(values)
         if not (is_complete or placeholders) or len(keys) != len(values):
@@ -369,9 +391,9 @@ class Table:
         self.bytes += sum(map(len, keys)) + sum(map(len, values))
         if not is_complete:
             values = [value or key for key, value in zip(keys, values, strict=True)]
-        at = min(max(_BLOCK_KEYS_LOADED - len(block), 0), len(keys))
-        block.update(zip(keys[:at], values[:at], strict=True))
-        for begin in range(at, len(keys), _BLOCK_KEYS_LOADED):
+        room = max(_BLOCK_KEYS_LOADED - len(block), 0)
+        block.update(zip(keys[:room], values[:room], strict=True))
+        for begin in range(room, len(keys), _BLOCK_KEYS_LOADED):
             part = slice(begin, begin + _BLOCK_KEYS_LOADED)
             self._lows.append(keys[begin])
             self._blocks.append(untracked(dict(zip(keys[part], values[part], strict=True))))
@@ -383,8 +405,11 @@ class Table:
         self.extra_bytes = other.extra_bytes
 
     def _share_with(self, copy: Table) -> list[Block]:
-        self._family = copy._family = self._family or WeakSet([self])
+        """Marks every block as shared on both sides, and returns the list of blocks for `copy`."""
+        if self._family is None:
+            self._family = WeakSet([self])
         self._family.add(copy)
+        copy._family = self._family
         self._shared = set(map(id, self._blocks))
         copy._shared = self._shared.copy()
         return list(self._blocks)
@@ -395,9 +420,15 @@ class Table:
         return bool(self._views)
 
     def view(self, start: bytes = b"", end: bytes | None = None, *, raw: bool = False) -> TableView:
+        """Opens a view of [start, end), which the caller must close. `raw` is as in `read`."""
         view = TableView(self, start, end, raw=raw)
         self._views.append(view)
         return view
+
+    def forget_view(self, view: TableView) -> None:
+        """Stops notifying a view that has closed. Idempotent."""
+        if view in self._views:
+            self._views.remove(view)
 
     def clear(self) -> None:
         """Frees everything, block by block, so that other threads can run in between."""
@@ -406,8 +437,9 @@ class Table:
         self._blocks, self._lows = [{}], [b""]
         self.count = self.bytes = 0
 
-    def _drop_blocks_below(self, bound: bytes) -> None:
-        """Drops whole blocks below `bound`, and updates `count` and `bytes`."""
+    def drop_blocks_below(self, bound: bytes) -> None:
+        """Frees the blocks that lie wholly below `bound`, without notifying views or recording changes.
+        A view uses this for the old values that it has read past."""
         passed = bisect_right(self._lows, bound) - 1
         for block in self._blocks[:passed]:
             self.count -= len(block)
@@ -453,7 +485,7 @@ class TableView:
         if self._next is None:
             self.close()
         elif overlay is not None:
-            overlay._drop_blocks_below(self._next)
+            overlay.drop_blocks_below(self._next)
         return keys, values
 
     def skip_to(self, key: bytes | None) -> None:
@@ -467,16 +499,30 @@ class TableView:
         """Idempotent."""
         self._next = None
         self._kept = Table()
-        if self in self._table._views:
-            self._table._views.remove(self)
+        self._table.forget_view(self)
 
-    def _keep_old(self, key: bytes, old: bytes | None) -> None:
-        """Called before the key changes. Only its first change has the value that the view must show."""
-        if self._next is None or key < self._next or (self._end is not None and key >= self._end):
+    def keep_old(self, key: bytes, old: bytes | None) -> None:
+        """The table calls this before the key changes. `old` is None if the key is about to be created."""
+        is_passed = self._next is None or key < self._next
+        if is_passed or (self._end is not None and key >= self._end):
             return
         block = self._kept.locate(key)
-        if key not in block:
-            self._kept.store(block, key, None, old if old is not None else b"")
+        if key not in block:  # Only the first change has the value that the view must show.
+            self._kept.store(block, key, None, _ABSENT if old is None else old)
+
+
+def _overlaid(block: Block, overlay: Block, start: bytes, upper: bytes | None) -> Block:
+    """Returns the block with the overlay's values in [start, upper). It is a copy if there are any."""
+    changed = _within(overlay, start, upper)
+    if not changed:
+        return block
+    block = block.copy()
+    for key in changed:
+        if overlay[key] == _ABSENT:
+            block.pop(key, None)
+        else:
+            block[key] = overlay[key]
+    return block
 
 
 def _count_below(bound: bytes, block: Block) -> int:

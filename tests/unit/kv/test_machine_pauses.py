@@ -43,16 +43,16 @@ def filled(keys: int = KEYS) -> Machine:
 def test_each_snapshot_step_reads_at_most_one_page(monkeypatch: pytest.MonkeyPatch) -> None:
     machine, rng = filled(), random.Random(2)
     records_read: list[int] = []
-    segment = Table._segment
+    portion = Table._portion
 
     def counted(
         table: Table, block_index: int, start: bytes, end: bytes | None, overlay: Table | None
     ) -> tuple[Block, bool, bytes | None]:
-        result = segment(table, block_index, start, end, overlay)
+        result = portion(table, block_index, start, end, overlay)
         records_read.append(len(result[0]))
         return result
 
-    monkeypatch.setattr(Table, "_segment", counted)
+    monkeypatch.setattr(Table, "_portion", counted)
     image = machine.image()
     assert records_read == []
     written = read = 0
@@ -110,7 +110,7 @@ def test_the_keys_of_a_deleted_range_are_hidden_from_the_collector_at_once() -> 
 def test_a_view_copies_no_block_for_a_change_in_another() -> None:
     items, overlay = filled(1_000).items, Table()
     overlay.set(items.last_below(None), b"old")
-    block, entire, _ = items._segment(0, b"", None, overlay)
+    block, entire, _ = items._portion(0, b"", None, overlay)
     assert block is items.locate(b"")
     assert entire
 
