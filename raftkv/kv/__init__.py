@@ -10,13 +10,16 @@ Time comes with the entries. One thread does all the work, so a command's cost m
     machine.py       applies the log
     command.py       the format of log entries
     table.py         an ordered table, stored in small blocks
+    record.py        what is stored for one key
     columns.py       reads a field of a whole block of records at once
     changes.py       the changes of the entry or the transaction that is being applied
     history.py       recent changes, for watches and reads at past revisions
     bounds.py        which revisions can be read, and how they jump after a restore
     segment.py       a part of the history, and the index of its keys
     history_pages.py the history in a snapshot; `format_5.py` is the same for older releases
-    idempotency.py   stored outcomes, so that a retried write is applied once
+    past.py          reads a range at a past revision
+    idempotency.py   stored outcomes, so that a retried write is applied once; `results.py` encodes them
+    tokens.py        tokens, users and roles
     leases.py        keys that expire together
     objects.py       the objects in the store that hold values
     work.py          counts the keys that a transaction would visit

@@ -13,7 +13,10 @@ is replayed to any caller who repeats that exact request.
 A leader serves a known key from memory, without a log entry (`service/idempotency.py`). So a client that
 only sends retries is forgotten after 120 s, too.
 
-Five ordered tables hold everything, so that an image of the state machine includes it:
+A *fingerprint* identifies the request, so that a key which is reused for another request is rejected. A
+*session* is the number under which a client's outcomes are stored.
+
+Four ordered tables hold everything, so that an image of the state machine includes it:
 
     plain     key                          -> msgpack [queued_ms, fingerprint, result]
     clients   client                       -> session u64 | highest u64 | used_ms u64 | queued_ms u64
@@ -37,20 +40,17 @@ import re
 import struct
 from collections.abc import Generator
 from contextlib import closing
-from dataclasses import replace
-from functools import cache
 from typing import Any, Final, NamedTuple
 
 import msgspec
-from msgspec.structs import astuple
 
-from raftkv.kv.columns import Items
+from raftkv.kv.results import from_array, to_array
 from raftkv.kv.table import Table
-from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Item, Reference, Refused, Result
+from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Result
 
 KEEP_MS: Final = 120_000
 WINDOW: Final = 1_024  # four times the 256 that a client may have in flight
-STEPS_PER_COMMAND: Final = 4
+STEPS_PER_COMMAND: Final = 4  # of expiry; it must outpace what a command adds
 _RECORD_OVERHEAD_BYTES: Final = 200  # object headers and dict slots of an outcome and its queue entry
 _NEVER: Final = 1 << 66  # above any log time
 _SCANNED_AT_ONCE: Final = 1_000
@@ -82,14 +82,14 @@ class Known(NamedTuple):
 
 
 class Slot(NamedTuple):
-    """Where to store a new outcome: under a plain key (`n` is 0), or under a client's `n`, with its header.
+    """Where to store a new outcome. It carries the client's row, so that `keep` need not read it again.
 
     One is created for every keyed write, and a tuple costs a quarter of a dataclass.
     """
 
-    name: bytes
-    n: int = 0
-    session: int = -1  # -1 if the client has none yet
+    name: bytes  # the plain key, or the client
+    n: int | None = None  # the number of the client's request; None for a plain key
+    session: int | None = None  # None if the client has none yet
     highest: int = 0  # the highest `n` of the session
     queued_ms: int = 0  # the log time at which the client last entered the queue
 
@@ -116,15 +116,15 @@ class IdempotencyTable:
     def memory_bytes(self) -> int:
         """An estimate of the memory in use."""
         tables = (self.plain, self.clients, self.outcomes, self.queue)
-        return sum(table.bytes for table in tables) + _RECORD_OVERHEAD_BYTES * (
-            self.records + self.clients.count
-        )
+        overhead = _RECORD_OVERHEAD_BYTES * (self.records + self.clients.count)
+        return sum(table.bytes for table in tables) + overhead
 
     def lookup(self, key: bytes, fingerprint: bytes) -> Known | Slot:
         """Returns the result if the command must not run, or else the `Slot` for `keep`. Changes nothing."""
         known = self._lookup(key, fingerprint)
         if b"\0" in key and isinstance(known, Slot):
-            unowned = self._lookup(key.partition(b"\0")[2], fingerprint)
+            _, _, without_owner = key.partition(b"\0")
+            unowned = self._lookup(without_owner, fingerprint)
             if isinstance(unowned, Known) and unowned.replayed:
                 return unowned
         return known
@@ -141,28 +141,39 @@ class IdempotencyTable:
         session, highest, _, queued_ms = _CLIENT.unpack(header)
         if n > highest:
             return Slot(client, n, session, highest, queued_ms)
-        stored = self.outcomes.get(_OUTCOME_KEY.pack(session, n))
         lowest = highest - WINDOW + 1
-        if stored is None and n >= lowest:
+        if n < lowest:
+            return Known(IdempotencyExpired(lowest), replayed=False)
+        stored = self.outcomes.get(_OUTCOME_KEY.pack(session, n))
+        if stored is None:  # A later request of this client has overtaken it.
             return Slot(client, n, session, highest, queued_ms)
-        if stored is None or n < lowest:
-            return Known(IdempotencyExpired(lowest), False)
         return _replay(_decode(stored), fingerprint)
 
     def fingerprint(self, key: bytes) -> bytes | None:
-        stored, match = self.plain.get(key), _CLIENT_KEY.fullmatch(key)
-        if match is not None and (header := self.clients.get(match[1])) is not None:
-            session, *_ = _CLIENT.unpack(header)
-            stored = self.outcomes.get(_OUTCOME_KEY.pack(session, int(match[2])))
+        """Returns the fingerprint of the request whose outcome is stored under the key, if there is one."""
+        stored = self._row(key)
         return None if stored is None else _decode(stored)[_FINGERPRINT]
+
+    def _row(self, key: bytes) -> bytes | None:
+        match = _CLIENT_KEY.fullmatch(key)
+        if match is None:
+            return self.plain.get(key)
+        client, n = match.groups()
+        header = self.clients.get(client)
+        if header is None:
+            return None
+        session, *_ = _CLIENT.unpack(header)
+        return self.outcomes.get(_OUTCOME_KEY.pack(session, int(n)))
 
     def results_with_references(self) -> Generator[list[Result], None, None]:
         """Yields the results that may refer to values in the store, in batches. The table may change in
         between. Close the generator after use."""
         with closing(self.plain.view(b"", None)) as plain, closing(self.outcomes.view(b"", None)) as outcomes:
             for view in (plain, outcomes):
-                while rows := view.read(_SCANNED_AT_ONCE, _SCANNED_BYTES_MAX)[1]:
-                    yield [_loaded(_decode(row)[_RESULT]) for row in rows if _DIGEST_HEADER in row]
+                while not view.is_over:
+                    _, rows = view.read(_SCANNED_AT_ONCE, _SCANNED_BYTES_MAX)
+                    if rows:
+                        yield [from_array(_decode(row)[_RESULT]) for row in rows if _DIGEST_HEADER in row]
 
     def is_new(self, key: bytes) -> bool:
         """Whether it is a plain key, or the first one of its client."""
@@ -172,29 +183,38 @@ class IdempotencyTable:
     def find(self, key: bytes, fingerprint: bytes, now_ms: int) -> Known | Slot:
         """Like `lookup`, for a command from the log. Also records that its client is active."""
         known = self.lookup(key, fingerprint)
-        if isinstance(known, Known) and (match := _CLIENT_KEY.fullmatch(key)) is not None:
-            header = self.clients.get(match[1])
-            if header is not None:  # otherwise the outcome has no owner
-                session, highest, _, queued_ms = _CLIENT.unpack(header)
-                self.clients.set(match[1], _CLIENT.pack(session, highest, now_ms, queued_ms))
+        if isinstance(known, Known):  # For a new outcome, `keep` does this.
+            self._note_use(key, now_ms)
         return known
+
+    def _note_use(self, key: bytes, now_ms: int) -> None:
+        match = _CLIENT_KEY.fullmatch(key)
+        if match is None:
+            return
+        client, _ = match.groups()
+        header = self.clients.get(client)
+        if header is not None:  # otherwise the outcome has no owner
+            session, highest, _, queued_ms = _CLIENT.unpack(header)
+            self.clients.set(client, _CLIENT.pack(session, highest, now_ms, queued_ms))
 
     def keep(self, slot: Slot, fingerprint: bytes, result: Result, now_ms: int) -> None:
         """Stores a command's outcome at the `slot` that `find` has just returned."""
         name, n, session, highest, queued_ms = slot
-        if n == 0:
-            self.plain.set(name, _encode((now_ms, fingerprint, _stored(result))))
+        if n is None:
+            self.plain.set(name, _encode((now_ms, fingerprint, to_array(result))))
             self._enqueue(_PLAIN_TAG, name, now_ms)
             return
-        if session < 0:
+        if session is None:
             session, highest, queued_ms = self.sequence, n, now_ms
             self._enqueue(_CLIENT_TAG, _CLIENT_TAG + name, now_ms)
-        elif n > highest:
-            for passed in range(max(highest - WINDOW, 0) + 1, min(n - WINDOW, highest) + 1):
+        elif n > highest:  # The window moves up. However far `n` jumps, only the old window has outcomes.
+            lowest = max(highest - WINDOW, 0) + 1
+            last_passed = min(n - WINDOW, highest)
+            for passed in range(lowest, last_passed + 1):
                 self.outcomes.delete(_OUTCOME_KEY.pack(session, passed))
             highest = n
         self.clients.set(name, _CLIENT.pack(session, highest, now_ms, queued_ms))
-        self.outcomes.set(_OUTCOME_KEY.pack(session, n), _encode((fingerprint, _stored(result))))
+        self.outcomes.set(_OUTCOME_KEY.pack(session, n), _encode((fingerprint, to_array(result))))
 
     def expire(self, now_ms: int) -> None:
         """Expires a few entries at the head of the queue. Call this when `now_ms >= due_ms`."""
@@ -221,6 +241,7 @@ class IdempotencyTable:
             self.due_ms = 0  # The outcomes of a forgotten client need not wait.
 
     def _step(self, now_ms: int) -> None:
+        """Handles the head of the queue, which is due. It deletes at most one outcome."""
         head = self.queue.first()
         assert head is not None
         position, name = head
@@ -238,6 +259,7 @@ class IdempotencyTable:
                 self.queue.delete(position)
 
     def _expire_client(self, position: bytes, client: bytes, now_ms: int) -> None:
+        """Queues an active client again. An idle one is forgotten, and its entry then drops its outcomes."""
         session, highest, used_ms, _ = _CLIENT.unpack(self.clients.get(client) or b"")
         if now_ms < used_ms + KEEP_MS:
             self.queue.delete(position)
@@ -257,60 +279,5 @@ class IdempotencyTable:
 def _replay(outcome: list[Any], fingerprint: bytes) -> Known:
     *_, original, result = outcome
     if original != fingerprint:
-        return Known(IdempotencyMismatch(), False)
-    return Known(_loaded(result), True)
-
-
-# --- results as msgpack arrays ---------------------------------------------------------------------------
-#
-#     result = [tag, field*]
-#     item   = [key, value, content_type, create_revision, mod_revision, version, lease?, reference?]
-#
-# The last two are left out if they are not set, since older releases don't know them.
-# A tag is text and a key is bytes, so the first element tells these arrays from an array of several.
-
-
-def _stored(result: Result) -> list[Any]:
-    return [_tag_of(type(result)), *map(_plain, astuple(result))]
-
-
-def _plain(field: Any) -> Any:
-    if isinstance(field, tuple) or type(field) is Items:
-        return list(map(_plain, field))
-    if isinstance(field, Result):
-        return _stored(field)
-    if isinstance(field, Item):
-        known = (field.key, field.value, field.content_type)
-        revisions = (field.create_revision, field.mod_revision, field.version)
-        if field.reference is not None:
-            return (*known, *revisions, field.lease, field.reference)
-        return (*known, *revisions, field.lease) if field.lease else known + revisions
-    return field
-
-
-def _loaded(stored: Any) -> Any:
-    match stored:
-        case [str(tag), *fields]:
-            return _kind_of(tag)(*map(_loaded, fields))
-        case [bytes(), *_, list(reference)]:
-            return replace(Item(*stored[:-1]), reference=Reference(*reference))
-        case [bytes(), *_]:
-            return Item(*stored)
-        case [*several]:
-            return tuple(map(_loaded, several))
-        case _:
-            return stored
-
-
-@cache
-def _tag_of(kind: type[Result]) -> str:
-    tag = kind.__struct_config__.tag
-    assert isinstance(tag, str), f"{kind.__name__} is not a first outcome: only those are kept"
-    return tag
-
-
-@cache
-def _kind_of(tag: str) -> type[Result]:
-    kinds = [*Result.__subclasses__(), *Refused.__subclasses__()]
-    (match,) = (kind for kind in kinds if kind.__struct_config__.tag == tag)
-    return match
+        return Known(IdempotencyMismatch(), replayed=False)
+    return Known(from_array(result), replayed=True)
