@@ -12,9 +12,14 @@ All of it is replicated, and is stored in one small table:
     "compaction" -> msgpack [floor, log time] that a client last requested; from level 5 on
     "lasting" -> msgpack [the window for etcd's clients, whether it is in use]; from level 5 on
 
-A restore creates a new cluster from a state that may be older than what clients have seen. Its revisions
-therefore jump to a number that grows with the clock, faster than a cluster writes: see `adoption_point`. No
-revision or fencing token is reused, and a revision in the gap is recognized as rolled back.
+A restore creates a new cluster, which *adopts* a state that may be older than what clients have seen. Its
+revisions therefore jump to a number that grows with the clock, faster than a cluster writes. No revision or
+fencing token is reused, and a revision in the gap is recognized as rolled back.
+
+The target of the jump is a *point*, which stands for a thousand revisions. There are two scales:
+
+    long    a point for each ms since 1970       The revisions have 16 digits, which some clients round.
+    short   a point for each 10 ms since 2026    They stay below `LONG_REVISION`.
 """
 
 from __future__ import annotations
@@ -36,7 +41,7 @@ LONG_REVISION: Final = 10**14  # Lua's cjson, and so APISIX, rounds numbers from
 _SHORT: Final = "short"
 _EPOCH_MS = 1_767_225_600_000  # the start of 2026
 _POINT_MS = 10  # allows for 100,000 revisions per second, and reaches `LONG_REVISION` in 2057
-_COMPACTOR_MS = 86_400_000
+_COMPACTOR_MS = 86_400_000  # A client that has not compacted for a day is presumed to have stopped.
 _U64 = struct.Struct("<Q")
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -61,6 +66,16 @@ class ClockMark(NamedTuple):
 
     log_time_ms: int
     unix_ms: int
+
+
+class _Compaction(NamedTuple):
+    """The highest floor that a client has requested, and the log time of the last request."""
+
+    floor: int
+    log_time_ms: int
+
+
+_NEVER_COMPACTED: Final = _Compaction(floor=-1, log_time_ms=0)
 
 
 class Bounds:
@@ -100,6 +115,7 @@ class Bounds:
             self._set_window(window)
 
     def make_lasting(self) -> None:
+        """Switches to the window for etcd's clients, for good. Does nothing if none was set."""
         stored = self.bounds.get(_LASTING)
         if stored is not None:
             self.lasts = True
@@ -124,24 +140,27 @@ class Bounds:
             self.bounds.set(_CLUSTER, _SHORT.encode())
 
     def adoption_point(self, revision: int, clock_ms: int) -> int:
-        """Returns where a restored state continues, in thousands of revisions.
+        """Returns the point at which a restored state continues. `clock_ms` is the Unix time.
 
-        Releases up to 0.3.0 jumped to the Unix time in µs, and may have done so from this very state. So
-        that long scale applies unless the restore has ruled it out. If the new host's clock is behind the
-        state, it serves only to make several restores differ.
+        Releases up to 0.3.0 used the long scale, and may have restored this very state. So that scale applies
+        unless the restore has ruled that out (`allow_short_revisions`).
         """
         is_short = self.cluster == _SHORT and revision < LONG_REVISION
         epoch_ms, point_ms = (_EPOCH_MS, _POINT_MS) if is_short else (0, 1)
         known_ms = max((unix_ms for _, unix_ms in self.clock), default=0)
         reached = max((known_ms - epoch_ms) // point_ms, revision // _REVISIONS_PER_POINT + 1)
         now = (clock_ms - epoch_ms) // point_ms
-        return now if now >= reached else reached + _SKIPPED_POINTS + now % _SKIPPED_POINTS
+        if now >= reached:
+            return now
+        # This host's clock is behind the state, so it can't tell how far the old cluster got. Skip a wide
+        # margin, and use the clock only to make several restores differ.
+        return reached + _SKIPPED_POINTS + now % _SKIPPED_POINTS
 
     def adopt(self, cluster: str, revision: int, point: int) -> int:
         """Assigns the state to `cluster`, and returns the revision to continue from."""
         before = self.cluster
         self.bounds.set(_CLUSTER, cluster.encode())
-        if before in ("", cluster):
+        if before in ("", cluster):  # The state has had no other owner.
             return revision
         following = max(revision + 1, point * _REVISIONS_PER_POINT)
         self.gaps = (*(gap for gap in self.gaps if gap.after > self.floor), Gap(revision, following))
@@ -151,14 +170,12 @@ class Bounds:
     def note_compactor(self, revision: int, log_time_ms: int) -> None:
         """Records that a client has asked to compact up to `revision`, whether or not that was possible."""
         if self.level >= WITH_LASTING_HISTORY:
-            requested, _ = self._compaction()
-            self.bounds.set(_COMPACTION, _encode((max(revision, requested), log_time_ms)))
+            floor = max(revision, self._compaction().floor)
+            self.bounds.set(_COMPACTION, _encode(_Compaction(floor, log_time_ms)))
 
-    def _compaction(self) -> tuple[int, int]:
-        """Returns the highest floor that a client has requested, or -1, and the log time of the last
-        request."""
+    def _compaction(self) -> _Compaction:
         stored = self.bounds.get(_COMPACTION)
-        return (-1, 0) if stored is None else msgspec.msgpack.decode(stored, type=tuple[int, int])
+        return _NEVER_COMPACTED if stored is None else msgspec.msgpack.decode(stored, type=_Compaction)
 
     def compact(self, revision: int) -> None:
         """Removes the changes up to `revision`, which is not below the floor."""
@@ -168,9 +185,10 @@ class Bounds:
 
     def outran_compaction(self, log_time_ms: int) -> bool:
         """Whether a client compacts the history, but the window has cut it first. Such a client expects the
-        revisions after its last compaction to be there. One that has been silent for a day is forgotten."""
-        floor, time_ms = self._compaction()
-        return 0 <= floor < self.floor and log_time_ms - time_ms < _COMPACTOR_MS
+        revisions after its last compaction to be there."""
+        last = self._compaction()
+        has_compactor = last.floor >= 0 and log_time_ms - last.log_time_ms < _COMPACTOR_MS
+        return has_compactor and last.floor < self.floor
 
     @property
     def is_whole(self) -> bool:
@@ -182,7 +200,7 @@ class Bounds:
         return revision >= self.floor and not self._was_rolled_back(revision)
 
     def _was_rolled_back(self, revision: int) -> bool:
-        return any(last < revision < first for last, first in self.gaps)
+        return any(gap.before < revision < gap.after for gap in self.gaps)
 
     def unix_ms(self, log_time_ms: int) -> int:
         """Converts a log time to Unix time, by the clock of the leader at that time."""
@@ -194,18 +212,18 @@ class Bounds:
         return max(bisect_right(self.clock, log_time_ms, key=lambda mark: mark.log_time_ms) - 1, 0)
 
     def load_bounds(self) -> None:
-        """Call this after loading the table of bounds. Raises ValueError."""
+        """Decodes the attributes from the table, after it was loaded or copied. Raises ValueError."""
         floor, window, clock = map(self.bounds.get, (_FLOOR, _WINDOW, _CLOCK))
         if floor is None or window is None or clock is None:
             if self.bounds.count:
                 raise ValueError("the history's bounds are not complete")
             return
         try:
-            self.floor = _U64.unpack(floor)[0]
+            (self.floor,) = _U64.unpack(floor)
             self.window = Window(*msgspec.msgpack.decode(window, type=tuple[int, int, int]))
             self.clock = msgspec.msgpack.decode(clock, type=tuple[ClockMark, ...])
-            gaps, level = self.bounds.get(_GAPS), self.bounds.get(_LEVEL)
-            if (lasting := self.bounds.get(_LASTING)) is not None:
+            gaps, level, lasting = map(self.bounds.get, (_GAPS, _LEVEL, _LASTING))
+            if lasting is not None:
                 _, self.lasts = msgspec.msgpack.decode(lasting, type=tuple[Window, bool])
             if level is not None:
                 self.level, self.leases_since_ms = msgspec.msgpack.decode(level, type=tuple[int, int])

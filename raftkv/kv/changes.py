@@ -1,4 +1,8 @@
-"""The changes of the log entry or the transaction that is being applied, before they enter the history."""
+"""The changes of the log entry or the transaction that is being applied, before they enter the history.
+
+They come in two forms. A *single* is the change of one key. A *run* is a stretch of a deleted range, held as
+one tuple of keys and one of records, so that deleting a million keys does not create a million objects.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from raftkv.kv import record
 from raftkv.kv.columns import Heads
 from raftkv.kv.record import Key, Record
 
-DELETED: Final = b""
+DELETED: Final = b""  # in place of a change's new record
 
 # The fields of a `history.Change`. Every write makes one, and a plain tuple costs a tenth of a named one.
 Changed = tuple[int, Key, Record | None, Record]
@@ -36,7 +40,7 @@ class DeletedRun(NamedTuple):
 
 
 class Changes:
-    """Changes in the order in which they were made. A deleted range needs no object for each of its keys."""
+    """Singles and runs, in the order in which they were made."""
 
     __slots__ = ("runs", "singles")
 
@@ -63,16 +67,10 @@ class Changes:
     def net(self) -> Changes:
         """Returns one change for each key, from its first state to its last, in the place of its first
         change. A key that was created and deleted again has none."""
-        last = {key: new for _, key, _, new in self.singles}
-        if len(last) == len(self.singles) and not self.runs:
+        written = {key for _, key, _, _ in self.singles}
+        if len(written) == len(self.singles) and not self.runs:
             return self
-        # A key can be in two runs only if it was written in between, so other runs can stay whole.
-        pieces = [
-            list(piece.changes())
-            if isinstance(piece, DeletedRun) and not last.keys().isdisjoint(piece.keys)
-            else piece
-            for piece in self.pieces()
-        ]
+        pieces = list(self._pieces_with_singles_for(written))
         last = {key: new for piece in pieces if isinstance(piece, list) for _, key, _, new in piece}
         net = Changes()
         for piece in pieces:
@@ -80,10 +78,21 @@ class Changes:
                 net.add_run(piece)
                 continue
             for revision, key, old, _ in piece:
-                new = last.pop(key, None)
-                if new is not None and (old is not None or new != DELETED):
+                if key not in last:  # This is not the key's first change.
+                    continue
+                new = last.pop(key)
+                if old is not None or new != DELETED:
                     net.singles.append((revision, key, old, new))
         return net
+
+    def _pieces_with_singles_for(self, written: set[Key]) -> Iterator[list[Changed] | DeletedRun]:
+        """Like `pieces`, but a run that has one of these keys is broken into singles. The other runs have
+        nothing to merge: a key can be in two runs only if it was written in between."""
+        for piece in self.pieces():
+            if isinstance(piece, DeletedRun) and not written.isdisjoint(piece.keys):
+                yield list(piece.changes())
+            else:
+                yield piece
 
     def extend(self, later: Changes) -> None:
         for position, run in later.runs:
@@ -91,7 +100,7 @@ class Changes:
         self.singles += later.singles
 
     def lease_moves(self) -> list[tuple[Key, int, int]]:
-        """Returns the argument for `LeaseTable.move_all`."""
+        """Returns `(key, lease before, lease after)` for `LeaseTable.move_all`. 0 means no lease."""
         moves: list[tuple[Key, int, int]] = []
         for piece in self.pieces():
             if isinstance(piece, DeletedRun):
@@ -107,5 +116,5 @@ def is_gone(new: Record) -> bool:
 
 
 def lease_of(stored: Record | None) -> int:
-    """Returns 0 for a key that is absent or `DELETED`."""
+    """Returns the record's lease. It is 0 if there is none, or if the key is absent or `DELETED`."""
     return record.lease(stored) if stored else 0

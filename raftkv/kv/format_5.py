@@ -14,6 +14,7 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 
 from raftkv.kv import record
+from raftkv.kv.changes import is_gone
 from raftkv.kv.history import History
 from raftkv.kv.history_pages import NumberedChange
 from raftkv.kv.record import Key, Record
@@ -24,6 +25,7 @@ _RECORD = struct.Struct("<QII")
 
 
 def encode(changes: Iterable[NumberedChange], floor: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the pair for each change. An old record above `floor` is left out: an earlier change has it."""
     for revision, number, time, key, old, new in changes:
         if old is None or record.mod_revision(old) > floor:
             stored = _RECORD.pack(time, len(key), 0) + key + new
@@ -50,23 +52,24 @@ class Loader:
             heads = list(map(_RECORD.unpack_from, records))
         except struct.error as error:
             raise ValueError(f"the history contains a record that is not a change: {error}") from error
-        key_at, record_bytes_min = _RECORD.size, record.HEAD_BYTES
+        key_at = _RECORD.size
         copies = [stored[key_at : key_at + size] for stored, (_, size, _) in zip(records, heads, strict=True)]
         keys: list[Key] = []
         olds: list[Record | None] = []
         news: list[Record] = []
-        for stored, (_, key_length, old_length), copy, block in zip(
-            records, heads, copies, self._items.locate_many(copies), strict=True
-        ):
+        blocks = self._items.locate_many(copies)
+        for stored, head, copy, block in zip(records, heads, copies, blocks, strict=True):
+            _, key_length, old_length_plus_one = head
             at = key_at + key_length
-            key, old = self._last.pop(copy, None) or (copy, None)
-            if old_length:
-                old = stored[at : at + old_length - 1] if old_length > record_bytes_min else None
-                at += old_length - 1
-            new = stored[at:]
-            if (held := block.get(key)) == new:  # A record has its revision, so no change follows.
-                new = held
-            elif len(new) >= record_bytes_min:
+            key, old = self._last.pop(copy, (copy, None))
+            if old_length_plus_one:
+                old_length = old_length_plus_one - 1
+                old = stored[at : at + old_length] if old_length >= record.HEAD_BYTES else None
+                at += old_length
+            new, current = stored[at:], block.get(key)
+            if current == new:  # A record contains its revision, so this is the key's last change.
+                new = current
+            elif not is_gone(new):
                 self._last[key] = key, new
             keys.append(key)
             olds.append(old)

@@ -38,10 +38,13 @@ from raftkv.kv.segment import OVERHEAD_BYTES, Segment, size_of
 
 EXPIRED: Final = b"x"  # its lease ended
 
+# A segment is sealed when it reaches either limit. Readers take one segment in each step.
 SEGMENT_CHANGES: Final = 1_024
 SEGMENT_BYTES: Final = 1 << 20
 _SLACK: Final = 64  # A full window drops a 64th more than it must, so that most entries drop nothing.
 SEGMENTS_FREED_AT_ONCE: Final = 8  # That takes about 2 ms.
+_SEGMENTS_FREED_PER_SEAL: Final = 2  # A replay has no ticks, and must still free more than it adds.
+_ABOVE_ALL_REVISIONS: Final = 1 << 64
 
 
 class Change(NamedTuple):
@@ -74,18 +77,20 @@ class History(Bounds):
 
     def __init__(self, changes: list[bytes]) -> None:
         super().__init__(changes)
-        self.new = Changes()
-        self._cut = 0  # changes up to this revision are gone; `settle` raises it to `floor`
+        self.new = Changes()  # those of the entry that is being applied
+        # Oldest first. The last segment, the tail, takes new changes. All others are sealed and not empty.
+        self._segments: list[Segment] = [_empty_segment()]
+        # The changes up to this revision have left `_segments`. It equals `floor` between entries. A
+        # compaction raises only `floor`, and `settle` then catches up.
+        self._cut = 0
         self._count = 0  # this and `_bytes` are sums over `_segments`
         self._bytes = 0
-        self._tail_bytes = 0  # the last segment's share of `_bytes`
-        self._segments: list[Segment] = [
-            _empty_segment()
-        ]  # oldest first; all but the last are sealed and not empty
+        self._tail_bytes = 0  # the tail's share of `_bytes`
+
         # The rest is local to this node, and not part of the replicated state.
-        self.announced: int | None = None  # watchers have been notified up to this revision
+        self.announced: int | None = None  # Watchers know of this revision. With None, no overflow is kept.
         self.overflow: list[Segment] = []  # the changes after `_overflow_floor`, up to `floor`
-        self._overflow_floor = 0
+        self._overflow_floor = 0  # It has no meaning while `overflow` is empty.
         self.unsaved_writes = 0  # the single keys that changed since a snapshot was last loaded or begun
         self._dropped: list[Segment] = []  # no longer needed, but not freed yet
 
@@ -105,11 +110,17 @@ class History(Bounds):
         if self.window is None:
             self._note_floor(revision)
         self._set_window(window)
-        times = self._segments[-1].times or (self._segments[-2].times if len(self._segments) > 1 else ())
         # A mark that dates no change is replaced, so that elections in an idle cluster add none.
-        is_used = self.clock and times and times[-1] >= self.clock[-1].log_time_ms
-        kept = self.clock if is_used else self.clock[:-1]
-        self._set_clock((*kept, ClockMark(log_time_ms, time_ms)))
+        marks = self.clock
+        if marks and not self._has_change_since(marks[-1].log_time_ms):
+            marks = marks[:-1]
+        self._set_clock((*marks, ClockMark(log_time_ms, time_ms)))
+
+    def _has_change_since(self, log_time_ms: int) -> bool:
+        for segment in reversed(self._segments):
+            if segment.times:
+                return segment.times[-1] >= log_time_ms
+        return False
 
     def settle(self, log_time_ms: int) -> None:
         """Ends a log entry: adds its changes, and drops those that have left the window."""
@@ -141,6 +152,7 @@ class History(Bounds):
             self.append(revisions, repeat(log_time_ms, len(keys)), keys, olds, news)
 
     def _absorb_runs(self, log_time_ms: int) -> None:
+        """Adds the changes of an entry that has deleted a range. A long run becomes a segment as it is."""
         for piece in self.new.pieces():
             if not isinstance(piece, DeletedRun):
                 self._absorb(piece, log_time_ms)
@@ -181,7 +193,7 @@ class History(Bounds):
             self._segments[-1].seal(self._tail_bytes)
             self._segments.append(_empty_segment())
             self._tail_bytes = 0
-        del self._dropped[-2:]  # A replay has no ticks, and must still free more than it adds.
+        del self._dropped[-_SEGMENTS_FREED_PER_SEAL:]
 
     def _due(self, log_time_ms: int) -> int:
         """Returns the revision up to which changes must be dropped."""
@@ -190,11 +202,12 @@ class History(Bounds):
             return self.floor
         excess_changes = self._count - window.changes
         excess_bytes = self._bytes - window.bytes
-        keep_since_ms = -1
-        if first.times[0] < log_time_ms - window.age_ms:
-            keep_since_ms = log_time_ms - window.age_ms + window.age_ms // _SLACK
-        elif excess_changes <= 0 and excess_bytes <= 0:
+        oldest_ms = log_time_ms - window.age_ms
+        is_too_old = first.times[0] < oldest_ms
+        if not is_too_old and excess_changes <= 0 and excess_bytes <= 0:
             return self.floor
+        # Only a limit that is exceeded gets the slack.
+        keep_since_ms = oldest_ms + window.age_ms // _SLACK if is_too_old else 0
         if excess_changes > 0:
             excess_changes += window.changes // _SLACK
         if excess_bytes > 0:
@@ -202,12 +215,15 @@ class History(Bounds):
         return self._floor_that_drops(excess_changes, excess_bytes, keep_since_ms)
 
     def _floor_that_drops(self, changes: int, size: int, since: int) -> int:
-        """Returns the lowest floor that drops this many changes and bytes, and all before that log time."""
+        """Returns the lowest floor that drops at least `changes` changes, `size` bytes, and every change
+        before the log time `since`."""
         floor = self.floor
         for segment in self._segments:
             count = len(segment.keys)
             if segment.sealed and (changes >= count or size >= segment.bytes or segment.times[-1] < since):
-                floor, changes, size = segment.revisions[-1], changes - count, size - segment.bytes
+                floor = segment.revisions[-1]  # The whole segment goes, so its totals are enough.
+                changes -= count
+                size -= segment.bytes
                 continue
             for revision, time, key, old, new in zip(
                 segment.revisions, segment.times, segment.keys, segment.olds, segment.news, strict=True
@@ -220,6 +236,7 @@ class History(Bounds):
         return floor
 
     def _drop_to(self, floor: int) -> None:
+        """Drops the changes up to `floor`: first whole segments, and then the beginning of the next one."""
         self._note_overflow(floor)
         self._cut = floor
         segments = self._segments
@@ -246,6 +263,7 @@ class History(Bounds):
         if self.announced is None or floor <= self.announced:
             self.drop_overflow()
             return
+        # An earlier overflow is continued only if the watchers have yet to hear of it.
         if not self.overflow or self._cut <= self.announced:
             self.drop_overflow()
             self._overflow_floor = self._cut
@@ -261,7 +279,7 @@ class History(Bounds):
         self.overflow = []
 
     def _forget_clocks(self) -> None:
-        """Removes the clocks that no remaining change was stamped by."""
+        """Removes the clock marks that date only dropped changes."""
         times = self._segments[0].times
         passed = self._mark_at(times[0]) if times else 0
         if passed > 0:
@@ -286,8 +304,10 @@ class History(Bounds):
     def middle_revision(self) -> int:
         """Returns a revision whose compaction drops roughly half of the history, which must not be empty."""
         segments = [segment for segment in self._segments if segment.revisions]
-        revisions = segments[(len(segments) - 1) // 2].revisions
-        return revisions[-1 if len(segments) > 1 else len(revisions) // 2]
+        middle = segments[(len(segments) - 1) // 2]
+        if len(segments) > 1:
+            return middle.revisions[-1]
+        return middle.revisions[len(middle.revisions) // 2]
 
     def load_bounds(self) -> None:
         super().load_bounds()
@@ -314,7 +334,7 @@ class History(Bounds):
 
 
 def _after(segments: list[Segment], revision: int) -> Iterator[Segment]:
-    """Copies the unsealed segment, since later writes extend it."""
+    """Returns the changes after `revision`. An unsealed segment is copied, since later writes extend it."""
     later = segments[bisect_right(segments, revision, key=_last_revision) :]
     if not later:
         return iter(())
@@ -332,4 +352,4 @@ def _empty_segment() -> Segment:
 
 def _last_revision(segment: Segment) -> int:
     """An empty segment is the last one, so it counts as later than every revision."""
-    return segment.revisions[-1] if segment.revisions else 1 << 64
+    return segment.revisions[-1] if segment.revisions else _ABOVE_ALL_REVISIONS

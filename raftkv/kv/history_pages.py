@@ -24,7 +24,6 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import compress
-from operator import not_
 from typing import Final
 
 from raftkv.kv.columns import Heads
@@ -38,7 +37,8 @@ _ABSENT: Final = 0
 _PREVIOUS: Final = 1
 _IN_HISTORY: Final = b""  # in place of an item's record
 
-# Revision, number within the revision, log time, key, old record, new record.
+# Revision, number within the revision, log time, key, old record, new record. The tuple is plain, because a
+# snapshot makes one for each change, on the event loop.
 NumberedChange = tuple[int, int, int, Key, Record | None, Record]
 
 
@@ -75,9 +75,9 @@ class ItemsView:
 
     def read(self, count: int, bytes_max: int | None = None) -> tuple[list[bytes], list[bytes]]:
         keys, records = self._items.read(count, bytes_max)
-        floor, revisions = self._floor, Heads(records).column("mod_revision")
-        stored = [_IN_HISTORY if at > floor else each for each, at in zip(records, revisions, strict=True)]
-        left_out = list(compress(records, map(not_, stored)))
+        are_shared = [revision > self._floor for revision in Heads(records).column("mod_revision")]
+        stored = [_IN_HISTORY if shared else each for each, shared in zip(records, are_shared, strict=True)]
+        left_out = list(compress(records, are_shared))
         self._left_out.count += len(left_out)
         self._left_out.bytes += sum(map(len, left_out))
         self._left_out.ids += sum(map(id, left_out))
@@ -132,7 +132,7 @@ def encode(changes: Iterable[NumberedChange], floor: int, supplied: Tally) -> It
     """Yields the pair for each change, and keeps `supplied` up to date: see `Sharing`."""
     pack = _POSITION.pack
     for revision, number, time, key, old, new in changes:
-        if len(new) >= HEAD_BYTES:
+        if len(new) >= HEAD_BYTES:  # `not is_gone(new)`, without the call
             supplied.count += 1
             supplied.bytes += len(new)
             supplied.ids += id(new)
@@ -151,23 +151,28 @@ def decode(positions: Sequence[bytes], records: Sequence[bytes]) -> Iterator[Num
     """Reverses `encode`, except that an old record which is not repeated becomes None."""
     for position, stored in zip(positions, records, strict=True):
         revision, time, number, old_length = _POSITION.unpack_from(position)
-        new_at = 0 if old_length == _PREVIOUS else old_length
-        yield revision, number, time, position[_POSITION.size :], stored[:new_at] or None, stored[new_at:]
+        key = position[_POSITION.size :]
+        if old_length in (_ABSENT, _PREVIOUS):
+            yield revision, number, time, key, None, stored
+        else:
+            yield revision, number, time, key, stored[:old_length], stored[old_length:]
 
 
 class Loader:
     """Loads the items, and then replays the changes onto them. Every method raises ValueError for pages that
     contradict each other.
 
-    While an item waits for its record, its key stands in for it. A dict has no other way to hand out its key
-    object, which the history should share: a copy of each would take a seventh more memory.
+    An item whose record was left out gets its own key as a placeholder value. Looking it up thus returns the
+    table's key object, which a dict has no other way to hand out. The history shares that object, because a
+    copy of each key would take a seventh more memory.
     """
 
     def __init__(self, items: Table, history: History) -> None:
         self._items = items
         self._history = history
         self._missing = 0  # the records that were left out, less those that were supplied so far
-        self._doomed: dict[Key, Record] = {}  # the keys that are not items, so a later change removes them
+        # The current records of the keys that are not among the items. A later change must delete each.
+        self._doomed: dict[Key, Record] = {}
 
     def add_items(self, keys: Sequence[Key], records: Sequence[Record]) -> None:
         self._items.extend(keys, records, placeholders=True)
@@ -185,15 +190,18 @@ class Loader:
     def _replay(
         self, keys: list[Key], old_lengths: Sequence[int], records: Sequence[bytes]
     ) -> tuple[list[Key], list[Record | None], list[Record]]:
-        """Gives each key its new record. Returns the columns of the changes."""
+        """Gives each key its new record. Returns the keys, old records and new records for the history.
+
+        A load spends more time in this loop than anywhere else, so its steps are not functions of their own.
+        """
         olds: list[Record | None] = [None] * len(keys)
         news = list(records)
         doomed = self._doomed
         count = size = 0  # the records that these changes supply, less those that they replace
         for at, block in enumerate(self._items.locate_many(keys)):
             key, old_length, new = keys[at], old_lengths[at], news[at]
-            held = block.get(key)
-            if held is None:
+            held = block.get(key)  # the record from the key's previous change, or else the placeholder
+            if held is None:  # The key is not an item, so `doomed` takes the place of its block.
                 block, held = doomed, doomed.pop(key, key)
             if old_length == _PREVIOUS:
                 olds[at] = held
@@ -207,7 +215,7 @@ class Loader:
                         raise ValueError(f"a change in the history has an old record of {old_length} bytes")
                     olds[at] = new[:old_length]
                     new = news[at] = new[old_length:]
-            if len(new) >= HEAD_BYTES:
+            if len(new) >= HEAD_BYTES:  # `not is_gone(new)`
                 block[key] = new
                 count, size = count + 1, size + len(new)
             elif block is not doomed:

@@ -8,13 +8,24 @@
   conditions and deletions of missing keys get none.
 - A command's cost depends only on the keys that it touches. `raft/long_entries.py` handles those with many.
 - `state_hash` covers every change ever made, so that nodes can compare their data.
+
+A command takes three steps:
+
+1. `apply` returns the stored outcome if the command is a retry. Otherwise it runs the operation.
+2. The operation changes keys through `store`, `remove` and `remove_range`. They update the items at once,
+   and collect the changes. Within `atomically`, the changes also serve as an undo log.
+3. When the log entry is over, `_seal` adds all its changes to the history and to the state hash at once.
+
+Nobody tells the machine that an entry is over. It seals the entry when the next one begins, or when `history`
+or `state_hash` is read. So an operation must not read those two, and uses `open_history` instead.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Generator, Iterable, Sequence
-from typing import Protocol
+from os.path import commonprefix
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -52,7 +63,16 @@ class Command(Protocol):
     @property
     def idempotency(self) -> Keyed | None: ...
     def apply(self, machine: Machine, revision: int) -> Result: ...
-    def needs(self, machine: Machine) -> Sequence[Reference]: ...
+    def needs(self, machine: Machine) -> Sequence[Reference]:
+        """Returns the values in the store without which the command cannot be applied."""
+
+
+class _KnownHolder(NamedTuple):
+    """A result of `Machine.holder`, which is valid while the machine stays at `revision`."""
+
+    lock: Key
+    revision: int
+    token: int
 
 
 class Machine:
@@ -61,8 +81,8 @@ class Machine:
     __slots__ = (
         "_changes",
         "_hashes",
-        "_holder_cache",
         "_idempotency",
+        "_known_holder",
         "_own_leases",
         "_undo",
         "applied_index",
@@ -78,23 +98,29 @@ class Machine:
     )
 
     def __init__(self, state_hash: Hash = GENESIS) -> None:
+        # The replicated state. Anyone may read the public parts, but only commands change them. Each part
+        # reports its changes to the hash chain.
         self._hashes = HashChain(state_hash)
-        self.items = Table(self._hashes.changes)
+        self.items = Table(self._hashes.changes)  # from key to record
         self._idempotency = IdempotencyTable(self._hashes.changes)
-        self.tokens = TokenTable(self._hashes.changes)  # read only: commands change them
-        self.leases = LeaseTable(self._hashes.changes)  # also read only
-        self.objects = ObjectTable(self._hashes.changes)  # also read only
-        self.attached: dict[bytes, Value] = {}  # cold values by digest, while `WithValues` is applied
-        self._own_leases: list[int] = []  # made for keys in this transaction
-        # Unlike `history`, it may lack the current entry's changes.
-        self.open_history = History(self._hashes.changes)
-        self._changes: list[Changed] | None = None  # `History.new.singles`, once a history is kept
-        self._undo: Changes | None = None  # while a transaction runs
-        self._holder_cache = (b"", -1, 0)  # caches `holder`: (lock, revision, holder)
+        self.tokens = TokenTable(self._hashes.changes)
+        self.leases = LeaseTable(self._hashes.changes)
+        self.objects = ObjectTable(self._hashes.changes)
+        self.open_history = History(self._hashes.changes)  # Unlike `history`, it may lack the last entry.
         self.revision = 0  # of the latest write
         self.log_time_ms = 0  # the highest among the applied commands
         self.applied_index = 0  # While an entry is being applied, this is already its index.
-        self.frozen = False  # a thread is applying the next entry to a copy (`raft/long_entries.py`)
+
+        # The entry that is being applied. `_changes` is a shortcut to `open_history.new.singles`, and None
+        # while no history is kept.
+        self._changes: list[Changed] | None = None
+        self._undo: Changes | None = None  # the changes of the running transaction; None outside of one
+        self._own_leases: list[int] = []  # what `own_lease` has created in that transaction
+        self.attached: dict[bytes, Value] = {}  # cold values by digest, while `WithValues` is applied
+
+        # These are local to the node.
+        self._known_holder: _KnownHolder | None = None
+        self.frozen = False  # A thread is applying the next entry to a copy (`raft/long_entries.py`).
 
     def outcome(self, keyed: Keyed) -> Applied | None:
         """Returns the result for this key if the command must not run again, or else None. Only committed
@@ -107,18 +133,16 @@ class Machine:
         """Returns the fingerprint of the request whose outcome is stored under this idempotency key."""
         return self._idempotency.fingerprint(key)
 
-    # --- state -------------------------------------------------------------------------------------
-
     @property
     def level(self) -> int:
-        """The protocol level that the log has announced (`BeginTerm`), or 0 below level 5.
+        """The protocol level that the log has announced (`BeginTerm`). It is 0 in a cluster whose level is
+        too low for such announcements. `levels.py` names what each level changes.
 
-        From level 5 on, transactions and leases may have any number of keys, and leases count in log time.
         Entries before the announcement are applied by the old rules, as the releases that wrote them did."""
         return self.open_history.level
 
     def lease_end_ms(self, lease: Lease) -> int:
-        """Returns the log time before which the lease must not expire. Only for level 5 and above."""
+        """Returns the log time before which the lease must not expire. It needs `WITH_LOGGED_LEASES`."""
         return max(lease.renewed_ms, self.open_history.leases_since_ms) + lease.ttl_ms
 
     @property
@@ -159,8 +183,6 @@ class Machine:
         """See `IdempotencyTable.results_with_references`."""
         return self._idempotency.results_with_references()
 
-    # --- reading -----------------------------------------------------------------------------------
-
     def lookup(self, key: Key) -> Record | None:
         """Returns the key's raw record, for the functions of `kv.record`. This is the cheapest read."""
         return self.items.get(key)
@@ -181,11 +203,9 @@ class Machine:
         keys, records, _ = self.items.read(start, end, limit, bytes_max)
         return Page(Section.ITEMS, keys, records)
 
-    # --- the past ----------------------------------------------------------------------------------
-
     @property
     def history(self) -> History:
-        """Read it between entries. `window` is None if no history is kept yet."""
+        """The changes up to `applied_index`. Read it only between entries, because it seals the entry."""
         if self._hashes.changes:
             self._seal()
         return self.open_history
@@ -193,8 +213,6 @@ class Machine:
     def view(self, start: Key, end: Key | None) -> TableView:
         """Returns a point-in-time view of the items in [start, end). The caller must close it."""
         return self.items.view(start, end)
-
-    # --- images and loading ------------------------------------------------------------------------
 
     def state(self) -> MachineState:
         return MachineState(
@@ -213,7 +231,8 @@ class Machine:
     def image(self, layout: Layout = Layout.REPEATED) -> Image:
         """Returns a point-in-time image of the whole state. Taking it is cheap; the caller must close it."""
         state = self.state()  # this comes first, because it completes the history
-        history, sharing = self.open_history, None
+        history = self.open_history
+        sharing: Sharing | None = None
         views: dict[Section, View] = {
             section: table.view(raw=True) for section, table in self._sections() if table is not self.items
         }
@@ -274,7 +293,7 @@ class Machine:
         self.advance(self.applied_index)
         clone = Machine(self._hashes.hash)
         for (section, table), (_, original) in zip(clone._sections(), self._sections(), strict=True):
-            if section is not Section.HISTORY_BOUNDS:
+            if section is not Section.HISTORY_BOUNDS:  # The history copies that table itself.
                 table.copy_from(original)
         clone.open_history.copy_from(self.open_history)
         clone._changes = None if self._changes is None else clone.open_history.new.singles
@@ -303,6 +322,7 @@ class Machine:
         self.open_history.clear()
 
     def _sections(self) -> list[tuple[Section, Table]]:
+        """Returns every table of the state, with its section in a snapshot."""
         idempotency = self._idempotency
         return [
             (Section.ITEMS, self.items),
@@ -317,8 +337,6 @@ class Machine:
             (Section.OBJECTS, self.objects.table),
         ]
 
-    # --- applying ----------------------------------------------------------------------------------
-
     def advance(self, index: int) -> None:
         """Records that an entry without commands, such as a no-op or a membership, was applied."""
         if self._hashes.changes:
@@ -326,7 +344,11 @@ class Machine:
         self.applied_index = index
 
     def apply(self, index: int, log_time_ms: int, command: Command) -> Applied:
-        """Applies one command of the entry at `index`; commands of one entry share index and time."""
+        """Applies one command of the entry at `index`; commands of one entry share index and time.
+
+        The machine does no I/O. So a command that needs a value from the store has no effect, and its result
+        is `Cold`. That outcome is not stored, so the command can be proposed again with the value attached.
+        """
         if index != self.applied_index:
             if self._hashes.changes:
                 self._seal()
@@ -357,8 +379,6 @@ class Machine:
                 self.objects.release(self.open_history.new)
             self.open_history.settle(self.log_time_ms)
         self._hashes.seal(self.applied_index, self.revision, self.log_time_ms)
-
-    # --- what operations do to the state ------------------------------------------------------------
 
     def value(self, stored: Record) -> Value:
         """Returns a record's value. If it is in the store, the command must have named it in `needs`."""
@@ -418,13 +438,8 @@ class Machine:
         return runs
 
     def add_lease(self, lease: int, ttl_ms: int, *, own: bool = False) -> None:
-        self.leases.add(
-            lease,
-            ttl_ms,
-            self.applied_index,
-            self.log_time_ms if self.level >= WITH_LOGGED_LEASES else None,
-            own=own,
-        )
+        renewed_ms = self.log_time_ms if self.level >= WITH_LOGGED_LEASES else None
+        self.leases.add(lease, ttl_ms, self.applied_index, renewed_ms, own=own)
 
     def own_lease(self, ttl_ms: int) -> int:
         """Creates a lease for a single key, which ends with that key."""
@@ -438,18 +453,18 @@ class Machine:
         """Returns the fencing token of the lock's holder: the lowest create revision among the leased keys
         with the prefix `lock`. Returns 0 if there is none, or if the prefix has too many keys to scan.
         """
-        known, revision, holder = self._holder_cache
-        if known == lock and revision == self.revision:  # as when several rejected writes follow each other
-            return holder
+        known = self._known_holder
+        if known is not None and known.lock == lock and known.revision == self.revision:
+            return known.token  # as when several rejected writes follow each other
         _, records, _ = self.items.read(lock, prefix_end(lock), LOCK_KEYS_MAX + 1)
         revisions = (record.create_revision(row) for row in records if record.lease(row))
         holder = 0 if len(records) > LOCK_KEYS_MAX else min(revisions, default=0)
-        self._holder_cache = lock, self.revision, holder
+        self._known_holder = _KnownHolder(lock, self.revision, holder)
         return holder
 
     def keep_history(self, window: Window, time_ms: int) -> None:
         """Starts keeping a history. If already started, updates the window and the leader's clock."""
-        self.revision = self.revision or 1
+        self.revision = max(self.revision, 1)  # An empty store is at revision 1, as in etcd.
         self.open_history.begin(self.revision, window, self.log_time_ms, time_ms)
         self._changes = self.open_history.new.singles
 
@@ -493,17 +508,15 @@ def beginning(start: Key, end: Key | None) -> Key:
     """Returns a prefix that is common to every key in [start, end)."""
     if end is None:
         return b""
-    if end == start + b"\0":
+    if end == start + b"\0":  # the range of a single key
         return start
     common_length = len(end)
     if prefix_end(start[:common_length]) == end:  # the rest of a prefix's range, such as its next page
+        # No byte is above 0xff, so the keys from `start` on share these bytes too.
         while start[common_length : common_length + 1] == b"\xff":
             common_length += 1
         return start[:common_length]
-    common_length = 0
-    while start[common_length : common_length + 1] == end[common_length : common_length + 1] != b"":
-        common_length += 1
-    return start[:common_length]
+    return commonprefix([start, end])  # noqa: RUF071 (these are keys, not paths)
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

@@ -69,6 +69,7 @@ class Past:
         yield from self._scan_history()
 
     def _scan_current(self) -> Iterator[None]:
+        """Collects the items that have not changed since the revision."""
         following: Key | None = self._start
         while following is not None and self.items.count < self._rows:
             self._note_changes()
@@ -85,6 +86,7 @@ class Past:
         self._cut()
 
     def _scan_history(self) -> Iterator[None]:
+        """Collects the records of that revision which have been overwritten or deleted since."""
         self._note_changes()  # later changes only replace records that were found already
         while self._changes:
             segment = self._changes.popleft()
@@ -98,7 +100,9 @@ class Past:
         self._cut()
 
     def _add(self, key: Key, stored: Record) -> None:
-        if self._fold is not None and (prefix := self._fold(key)) is not None:
+        """Keys arrive in any order, so this one may displace the key that stood for its prefix so far."""
+        prefix = None if self._fold is None else self._fold(key)
+        if prefix is not None:
             first = self._first_keys.get(prefix, key)
             if first < key:
                 return

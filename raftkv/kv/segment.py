@@ -5,13 +5,17 @@ times      8120    8121    8121    8121            log time, in ms
 keys       a       b       a       b
 olds       None    None    r57     r58             the record before; None: the key was absent
 news       r57     r58     r58     DELETED         the record after; DELETED or EXPIRED: the key is gone
+
+In columns, a change takes five words of memory, and no object of its own. The changes are in order of
+revision, but readers ask for a range of keys. So a segment that is sealed, and thus final, sorts its keys
+when it is first searched. Writes never pay for that index.
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Final
 
@@ -60,6 +64,7 @@ class Segment:
 
     @classmethod
     def of_run(cls, run: DeletedRun, log_time_ms: int) -> Segment:
+        """Returns a sealed segment for deleted keys. They ascend, so they are their own index."""
         count = len(run.keys)
         revisions, times = array("Q", [run.revision]) * count, array("Q", [log_time_ms]) * count
         segment = cls(revisions, times, run.keys, run.olds, (DELETED,) * count)
@@ -73,6 +78,7 @@ class Segment:
         return self._sorted_keys is self.keys
 
     def seal(self, size_bytes: int) -> None:
+        """Makes the segment final. The caller has counted its `size` while filling it."""
         self.keys = untracked(tuple(self.keys))
         self.olds = untracked(tuple(self.olds))
         self.news = untracked(tuple(self.news))
@@ -92,7 +98,9 @@ class Segment:
         if not self.sealed:
             return [at for at, key in enumerate(self.keys) if key >= start and (end is None or key < end)]
         first, stop = self._span(start, end)
-        return range(stop) if stop - first == len(self.keys) else sorted(self._order[first:stop])
+        if stop - first == len(self.keys):
+            return range(len(self.keys))
+        return sorted(self._order[first:stop])
 
     def growth(self, start: Key, end: Key | None) -> int:
         """Returns how many keys the changes have created in the range, less those that they have removed."""
@@ -105,8 +113,12 @@ class Segment:
             self._growth = array("i", accumulate(self._growths(self._order), initial=0))
         return self._growth[stop] - self._growth[first]
 
-    def _growths(self, positions: Iterable[int]) -> list[int]:
-        return [(self.olds[at] is None) - is_gone(self.news[at]) for at in positions]
+    def _growths(self, positions: Iterable[int]) -> Iterator[int]:
+        """Yields by how much each of these changes has altered the number of keys."""
+        for at in positions:
+            before = 0 if self.olds[at] is None else 1
+            after = 0 if is_gone(self.news[at]) else 1
+            yield after - before
 
     def _span(self, start: Key, end: Key | None) -> tuple[int, int]:
         """Returns where the range begins and ends among the sorted keys."""
@@ -115,6 +127,7 @@ class Segment:
         return first, len(keys) if end is None else bisect_left(keys, end, first)
 
     def _sort(self) -> Sequence[Key]:
+        """Builds the index, and returns the sorted keys."""
         key_at = list(self.keys).__getitem__  # A tuple's method is slower.
         self._order = array("I", sorted(range(len(self.keys)), key=key_at))
         self._sorted_keys = untracked(tuple(map(key_at, self._order)))
@@ -136,5 +149,7 @@ class Segment:
 
 
 def size_of(keys: Sequence[Key], olds: Sequence[Record | None], news: Sequence[Record]) -> int:
+    """Returns what the changes count towards the history's window. All releases must agree on this, because
+    it decides when the floor rises."""
     records = sum(map(len, filter(None, olds))) + sum(map(len, news))
     return sum(map(len, keys)) + records + OVERHEAD_BYTES * len(keys)
