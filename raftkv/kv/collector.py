@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 # A young collection costs about 20 ns per object, so 0.2 ms for this many. By then most requests have
 # finished, so the total cost is lower than with CPython's 700 (2,000 from 3.12 on).
 YOUNG_OBJECTS = 10_000
-_MIDDLE_PER_FULL = 10
+_YOUNG_PER_MIDDLE = _MIDDLE_PER_FULL = 10  # collections of one generation for each of the next
 KEYS_FREED_AT_ONCE = 200_000  # That takes up to 20 ms.
 _KEYS_FREED_PER_STEP = 2_000
 
@@ -49,8 +49,9 @@ def release(parts: list[Any], keys: int) -> None:
     it. So a thread empties a long list in steps. A finalizer may call this: unlike `threading`, `_thread`
     takes no lock that the interrupted code could hold."""
     if keys > KEYS_FREED_AT_ONCE:
+        parts_per_step = max(1, len(parts) * _KEYS_FREED_PER_STEP // keys)
         with suppress(RuntimeError):  # Without a thread, as at exit, the list is freed at once.
-            _thread.start_new_thread(_empty, (parts, max(1, len(parts) * _KEYS_FREED_PER_STEP // keys)))
+            _thread.start_new_thread(_empty, (parts, parts_per_step))
 
 
 def _empty(parts: list[Any], step: int) -> None:
@@ -62,4 +63,4 @@ def freeze_startup_objects() -> None:
     """Call this once, after all objects that live as long as the process have been created."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(YOUNG_OBJECTS, 10, _MIDDLE_PER_FULL)
+    gc.set_threshold(YOUNG_OBJECTS, _YOUNG_PER_MIDDLE, _MIDDLE_PER_FULL)

@@ -26,7 +26,8 @@ _ROWS_PER_CALL: Final = 128  # There is a cached `Struct` for each number up to 
 
 
 class Heads:
-    """The heads of some records, side by side in one buffer."""
+    """The heads of some records, as rows of equal length in one buffer. Read as an array of numbers, the
+    buffer has the same field at a fixed stride, so one slice extracts it from all records."""
 
     __slots__ = ("_rows",)
 
@@ -39,7 +40,9 @@ class Heads:
         self._rows = b"".join([_cutter(len(part)).pack(*part) for part in parts])
 
     def column(self, field: Field) -> array[int]:
-        numbers = array("Q", self._rows)[FIELDS.index(field) :: _ROW_BYTES // 8]
+        """Returns the field of each record, in the order of the records."""
+        words = array("Q", self._rows)
+        numbers = words[FIELDS.index(field) :: _ROW_BYTES // words.itemsize]
         if sys.byteorder == "big":
             numbers.byteswap()
         return numbers
@@ -47,7 +50,8 @@ class Heads:
     @property
     def are_plain(self) -> bool:
         """Whether no record has a content type, a lease or a reference."""
-        return not any(array("I", self._rows)[_EXTRAS_AT // 4 :: _ROW_BYTES // 4])
+        words = array("I", self._rows)
+        return not any(words[_EXTRAS_AT // words.itemsize :: _ROW_BYTES // words.itemsize])
 
 
 class Items(Sequence[Item]):
@@ -94,17 +98,19 @@ class Items(Sequence[Item]):
             return 0
         if Heads(self.records).are_plain:
             return sum(map(len, self.records)) - record.HEAD_BYTES * len(self)
-        return sum(
-            record.value_length(stored)
-            for stored in self.records
-            if (reference := record.reference(stored)) is None or not reference.large
-        )
+        return sum(record.value_length(stored) for stored in self.records if not _is_large(stored))
 
     def _item(self, key: Key, stored: Record) -> Item:
         return record.item(key, record.without_value(stored) if self.keys_only else stored)
 
 
+def _is_large(stored: Record) -> bool:
+    reference = record.reference(stored)
+    return reference is not None and reference.large
+
+
 @cache
 def _cutter(count: int) -> struct.Struct:
-    """Packing bytes into a field that is too short keeps their beginning."""
+    """Returns a `Struct` that packs `count` records into their rows. It cuts off the rest of each record,
+    because packing bytes into a field that is too short keeps their beginning."""
     return struct.Struct(f"{record.HEAD_BYTES}s{_ROW_BYTES - record.HEAD_BYTES}x" * count)

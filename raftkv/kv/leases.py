@@ -14,9 +14,10 @@ to live, and is deleted with its last key.
 from __future__ import annotations
 
 import struct
+import sys
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
-from itertools import takewhile
+from os.path import commonprefix
 from typing import Final, NamedTuple
 
 from raftkv.kv.table import Table
@@ -30,6 +31,8 @@ _LEASE = struct.Struct("<QQIB")
 _RENEWED = struct.Struct("<Q")
 _NO_WAITER = b"k"  # A table's values must not be empty.
 _NUMBER_BITS = 20  # A generated id is a log index, followed by a number of this width.
+_IDS_END = 1 << 64  # above every id
+_READ_AT_ONCE = 1_000
 
 
 class Lease(NamedTuple):
@@ -45,18 +48,19 @@ def is_id(lease: int) -> bool:
     """Whether the number is a valid lease id. The log may contain invalid ones, and they must not raise: an
     exception in `apply` would stop every node, and again after each restart.
     """
-    return 0 < lease < 1 << 64
+    return 0 < lease < _IDS_END
 
 
 class LeaseTable:
-    """`news` tells the timers what has changed since they last cleared it: (id, remaining time in ms) for
-    each lease that was granted or renewed, and (id, 0) for each that has ended."""
+    """The two tables of the module docstring. A lease's count of keys equals its number of rows in `keys`."""
 
     __slots__ = ("_drawn", "keys", "leases", "news")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         self.leases = Table(changes)
         self.keys = Table(changes)
+        # What has changed since this node's timers last cleared the list: (id, remaining time in ms) for each
+        # lease that was granted or renewed, and (id, 0) for each that has ended.
         self.news: list[tuple[int, int]] = []
         self._drawn = (0, 0)  # (log index, number) of the last generated id
 
@@ -73,7 +77,7 @@ class LeaseTable:
     def __iter__(self) -> Iterator[Lease]:
         """Yields the leases in order of id."""
         after = 0
-        while leases := self.after(after, 1_000):
+        while leases := self.after(after, _READ_AT_ONCE):
             yield from leases
             after = leases[-1].id
 
@@ -82,7 +86,7 @@ class LeaseTable:
         ids, records, _ = self.leases.read(_ID.pack(lease) + b"\0", None, count)
         return list(map(_lease, ids, records))
 
-    def keys_of(self, lease: int, limit: int = 1 << 62) -> list[bytes]:
+    def keys_of(self, lease: int, limit: int = sys.maxsize) -> list[bytes]:
         """Returns the lease's keys in order."""
         rows, _, _ = self.keys.read(*_key_range(lease), limit)
         return [row[_ID.size :] for row in rows]
@@ -91,17 +95,19 @@ class LeaseTable:
         """Yields the lease's keys in batches, as of the first step. The caller must close the generator."""
         with closing(self.keys.view(*_key_range(lease))) as view:
             while not view.is_over:
-                yield [row[_ID.size :] for row in view.read(count)[0]]
+                rows, _ = view.read(count)
+                yield [row[_ID.size :] for row in rows]
 
     def common_prefix(self, lease: int) -> bytes:
         """Returns what all keys of the lease begin with. It must have at least one."""
         (first,) = self.keys_of(lease, 1)
-        last = self.keys.last_below(_key_range(lease)[1])
-        pairs = zip(first, last[_ID.size :], strict=False)
-        return bytes(byte for byte, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
+        _, end = _key_range(lease)
+        last = self.keys.last_below(end)[_ID.size :]
+        return commonprefix([first, last])  # noqa: RUF071 (these are keys, not paths)
 
     def draw(self, index: int) -> int:
-        """Generates an id that no lease has ever had. One entry never creates a million leases."""
+        """Generates an id for a lease of the entry at `index`. No id is generated twice, because an entry
+        creates fewer leases than `_NUMBER_BITS` can count. Ids that clients have taken are skipped."""
         last_index, last_number = self._drawn
         number = last_number + 1 if last_index == index else 0
         while self.get((index << _NUMBER_BITS) + number) is not None:
@@ -110,7 +116,7 @@ class LeaseTable:
         return (index << _NUMBER_BITS) + number
 
     def add(self, lease: int, ttl_ms: int, index: int, now_ms: int | None, *, own: bool = False) -> None:
-        """`now_ms` is the log time, or None below level 5."""
+        """Creates a lease without keys. `now_ms` is the log time, or None below `WITH_LOGGED_LEASES`."""
         ttl_ms = max(0, ttl_ms)  # a log may hold any number, as with ids
         renewed = b"" if now_ms is None else _RENEWED.pack(now_ms)
         self.leases.set(_ID.pack(lease), _LEASE.pack(ttl_ms, index, 0, own) + renewed)
@@ -122,7 +128,8 @@ class LeaseTable:
         if encoded is None:
             return 0
         self.leases.set(_ID.pack(lease), encoded[: _LEASE.size] + _RENEWED.pack(now_ms))
-        ttl_ms: int = _LEASE.unpack_from(encoded)[0]
+        ttl_ms: int
+        ttl_ms, _, _, _ = _LEASE.unpack_from(encoded)
         self.news.append((lease, ttl_ms))
         return ttl_ms
 
@@ -135,16 +142,14 @@ class LeaseTable:
         self.keys.set(_ID.pack(lease) + key, waiter or _NO_WAITER)
 
     def with_locks(self) -> list[int]:
-        """Returns the leases that hold a lock or wait for one. A lock's key ends with a slash and its lease's
-        id in hexadecimal, which etcd's clients print as a signed number. This reads every leased key."""
+        """Returns the leases that hold a lock or wait for one, in order. This reads every leased key."""
         rows, _, _ = self.keys.read(b"", None, self.keys.count)
-        ids = ((_ID.unpack_from(row)[0], row) for row in rows)
-        locked = (
-            lease
-            for lease, row in ids
-            if row.endswith((b"/%x" % lease, b"/%x" % (lease - (1 << 64))), _ID.size)
-        )
-        return list(dict.fromkeys(locked))
+        locked = set()
+        for row in rows:
+            (lease,) = _ID.unpack_from(row)
+            if _is_lock_key(row[_ID.size :], lease):
+                locked.add(lease)
+        return sorted(locked)
 
     def remove(self, lease: int) -> None:
         """The lease must have no keys."""
@@ -184,15 +189,23 @@ class LeaseTable:
         encoded = self.leases.get(prefix) or b""
         ttl_ms, granted, keys, own = _LEASE.unpack_from(encoded)
         self.leases.set(prefix, _LEASE.pack(ttl_ms, granted, keys + delta, own) + encoded[_LEASE.size :])
-        return bool(keys + delta or not own)
+        return keys + delta > 0 or not own
+
+
+def _is_lock_key(key: bytes, lease: int) -> bool:
+    """A lock's key ends with a slash and its lease's id in hexadecimal. etcd's clients print that id as a
+    signed number."""
+    return key.endswith((b"/%x" % lease, b"/%x" % (lease - _IDS_END)))
 
 
 def _key_range(lease: int) -> tuple[bytes, bytes | None]:
     """Returns the lease's range in the table of keys."""
-    return _ID.pack(lease), _ID.pack(lease + 1) if lease + 1 < 1 << 64 else None
+    end = _ID.pack(lease + 1) if lease + 1 < _IDS_END else None
+    return _ID.pack(lease), end
 
 
 def _lease(prefix: bytes, encoded: bytes) -> Lease:
     ttl_ms, granted, keys, own = _LEASE.unpack_from(encoded)
     renewed_ms = int.from_bytes(encoded[_LEASE.size :], "little")
-    return Lease(_ID.unpack(prefix)[0], ttl_ms, granted, keys, bool(own), renewed_ms)
+    (lease,) = _ID.unpack(prefix)
+    return Lease(lease, ttl_ms, granted, keys, bool(own), renewed_ms)

@@ -10,6 +10,10 @@ Objects never change. The log assigns their numbers, and never reuses one. Each 
 An object that is never used goes from reserved to retired. So every object that may be written is in this
 table, and no listing of the store decides what is garbage.
 
+The table also has what each member has announced about itself. Its *hold* keeps the objects of a past log
+index from being deleted while it reads them. Its *nominee* is the store that it was started with, to which
+the cluster may move (`values/move.py`). Its *marks* are the sizes of data at which its memory gets tight.
+
     table   "found" member               -> the id of the store that the member has found at its nominee
             "hold" member                -> msgpack [index, until_ms]
             "mirror" member              -> msgpack of the member's `--mirror`; "" if it has dropped it
@@ -25,13 +29,13 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from raftkv.kv import record
-from raftkv.kv.record import Key, Record
+from raftkv.kv.changes import Changed, is_gone
 from raftkv.kv.table import Table
 
 # While draining, values move back into memory, and no new object can be reserved.
@@ -50,7 +54,7 @@ class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
     number: int
     state: State
     size: int
-    live: int = 0
+    live: int = 0  # the part of `size` that keys refer to
     revision: int = 0  # the last revision that removed a reference to it
     first_index: int = 0  # the log entry that made it live; 0 if it was never used
     retired_index: int = 0  # the log entry that retired it; 0 if it was never used
@@ -69,9 +73,17 @@ class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.state == "retired" and self.time_ms <= retired_by_ms and unneeded
 
 
+class _Hold(NamedTuple):
+    """A reader needs the objects of the state at `log_index`, until the log time `until_ms`."""
+
+    log_index: int
+    until_ms: int
+
+
 _encode = msgspec.msgpack.Encoder().encode
+_decode_hold = msgspec.msgpack.Decoder(_Hold).decode
 _decode_object = msgspec.msgpack.Decoder(StoredObject).decode
-_decode_pair = msgspec.msgpack.Decoder(tuple[int, int]).decode
+_decode_marks = msgspec.msgpack.Decoder(tuple[int, int]).decode
 _decode_retention = msgspec.msgpack.Decoder(tuple[float, int]).decode
 _decode_mode = msgspec.msgpack.Decoder(Mode).decode
 
@@ -83,8 +95,9 @@ class ObjectTable:
 
     def __init__(self, changes: list[bytes]) -> None:
         self.table = Table(changes)
+        # The rest is derived from the table, and `load` computes it again.
         self.mode: Mode = "off"
-        self.count = 0
+        self.count = 0  # of objects, in any state
         self.stored_bytes = 0  # the size of all objects that are past their reservation
         self.live_bytes = 0
         self.large_count = 0  # the number of large values that keys refer to
@@ -105,19 +118,22 @@ class ObjectTable:
         return None if stored is None else _decode_object(stored)
 
     def has_forgotten(self, number: int) -> bool:
+        """Whether the number has been used up, and its object is no longer in the table."""
         return 0 < number < self.next_number and self.get(number) is None
 
     def marks(self, member: str) -> tuple[int, int] | None:
         """Returns the sizes of data from which the member needs values to move, and writes to slow down."""
         stored = self.table.get(_NODE + member.encode())
-        return None if stored is None else _decode_pair(stored)
+        return None if stored is None else _decode_marks(stored)
 
     def nominee(self, member: str) -> str | None:
         stored = self.table.get(_NOMINEE + member.encode())
         return None if stored is None else stored.decode()
 
     def found_store(self, member: str) -> str:
-        return (self.table.get(_FOUND + member.encode()) or b"").decode()
+        """Returns the id of the store that the member has found at its nominee, or "" for none."""
+        stored = self.table.get(_FOUND + member.encode())
+        return "" if stored is None else stored.decode()
 
     def mirror(self, member: str) -> str:
         stored = self.table.get(_MIRROR + member.encode())
@@ -137,12 +153,13 @@ class ObjectTable:
 
     def held_index(self, log_time_ms: int) -> int | None:
         """Returns the lowest log index whose objects a reader still needs, or None if there is none."""
-        return min((index for _, index, until_ms in self._holds() if until_ms > log_time_ms), default=None)
+        holds = self._holds().values()
+        return min((hold.log_index for hold in holds if hold.until_ms > log_time_ms), default=None)
 
-    def _holds(self) -> list[tuple[bytes, int, int]]:
-        """Returns (key, index, until_ms) for each hold. The keys of the mirrors sort directly after them."""
+    def _holds(self) -> dict[bytes, _Hold]:
+        """Returns the holds by their keys in the table. The keys of the mirrors sort directly after them."""
         keys, rows, _ = self.table.read(_HOLD, _MIRROR, self.table.count)
-        return [(key, *_decode_pair(row)) for key, row in zip(keys, rows, strict=True)]
+        return dict(zip(keys, map(_decode_hold, rows), strict=True))
 
     def load(self) -> None:
         """Recomputes the mode and the totals after the table was filled. Raises ValueError."""
@@ -159,8 +176,6 @@ class ObjectTable:
         self.mode, self.count, self.large_count = other.mode, other.count, other.large_count
         self.stored_bytes, self.live_bytes = other.stored_bytes, other.live_bytes
         self.retired_index = other.retired_index
-
-    # --- applying the log --------------------------------------------------------------------------
 
     def set_mode(self, mode: Mode) -> None:
         self.mode = mode
@@ -197,7 +212,9 @@ class ObjectTable:
     def reservation(self, number: int, log_time_ms: int) -> StoredObject | None:
         """Returns the object if it is reserved and the reservation has not expired."""
         stored = self.get(number)
-        return stored if stored and stored.state == "reserved" and log_time_ms < stored.time_ms else None
+        if stored is None or stored.state != "reserved":
+            return None
+        return stored if log_time_ms < stored.time_ms else None
 
     def set(self, new: StoredObject) -> None:
         if (old := self.get(new.number)) is not None:
@@ -211,12 +228,12 @@ class ObjectTable:
 
     def hold(self, member: str, index: int, until_ms: int, log_time_ms: int) -> None:
         """Replaces the member's hold, and drops those that have expired."""
-        for key, _, expires_ms in self._holds():
-            if expires_ms <= log_time_ms:
+        for key, hold in self._holds().items():
+            if hold.until_ms <= log_time_ms:
                 self.table.delete(key)
-        self.table.set(_HOLD + member.encode(), _encode((index, until_ms)))
+        self.table.set(_HOLD + member.encode(), _encode(_Hold(index, until_ms)))
 
-    def release(self, changes: Iterable[tuple[int, Key, Record | None, Record]]) -> None:
+    def release(self, changes: Iterable[Changed]) -> None:
         """Subtracts the references that these changes have removed from their objects' live bytes."""
         freed: dict[int, tuple[int, int]] = {}  # by object: the bytes, and the last revision that freed any
         for revision, _, old, new in changes:
@@ -224,14 +241,15 @@ class ObjectTable:
                 continue
             reference = record.reference(old)
             assert reference is not None
-            if len(new) < record.HEAD_BYTES or record.reference(new) != reference:
+            if is_gone(new) or record.reference(new) != reference:
                 size, _ = freed.get(reference.object, (0, 0))
                 freed[reference.object] = size + reference.length, revision
         for number, (size, revision) in freed.items():
             self.subtract(number, size, revision)
 
     def subtract(self, number: int, size: int, revision: int = 0) -> None:
-        """`revision` is that of the change that keeps the old reference in the history, if there is one."""
+        """Takes `size` off the object's live bytes. If the history keeps the old reference, `revision` is
+        that of its change, and the object stays live until the floor has reached it."""
         if (stored := self.get(number)) is not None:
             self.set(replace(stored, live=stored.live - size, revision=max(stored.revision, revision)))
 
@@ -241,5 +259,6 @@ class ObjectTable:
         if stored.state != "reserved":
             self.stored_bytes += sign * stored.size
             self.live_bytes += sign * stored.live
-            self.large_count += sign * (stored.large and stored.live > 0)
+            if stored.large and stored.live > 0:
+                self.large_count += sign
             self.retired_index = max(self.retired_index, stored.retired_index)

@@ -29,8 +29,11 @@ _HEAD = struct.Struct("<QQQI")
 _REVISION = struct.Struct("<Q")
 _REFERENCE = struct.Struct("<QQQ32s?")
 _LEASE_END = HEAD_BYTES + _REVISION.size
+_MOD_REVISION_AT, _VERSION_AT = 8, 16
+# The flags in `content_type_length`. A length below `_IN_STORE` has neither.
 _LEASED = 1 << 31
 _IN_STORE = 1 << 30
+_LENGTH_MASK = _IN_STORE - 1
 # Both flags are in the last byte of the head, where they can be tested without unpacking it.
 _FLAGS_AT = HEAD_BYTES - 1
 _LEASED_BIT = _LEASED >> 24
@@ -75,12 +78,12 @@ def create_revision(record: Record) -> int:
 
 
 def mod_revision(record: Record) -> int:
-    revision: int = _unpack_revision(record, 8)[0]
+    revision: int = _unpack_revision(record, _MOD_REVISION_AT)[0]
     return revision
 
 
 def version(record: Record) -> int:
-    count: int = _unpack_revision(record, 16)[0]
+    count: int = _unpack_revision(record, _VERSION_AT)[0]
     return count
 
 
@@ -102,7 +105,8 @@ def _tail_at(length: int) -> int:
     """Returns the offset of the value or the reference. `length` is the head's last field, with its flags."""
     if length < _IN_STORE:
         return HEAD_BYTES + length
-    return (_LEASE_END if length & _LEASED else HEAD_BYTES) + length % _IN_STORE
+    content_type_at = _LEASE_END if length & _LEASED else HEAD_BYTES
+    return content_type_at + (length & _LENGTH_MASK)
 
 
 def _value_at(length: int) -> int:
@@ -145,10 +149,13 @@ def replaced(record: Record, mod_revision: int, value: bytes) -> Record:
     """Returns the record's next version, with the same create revision, content type and lease."""
     create_revision, _, version, length = unpack_head(record)
     head = _pack_head(create_revision, mod_revision, version + 1, length & ~_IN_STORE)
-    return head + record[HEAD_BYTES : _tail_at(length)] + value if length else head + value
+    if not length:  # It has neither a content type nor a lease.
+        return head + value
+    return head + record[HEAD_BYTES : _tail_at(length)] + value
 
 
 def item(key: bytes, record: Record) -> Item:
+    """Decodes the record. If its value is in the store, the item has a reference and an empty value."""
     create_revision, mod_revision, version, length = unpack_head(record)
     if not length:
         return Item(key, record[HEAD_BYTES:], DEFAULT_CONTENT_TYPE, create_revision, mod_revision, version)
@@ -158,9 +165,6 @@ def item(key: bytes, record: Record) -> Item:
     if length & _IN_STORE:
         return Item(key, b"", kind, create_revision, mod_revision, version, lease(record), reference(record))
     return Item(key, record[end:], kind, create_revision, mod_revision, version, lease(record))
-
-
-# --- values in the store -------------------------------------------------------------------------------
 
 
 def is_reference(record: Record) -> bool:
@@ -202,6 +206,7 @@ def with_value(record: Record, value: bytes) -> Record:
 
 
 def _with_tail(record: Record, flag: int, tail: bytes) -> Record:
+    """Replaces the value or the reference. `flag` is `_IN_STORE` if `tail` is a reference, and else 0."""
     create_revision, mod_revision, version, length = unpack_head(record)
     head = _pack_head(create_revision, mod_revision, version, length & ~_IN_STORE | flag)
     if length == _IN_STORE:  # It has neither a content type nor a lease.

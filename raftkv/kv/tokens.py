@@ -30,7 +30,7 @@ BUILT_IN: Final = (*PREFIX_ROLES, OPERATOR)
 ENDS_WITH_MAKER: Final = "+"  # a suffix of `created_by`; older releases only display it
 TOKENS_MAX: Final = 1_000  # a constant, because all replicas must enforce the same limit
 ROLES_MAX: Final = 100
-RECORDS_MAX: Final = TOKENS_MAX + ROLES_MAX + 1
+RECORDS_MAX: Final = TOKENS_MAX + ROLES_MAX + 1  # The last one is the `AuthState`.
 GRANTS_MAX: Final = 32
 PERMISSIONS_MAX: Final = 256  # per role
 ROOT: Final = "root"  # the user that `auth enable` needs, and the role that makes a user an administrator
@@ -153,17 +153,18 @@ class IdentityToken(Token, frozen=True, array_like=True, gc=False):
 
 
 class User(Token, frozen=True, array_like=True, gc=False):
-    """A token whose secret is derived from a password with `password_cost` (`access/secret.py`). Its name is
-    unique among users. `bcrypt` is etcd's hash of the password, and `hash` is empty until a user from etcd
-    has signed in. Both are empty while no password is accepted, which `no_password` makes permanent.
+    """A token whose secret is derived from a password (`access/secret.py`). Its name is unique among users.
 
-    `roles` is sorted, and takes the place of `grants`: etcd's clients may call a role "admin" or "read", and
-    that must not mean the built-in one."""
+    A user who was imported from etcd has only `bcrypt`, and gets a `hash` at the first sign-in. If both are
+    empty, no password is accepted.
+    """
 
+    # The sorted names of the roles. They take the place of `grants`, because etcd's clients may call a role
+    # "admin" or "read", and that must not mean the built-in one.
     roles: tuple[str, ...] = ()
-    password_cost: tuple[int, int, int] = (0, 0, 0)
-    no_password: bool = False
-    bcrypt: bytes = b""
+    password_cost: tuple[int, int, int] = (0, 0, 0)  # scrypt's (n, r, p) for deriving the secret
+    no_password: bool = False  # The user can never be given a password.
+    bcrypt: bytes = b""  # etcd's hash of the password
 
     def with_password_of(self, other: User) -> User:
         names = ("salt", "hash", "cost", "password_cost", "bcrypt")
@@ -183,15 +184,20 @@ _decode_range_role = msgspec.msgpack.Decoder(RangeRole).decode
 _decode_state = msgspec.msgpack.Decoder(AuthState).decode
 
 
-def _token(record: bytes) -> Token:
+def _field_count(record: bytes) -> int:
     """Records have no tag, so the number of fields tells their type. msgpack has that number in the low four
     bits of a short array's first byte."""
-    return _decode_by_length.get(record[0] & 0x0F, _decode)(record)
+    return record[0] & 0x0F
+
+
+def _token(record: bytes) -> Token:
+    decode = _decode_by_length.get(_field_count(record), _decode)
+    return decode(record)
 
 
 def _role(record: bytes) -> Role:
-    has_ranges = record[0] & 0x0F > len(Role.__struct_fields__)
-    return (_decode_range_role if has_ranges else _decode_role)(record)
+    has_ranges = _field_count(record) > len(Role.__struct_fields__)
+    return _decode_range_role(record) if has_ranges else _decode_role(record)
 
 
 class TokenTable:
@@ -203,7 +209,7 @@ class TokenTable:
         self.table = Table(changes)
         self.version = 0
         self._enabled = False
-        self._enabled_version = -1  # the `version` at which `_enabled` was read
+        self._enabled_version: int | None = None  # the `version` at which `_enabled` was last read
 
     @property
     def state(self) -> AuthState:
@@ -271,8 +277,7 @@ class TokenTable:
             for name, token in zip(names, self, strict=True):
                 if token.id.encode() != name:
                     raise ValueError(f"the record of token {name!r} is that of {token.id!r}")
-            assert self.roles is not None  # reads them all
-            assert self.state is not None
+            _ = self.roles, self.state  # Reading them decodes their records.
         except msgspec.MsgspecError as error:
             raise ValueError(f"a record of a token can't be read: {error}") from error
 

@@ -31,10 +31,10 @@ def visited_keys(transaction: Transaction, copy: Machine, limit: int) -> int:
     return keys
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class _Outcome:
-    holds: bool = False
-    keys: int = 0  # up to the end of the block that decided it
+    holds: bool
+    keys: int  # those that were compared, up to the end of the block that decided the result
 
 
 class _Comparisons:
@@ -48,7 +48,9 @@ class _Comparisons:
         self._known: dict[RangeCompare, _Outcome] = {}
 
     def chosen_steps(self, transaction: Transaction) -> Iterator[Step]:
+        """Yields the operations that would run, including those of nested transactions."""
         ranges = transaction.ranges if isinstance(transaction, RangeTransaction) else ()
+        # The method of the base class compares only the single keys, which leaves the ranges to be counted.
         succeeded = Transaction.holds(transaction, self._machine) and all(map(self._holds, ranges))
         for step in transaction.success if succeeded else transaction.failure:
             if isinstance(step, Transaction):
@@ -61,12 +63,18 @@ class _Comparisons:
             return False
         outcome = self._known.get(compare)
         if outcome is None:
-            outcome = self._known[compare] = _Outcome()
-            outcome.holds = compare.holds(self._counted(compare, outcome), self._machine, self._extremes)
+            outcome = self._known[compare] = self._evaluate(compare)
         self.keys += compare.weighted(outcome.keys)
         return outcome.holds
 
-    def _counted(self, compare: RangeCompare, outcome: _Outcome) -> Iterator[Block]:
-        for block in self._machine.items.blocks(compare.start, compare.end):
-            outcome.keys += len(block)
-            yield block
+    def _evaluate(self, compare: RangeCompare) -> _Outcome:
+        keys = 0
+
+        def counted_blocks() -> Iterator[Block]:
+            nonlocal keys
+            for block in self._machine.items.blocks(compare.start, compare.end):
+                keys += len(block)
+                yield block
+
+        holds = compare.holds(counted_blocks(), self._machine, self._extremes)
+        return _Outcome(holds, keys)
