@@ -64,6 +64,7 @@ _COMPRESSION_LEVEL: Final = 1  # compression competes with the event loop for th
 _SPREAD: Final = 0x9E3779B1  # 2**32 divided by the golden ratio; odd
 
 _PAGE_HEAD = struct.Struct("<BI")
+_LENGTH_BYTES: Final = 4  # of each key's and each record's length in a page
 _SECTIONS = frozenset(Section)
 SNAPSHOT_ID: Final = re.compile(
     r"[0-9]{16,20}-[0-9]{8,20}-r[0-9]{1,20}-[0-9]{8}T[0-9]{6}\.[0-9]{3}Z-[0-9A-Za-z_]{0,8}", re.ASCII
@@ -126,9 +127,6 @@ _decode_json = msgspec.json.Decoder(Manifest).decode
 _decode_format = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-# --- names ---------------------------------------------------------------------------------------------
-
-
 def snapshot_id(*, index: int, term: int, revision: int, time_ms: int, cluster: str) -> str:
     time = datetime.fromtimestamp(time_ms // 1000, UTC).strftime("%Y%m%dT%H%M%S")
     name = f"{index:016d}-{term:08d}-r{revision}-{time}.{time_ms % 1000:03d}Z-{cluster[:8]}"
@@ -150,7 +148,8 @@ def term_of(snapshot: str) -> int:
 
 def cluster_of(snapshot: str) -> str:
     """Returns the beginning of the cluster's id in a snapshot's id, or "" if the text is not such an id."""
-    return snapshot.rpartition("-")[2] if is_snapshot_id(snapshot) else ""
+    *_, cluster = snapshot.split("-")
+    return cluster if is_snapshot_id(snapshot) else ""
 
 
 def time_of(snapshot: str) -> int:
@@ -181,10 +180,8 @@ def snapshot_of_file(name: str) -> str | None:
 
 def number_of_chunk(name: str) -> int | None:
     """Returns the chunk's number in a name that `snapshot_of_file` knows; None for a manifest's."""
-    return int(name.split(".")[-2]) if name.endswith(".chunk") else None
-
-
-# --- manifest ------------------------------------------------------------------------------------------
+    *_, number, suffix = name.split(".")
+    return int(number) if suffix == "chunk" else None
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
@@ -199,6 +196,7 @@ def decode_manifest(data: bytes) -> Manifest:
     if digest != hashlib.sha256(text).hexdigest().encode() + b"\n":
         raise SnapshotDamaged("the manifest doesn't match the checksum at its end")
     try:
+        # The format is read first, because the other fields of a newer one may not fit `Manifest`.
         written = msgspec.json.decode(_decode_format(text)["format"], type=int)
         if written not in FORMATS:
             raise SnapshotTooNew(
@@ -226,9 +224,6 @@ def _check(manifest: Manifest) -> None:
         raise SnapshotDamaged("the manifest's chunks don't add up to its size")
 
 
-# --- chunks --------------------------------------------------------------------------------------------
-
-
 def compress(raw: bytes) -> bytes:
     return zstandard.ZstdCompressor(level=_COMPRESSION_LEVEL, write_content_size=True).compress(raw)
 
@@ -254,18 +249,17 @@ def check_chunk(chunk: Chunk, data: bytes) -> None:
 
 
 def chunk_ends(page: Page, average_bytes: int) -> list[int]:
-    """Returns the positions in the page at which a chunk ends. The probability for a record is its share of
-    an average chunk, so chunks have that size on average, whatever the records' sizes. The multiplication
-    spreads keys that differ in only a few digits."""
+    """Returns the positions in the page at which a chunk ends.
+
+    A chunk ends after a record if the 32-bit hash of its key is below a threshold. The threshold grows with
+    the record's size, so chunks have `average_bytes` on average, whatever the records' sizes. The
+    multiplication spreads the hashes of keys that differ in only a few digits."""
     share = (1 << 32) // average_bytes
     return [
         number
         for number, (key, record) in enumerate(zip(page.keys, page.records, strict=True), 1)
         if (crc32(key) * _SPREAD & 0xFFFFFFFF) < (len(key) + len(record)) * share
     ]
-
-
-# --- pages ---------------------------------------------------------------------------------------------
 
 
 def encode_page(page: Page) -> bytes:
@@ -293,10 +287,12 @@ def decode_pages(raw: bytes) -> Iterator[Page]:
                 "release wrote it, or it is damaged"
             )
         at += _PAGE_HEAD.size
-        if count < 1 or count > (len(raw) - at) // 8:
+        record_lengths_at = at + _LENGTH_BYTES * count
+        keys_at = record_lengths_at + _LENGTH_BYTES * count
+        if count < 1 or keys_at > len(raw):
             raise ValueError(f"a page at byte {at} claims {count} records")
-        keys, at_records = _slices(raw, at, at + 8 * count, count)
-        records, at = _slices(raw, at + 4 * count, at_records, count)
+        keys, records_at = _slices(raw, at, keys_at, count)
+        records, at = _slices(raw, record_lengths_at, records_at, count)
         yield Page(Section(section), keys, records)
 
 
@@ -309,7 +305,7 @@ def _lengths(parts: Sequence[bytes]) -> bytes:
 
 def _slices(raw: bytes, lengths_at: int, data_at: int, count: int) -> tuple[list[bytes], int]:
     """Cuts the data by a column of `count` lengths. Returns the parts, and the offset after the last one."""
-    lengths = array("I", raw[lengths_at : lengths_at + 4 * count])
+    lengths = array("I", raw[lengths_at : lengths_at + _LENGTH_BYTES * count])
     if sys.byteorder == "big":
         lengths.byteswap()
     end = data_at + sum(lengths)

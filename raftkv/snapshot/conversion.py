@@ -1,5 +1,8 @@
 """Converts a snapshot from format 6 to format 5, for the downloads of older clients. Every function blocks.
 
+In format 6, the items leave out the records that they share with the history (`kv/history_pages.py`). The
+conversion fills those in, and encodes the history in the older way. All other pages stay as they are.
+
 A node has no room for a second copy of its state, in memory or on disk. So the snapshot is converted once to
 compute the manifest, and each chunk again when it is requested. Only the shared records stay in memory.
 
@@ -38,17 +41,24 @@ _CUTTING: Final = 0  # No writer has this, so nobody compares the hash with that
 
 
 class _Place(NamedTuple):
+    """Identifies a converted page. Places compare in the order of their pages."""
+
     chunk: int  # of the original
     page: int  # among those that this chunk is converted to
 
 
 class _Span(NamedTuple):
+    """The consecutive pages that make up a converted chunk."""
+
     start: _Place
     pages: int
 
 
 class Conversion:
-    """The constructor and `chunk` raise SnapshotMissing and SnapshotDamaged. Threads may share it."""
+    """A snapshot as it would be in format 5: its `manifest`, and each `chunk` on request.
+
+    The constructor and `chunk` raise SnapshotMissing and SnapshotDamaged. Threads may share a conversion.
+    """
 
     def __init__(self, store: Reader, original: Manifest) -> None:
         self._store = store
@@ -103,7 +113,10 @@ class Conversion:
         start, number, size = _Place(0, 0), 0, 0
         pages: list[bytes] = []
         for place, page in self._converted(start):
-            if number < place.chunk or (number < count - 1 and size >= share * (number + 1)):
+            is_behind = number < place.chunk
+            is_last = number == count - 1
+            has_its_share = size >= share * (number + 1)  # `size` includes the earlier chunks.
+            if is_behind or (has_its_share and not is_last):
                 yield start, pages
                 start, number, pages = place, number + 1, []
             pages.append(page)
@@ -111,15 +124,18 @@ class Conversion:
         yield start, pages
 
     def _converted(self, start: _Place) -> Iterator[tuple[_Place, bytes]]:
+        """Yields the converted pages from `start` on, encoded."""
         for number in range(start.chunk, len(self._original.chunks)):
             pages = (part for page in self._stored(number) for part in self._convert(page))
             for at, page in enumerate(pages):
-                if (place := _Place(number, at)) >= start:
+                place = _Place(number, at)
+                if place >= start:
                     yield place, encode_page(page)
 
     def _convert(self, page: Page) -> Iterator[Page]:
         if page.section is Section.HISTORY:
-            # The old records that `decode` yields are to be stored, and none is above this floor.
+            # `decode` yields only old records that must be stored. With the snapshot's revision as the floor,
+            # `encode` leaves none of them out.
             pairs = format_5.encode(history_pages.decode(page.keys, page.records), self._original.revision)
             yield Page(page.section, *zip(*pairs, strict=True))
         elif page.section is Section.ITEMS and not all(page.records):

@@ -23,7 +23,7 @@ from raftkv.journal.disk import Disk, OsDisk, Volume
 from raftkv.journal.reserve import DiskWithReserve
 from raftkv.snapshot import codec
 from raftkv.snapshot.codec import Manifest, chunk_name, manifest_name
-from raftkv.snapshot.encrypted import EncryptedDisk
+from raftkv.snapshot.encrypted import UNFINISHED, EncryptedDisk
 from raftkv.snapshot.store import damaged
 
 
@@ -48,8 +48,10 @@ class DirectoryStore:
         """`make_room` is called when the disk is full: see `Reserve`."""
         self._disk = EncryptedDisk(DiskWithReserve(disk, make_room), keys)
         self._clock = clock
-        self._received: dict[str, set[int]] = {}  # the synced chunks of the snapshot that was offered last
-        self._held: tuple[str, ...] = ()  # replaced, never changed in place: another thread reads it
+        self._offered: str | None = None  # the snapshot that `receive` was last called for
+        self._received: set[int] = set()  # the chunks of that snapshot which this process has synced
+        # The snapshots under `hold`, once for each holder. It is a tuple, because another thread reads it.
+        self._held: tuple[str, ...] = ()
         self._remove_unfinished()
 
     @classmethod
@@ -65,8 +67,6 @@ class DirectoryStore:
     def location(self, name: str) -> str:
         return f"{self._disk.directory}/{name}"
 
-    # --- writing -----------------------------------------------------------------------------------
-
     def begin(self, snapshot: str) -> DirectoryPublication:
         if manifest_name(snapshot) in self._disk.names():
             raise FileExistsError(f"there is a snapshot {snapshot} in {self._disk.directory}")
@@ -77,17 +77,17 @@ class DirectoryStore:
         process has synced. Other files of the snapshot are written again: they may be truncated, or exist
         only in the page cache after a failed sync."""
         names = self._disk.names()
-        for previous in self._received.keys() - {manifest.id}:  # a new offer aborts the previous one
-            if manifest_name(previous) not in names:
-                DirectoryPublication(self._disk, previous).abort()
-        durable = self._received.get(manifest.id, set())
-        self._received = {manifest.id: durable}
+        if self._offered != manifest.id:  # A new offer aborts the previous one, unless that was completed.
+            if self._offered is not None and manifest_name(self._offered) not in names:
+                DirectoryPublication(self._disk, self._offered).abort()
+            self._offered, self._received = manifest.id, set()
+        durable = self._received
         name = manifest_name(manifest.id)
         if name in names:  # its last commit failed at the end, or it could not be loaded
             self.delete(manifest.id)
             durable.clear()
-        elif f"{name}.tmp" in names:
-            self._disk.unlink(f"{name}.tmp")
+        elif name + UNFINISHED in names:
+            self._disk.unlink(name + UNFINISHED)
         _remove_chunks(self._disk, manifest.id, keep=durable)
         return DirectoryReceiver(self._disk, manifest, durable)
 
@@ -135,13 +135,11 @@ class DirectoryStore:
         names = set(self._disk.names())
         for name in sorted(names):
             snapshot = codec.snapshot_of_file(name)
-            if snapshot is not None and (name.endswith(".tmp") or manifest_name(snapshot) not in names):
+            if snapshot is not None and (name.endswith(UNFINISHED) or manifest_name(snapshot) not in names):
                 self._disk.unlink(name)
         # Sync even if nothing was removed: after a process was killed before its last sync, its manifest may
         # be readable but not durable. The journal must keep the entries that it covers until it is.
         self._disk.sync_directory()
-
-    # --- reading -----------------------------------------------------------------------------------
 
     def list(self) -> list[Manifest]:
         """Returns the manifests, oldest first. Raises SnapshotDamaged rather than omitting one."""
@@ -153,11 +151,13 @@ class DirectoryStore:
         return {manifest_name(manifest.id), *chunks} <= set(self._disk.names())
 
     def _ids(self) -> Sequence[str]:
-        return sorted(
-            snapshot
-            for name in self._disk.names()
-            if (snapshot := codec.snapshot_of_file(name)) is not None and name == manifest_name(snapshot)
-        )
+        """Returns the ids of the complete snapshots, oldest first."""
+        ids = []
+        for name in self._disk.names():
+            snapshot = codec.snapshot_of_file(name)
+            if snapshot is not None and name == manifest_name(snapshot):
+                ids.append(snapshot)
+        return sorted(ids)
 
     def manifest(self, snapshot: str) -> Manifest:
         name = manifest_name(snapshot)
@@ -176,7 +176,7 @@ class DirectoryStore:
         return data[offset:] if offset else data
 
     def _read(self, snapshot: str, name: str, size: int = -1) -> bytes:
-        if codec.is_snapshot_id(snapshot):
+        if codec.is_snapshot_id(snapshot):  # The id may come from a request, and must not name another path.
             with contextlib.suppress(FileNotFoundError):
                 return self._disk.read(name, size)
         raise SnapshotMissing(f"there is no {name!r} in {self._disk.directory}")
@@ -195,9 +195,9 @@ class DirectoryPublication:
 
     def commit(self, manifest: Manifest) -> None:
         name = manifest_name(self._snapshot)
-        self._write(f"{name}.tmp", codec.encode_manifest(manifest))
+        self._write(name + UNFINISHED, codec.encode_manifest(manifest))
         self._disk.sync_directory()
-        self._disk.rename(f"{name}.tmp", name)
+        self._disk.rename(name + UNFINISHED, name)
         self._disk.sync_directory()
         self._committed = True
 
@@ -207,7 +207,7 @@ class DirectoryPublication:
         # If the sync after the rename failed, the manifest may be visible. Delete it first, as in any
         # deletion.
         name = manifest_name(self._snapshot)
-        for file_name in (name, f"{name}.tmp"):
+        for file_name in (name, name + UNFINISHED):
             if file_name in self._disk.names():
                 self._disk.unlink(file_name)
         self._disk.sync_directory()

@@ -71,13 +71,14 @@ class EncryptedDisk:
         return self._disk.names()
 
     def read(self, name: str, size: int = -1, offset: int = 0) -> bytes:
-        """Raises SnapshotDamaged, or ConfigError if a key is missing."""
-        to_end, end = size < 0, offset + size
-        stored_bytes = -1 if to_end else FILE_HEADER.size + pieces_in(end) * STORED_PIECE_BYTES
-        stored = self._disk.read(name, stored_bytes)
-        if stored.startswith(MAGIC):
-            stored = self._decrypted(name, stored, None if to_end else pieces_in(end))
-        return stored[offset : None if to_end else end]
+        """Returns decrypted bytes, up to the end if `size` is negative. Raises SnapshotDamaged, or
+        ConfigError if a key is missing."""
+        if size < 0:
+            return self._decrypted(name, self._disk.read(name), pieces=None)[offset:]
+        end = offset + size
+        pieces = pieces_in(end)  # A file is encrypted in pieces, and only a whole one can be authenticated.
+        stored = self._disk.read(name, FILE_HEADER.size + pieces * STORED_PIECE_BYTES)
+        return self._decrypted(name, stored, pieces)[offset:end]
 
     def create(self, name: str) -> File:
         file = self._disk.create(name)
@@ -103,7 +104,8 @@ class EncryptedDisk:
         header = self._disk.read(name, FILE_HEADER.size)
         present = key_id_of_file(header) if header.startswith(MAGIC) else None
         key = self._keys.newest
-        if present == (None if key is None else key_id(key)):
+        wanted = None if key is None else key_id(key)
+        if present == wanted:
             return False
         file = self.create(name + UNFINISHED)
         try:
@@ -115,7 +117,9 @@ class EncryptedDisk:
         return True
 
     def _decrypted(self, name: str, stored: bytes, pieces: int | None) -> bytes:
-        """Decrypts the first `pieces` pieces, or all if that is None."""
+        """Decrypts the first `pieces` pieces, or all if that is None. A plain file is returned as it is."""
+        if not stored.startswith(MAGIC):
+            return stored
         header = stored[: FILE_HEADER.size]
         if len(header) < FILE_HEADER.size:
             raise SnapshotDamaged("it ends within its header")

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterator
-from itertools import islice
-from operator import ge
+from operator import lt
 
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.image import Page, Section
@@ -26,7 +25,7 @@ def load_machine(store: Reader, snapshot: str, progress: Progress = lambda done,
         machine = Machine.load(manifest.state, read_pages(store, manifest, progress), manifest.layout)
     except ValueError as error:
         raise damaged(store, manifest_name(snapshot), error) from error
-    _check_counts(store, manifest, (machine.keys, machine.idempotency_records))
+    _check_counts(store, manifest, keys=machine.keys, outcomes=machine.idempotency_records)
     return machine
 
 
@@ -35,21 +34,26 @@ def verify(store: Reader, snapshot: str) -> Manifest:
     number. Raises SnapshotMissing, SnapshotDamaged."""
     manifest = store.manifest(snapshot)
     counts = dict.fromkeys(Section, 0)
-    last_section, last_key = -1, b""
+    previous: Page | None = None
     for page in read_pages(store, manifest):
         counts[page.section] += len(page)
-        keys = [last_key] if page.section == last_section else []
-        keys += page.keys
-        if page.section < last_section or any(map(ge, keys, islice(keys, 1, None))):
-            raise damaged(
-                store, manifest_name(snapshot), f"records of section {page.section.name} out of order"
-            )
-        last_section, last_key = page.section, page.keys[-1]
-    _check_counts(store, manifest, (counts[Section.ITEMS], counts[Section.PLAIN] + counts[Section.OUTCOMES]))
+        if not _is_in_order(page, previous):
+            reason = f"records of section {page.section.name} out of order"
+            raise damaged(store, manifest_name(snapshot), reason)
+        previous = page
+    outcomes = counts[Section.PLAIN] + counts[Section.OUTCOMES]
+    _check_counts(store, manifest, keys=counts[Section.ITEMS], outcomes=outcomes)
     return manifest
 
 
-def _check_counts(store: Reader, manifest: Manifest, counted: tuple[int, int]) -> None:
+def _is_in_order(page: Page, previous: Page | None) -> bool:
+    """Whether the page's keys ascend, and come after the previous page. The order is by section and key."""
+    follows = previous is None or (previous.section, previous.keys[-1]) < (page.section, page.keys[0])
+    return follows and all(map(lt, page.keys, page.keys[1:]))
+
+
+def _check_counts(store: Reader, manifest: Manifest, *, keys: int, outcomes: int) -> None:
+    counted = keys, outcomes
     if counted != (manifest.keys, manifest.idempotency_records):
         reason = f"its record counts differ from those of its chunks: {counted}"
         raise damaged(store, manifest_name(manifest.id), reason)
@@ -82,8 +86,8 @@ def stored_chunk(store: Reader, snapshot: str, number: int) -> tuple[Chunk, byte
 
 
 def read_section(store: Reader, manifest: Manifest, section: Section) -> list[Page]:
-    """Returns the pages of one section. Reads the snapshot from its end, since the keys come first. Raises
-    SnapshotDamaged."""
+    """Returns the pages of one section. It reads the chunks from the last one backwards, to skip the items,
+    which come first. Raises SnapshotDamaged."""
     decoded: list[Page] = []
     for number, chunk in reversed(list(enumerate(manifest.chunks))):
         try:

@@ -26,6 +26,6 @@ def format_of(sections: Collection[Section], level: int) -> int:
     if Section.TOKENS in sections and level >= WITH_ROLES:
         return FORMAT_WITH_ROLES
     last = max(sections, default=Section.ITEMS)
-    if last <= Section.TOKENS:
-        return FIRST_FORMAT if last < Section.TOKENS else FORMAT_WITH_TOKENS
-    return FORMAT_WITH_HISTORY
+    if last > Section.TOKENS:
+        return FORMAT_WITH_HISTORY
+    return FORMAT_WITH_TOKENS if last is Section.TOKENS else FIRST_FORMAT

@@ -1,5 +1,11 @@
 """Writes snapshots, and defines the interfaces that local and published snapshots share.
 
+    Image ──pages──> SnapshotWriter ──chunks, then the manifest──> Publication
+
+A `Destination` begins a publication, and a `Reader` reads the finished snapshot back. The writer regroups the
+records into pages and chunks by the rules of `codec.py`. So the result depends only on the state, and not on
+how many records the caller has read at a time. The writer holds one chunk in memory.
+
 Every method blocks, so call it on an executor thread.
 """
 
@@ -165,14 +171,20 @@ class SnapshotWriter:
         self._time_ms = 0
         self._id = ""
         self._publication: Publication | None = None
+
+        # The page that is being filled.
         self._section = Section.ITEMS
-        self._keys: list[bytes] = []  # this and the next two describe the page that is being filled
+        self._keys: list[bytes] = []
         self._records: list[bytes] = []
         self._page_bytes = 0
-        self._pages: list[bytes] = []  # of the chunk that is being filled
+
+        # The encoded pages of the chunk that is being filled.
+        self._pages: list[bytes] = []
         self._pages_bytes = 0
+
+        # What the manifest will say.
         self._chunks: list[Chunk] = []  # those that are durable
-        self._counts = dict.fromkeys(Section, 0)
+        self._counts = dict.fromkeys(Section, 0)  # of records
         self._data_bytes = 0  # the keys and records in the closed pages of items
         self._digest = hashlib.sha256()  # of the raw bytes of `_chunks`
 
@@ -209,12 +221,12 @@ class SnapshotWriter:
             self._publication.abort()
 
     def _fill_pages(self, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
-        """A page ends with the record that reaches one of its two limits."""
+        """Adds records to the open page. It is closed when it reaches `PAGE_RECORDS` or `PAGE_BYTES`."""
         while keys:
-            end = PAGE_RECORDS - len(self._keys)
-            sizes = map(add, map(len, keys[:end]), map(len, records[:end]))
-            filled = list(accumulate(sizes, initial=self._page_bytes))
-            end = min(bisect_left(filled, PAGE_BYTES), len(filled) - 1)
+            room = PAGE_RECORDS - len(self._keys)
+            sizes = map(add, map(len, keys[:room]), map(len, records[:room]))
+            filled = list(accumulate(sizes, initial=self._page_bytes))  # at n, the size with n more records
+            end = min(bisect_left(filled, PAGE_BYTES), room, len(keys))
             self._page_bytes = filled[end]
             self._keys += keys[:end]
             self._records += records[:end]
@@ -295,6 +307,7 @@ class SnapshotWriter:
 
 
 def _with_sharing(manifest: Manifest, sharing: Sharing) -> Manifest:
+    """Accounts for the records that the items have left to the history. Raises HistoryDisagrees."""
     if sharing.left_out != sharing.supplied:  # The journal must not give way to a snapshot that lacks data.
         raise HistoryDisagrees("the keys and their history disagree; the next snapshot holds both in full")
     return replace(
