@@ -17,10 +17,9 @@ import struct
 import sys
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
-from os.path import commonprefix
 from typing import Final, NamedTuple
 
-from raftkv.kv.table import Table
+from raftkv.kv.table import Table, shared_prefix
 
 LEASES_MAX: Final = 1_000_000
 KEYS_MAX: Final = 10_000  # on one lease, below level 5
@@ -103,7 +102,7 @@ class LeaseTable:
         (first,) = self.keys_of(lease, 1)
         _, end = _key_range(lease)
         last = self.keys.last_below(end)[_ID.size :]
-        return commonprefix([first, last])  # noqa: RUF071 (these are keys, not paths)
+        return shared_prefix(first, last)
 
     def draw(self, index: int) -> int:
         """Generates an id for a lease of the entry at `index`. No id is generated twice, because an entry

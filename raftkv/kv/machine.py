@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Generator, Iterable, Sequence
-from os.path import commonprefix
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -40,7 +39,7 @@ from raftkv.kv.leases import LOCK_KEYS_MAX, Lease, LeaseTable
 from raftkv.kv.objects import ObjectTable
 from raftkv.kv.record import Key, Record, Value
 from raftkv.kv.state_hash import GENESIS, Hash, HashChain
-from raftkv.kv.table import Block, Table, TableView
+from raftkv.kv.table import Block, Table, TableView, shared_prefix
 from raftkv.kv.tokens import TokenTable
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, Cold, Item, Reference, Refused, Result
@@ -516,7 +515,7 @@ def beginning(start: Key, end: Key | None) -> Key:
         while start[common_length : common_length + 1] == b"\xff":
             common_length += 1
         return start[:common_length]
-    return commonprefix([start, end])  # noqa: RUF071 (these are keys, not paths)
+    return shared_prefix(start, end)
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
