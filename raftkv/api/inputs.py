@@ -11,7 +11,8 @@ import msgspec
 from raftkv.api.request import Request
 from raftkv.api.routes import CONDITION_HEADERS
 from raftkv.errors import BadRequest, RaftkvError
-from raftkv.wire.parsing import body_too_large, check_key, decoded, media_type, quoted
+from raftkv.wire.headers import media_type
+from raftkv.wire.parsing import body_too_large, check_key, decoded, quoted
 from raftkv.wire.problems import UnsupportedMediaType
 from raftkv.wire.responses import JSON
 

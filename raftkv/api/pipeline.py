@@ -41,7 +41,8 @@ from raftkv.service.forwarded_writes import ForwardedIntake
 from raftkv.service.kv_service import KVService
 from raftkv.wire.content import CLAIMS, BodyClaims
 from raftkv.wire.origins import PREFLIGHT
-from raftkv.wire.parsing import parse_timeout, split_target
+from raftkv.wire.parsing import split_target
+from raftkv.wire.query import parse_timeout
 from raftkv.wire.responses import Response
 
 

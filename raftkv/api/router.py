@@ -17,8 +17,9 @@ from raftkv.api.routes import BY_QUERY, KEY_TEMPLATE, ROUTES, STORE_TEMPLATE, Ro
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
 from raftkv.metrics import Metrics
-from raftkv.wire.parsing import parse_query, query_names, quoted
+from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import MethodNotAllowed, NoSuchRoute, NotImplementedHere
+from raftkv.wire.query import parse_query, query_names
 
 UNMATCHED: Final = "unmatched"  # the route label in the metrics of requests that match no route
 QUERIES_MAX: Final = 1024  # cached queries; clients repeat the same few

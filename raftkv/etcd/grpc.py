@@ -28,10 +28,11 @@ from raftkv.service.kv_service import LONG_BYTES
 from raftkv.system.futures import for_each
 from raftkv.wire import grpc
 from raftkv.wire.body import BodyServer, no_room
+from raftkv.wire.headers import as_bearer, collect_headers
 from raftkv.wire.http2.frames import INTERNAL_ERROR
 from raftkv.wire.http2.grpc_calls import Unary
 from raftkv.wire.http2.streams import GRPC_HEADERS, GRPC_OK, Stream
-from raftkv.wire.parsing import as_bearer, body_too_large, collect_headers
+from raftkv.wire.parsing import body_too_large
 from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import Response
 

@@ -39,7 +39,8 @@ from raftkv.service.cold_writes import may_be_overtaken
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.writes import Outcome
 from raftkv.system.clock import Deadline, seconds_until
-from raftkv.wire.parsing import over_limit, parse_idempotency_key, quoted
+from raftkv.wire.headers import parse_idempotency_key
+from raftkv.wire.parsing import over_limit, quoted
 from raftkv.wire.problems import KeyNotFound, problem, refusal, status_of
 from raftkv.wire.responses import JSON, NDJSON, Response, encode_json, envelope, result_body
 

@@ -26,12 +26,8 @@ from raftkv.rest.bodies import (
     parse_value,
 )
 from raftkv.service.coordination import lock_prefix
-from raftkv.wire.parsing import (
-    check_idempotency_key,
-    check_key,
-    lease_of,
-    quoted,
-)
+from raftkv.wire.headers import check_idempotency_key
+from raftkv.wire.parsing import check_key, lease_of, quoted
 
 
 class Line(msgspec.Struct, frozen=True, gc=False):

@@ -22,14 +22,8 @@ from raftkv.kv.operations import Step
 from raftkv.kv.operations.operation import Condition, KeyOperation
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.model import DEFAULT_CONTENT_TYPE
-from raftkv.wire.parsing import (
-    check_key,
-    check_value,
-    decode_base64,
-    lease_of,
-    parse_ttl_ms,
-    stored_content_type,
-)
+from raftkv.wire.headers import stored_content_type
+from raftkv.wire.parsing import check_key, check_value, decode_base64, lease_of, parse_ttl_ms
 
 T = TypeVar("T")
 Text = str | UnsetType

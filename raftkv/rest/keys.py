@@ -24,7 +24,8 @@ from raftkv.service.past import record_at
 from raftkv.values.resolver import blank
 from raftkv.wire.byte_ranges import content_range
 from raftkv.wire.conditions import NO_READ_CONDITIONS, WriteConditions, read_conditions, write_conditions
-from raftkv.wire.parsing import quoted, stored_content_type, value_too_large
+from raftkv.wire.headers import stored_content_type
+from raftkv.wire.parsing import quoted, value_too_large
 from raftkv.wire.problems import KeyNotFound
 from raftkv.wire.responses import (
     Response,

@@ -42,7 +42,8 @@ from raftkv.values.second_copy import SecondCopy
 from raftkv.values.store import ValueStore
 from raftkv.values.transfer import DOWNLOAD_BYTES, UPLOAD_BYTES, Parts, read_range, write_object
 from raftkv.wire.conditions import WriteConditions
-from raftkv.wire.parsing import over_limit, parse_idempotency_key, value_too_large
+from raftkv.wire.headers import parse_idempotency_key
+from raftkv.wire.parsing import over_limit, value_too_large
 from raftkv.wire.problems import refusal
 from raftkv.wire.responses import Response, head_only
 

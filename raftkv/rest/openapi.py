@@ -19,8 +19,8 @@ from raftkv.kv.operations.parameter import INTEGER_MAX, Parameter
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.rest.examples import EVENT, LINES, PROBLEM_DETAILS, REQUESTS
 from raftkv.rest.json_schema import COMPONENTS, REQUEST_SCHEMAS, RESPONSE_SCHEMAS, example_of
-from raftkv.wire.parsing import IN_BASE64
 from raftkv.wire.problems import PROBLEM, TABLE, Status
+from raftkv.wire.query import IN_BASE64
 from raftkv.wire.responses import EVENTS, JSON, NDJSON
 
 TEXT = {"type": "string"}

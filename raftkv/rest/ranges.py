@@ -21,7 +21,7 @@ from raftkv.rest import schemas
 from raftkv.rest.pages import Range
 from raftkv.service.scans import FOLDED, Selection, scan
 from raftkv.values.resolver import stream_deadline
-from raftkv.wire.parsing import wants_ndjson
+from raftkv.wire.headers import wants_ndjson
 from raftkv.wire.responses import NDJSON, Response, encode_json, envelope, json_response, key_lists
 
 EXPORT_ITEMS = 250  # per page; a page blocks the event loop for 0.7 ms

@@ -41,7 +41,8 @@ from raftkv.service.feeds import Range, Revision, Taken
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_after, check_kept
 from raftkv.values.resolver import records_of, stream_deadline
-from raftkv.wire.parsing import quoted, wants_ndjson
+from raftkv.wire.headers import wants_ndjson
+from raftkv.wire.parsing import quoted
 from raftkv.wire.responses import EVENTS, NDJSON, Response, encode_json, envelope
 
 log = logging.getLogger("raftkv.http")

@@ -13,7 +13,8 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
 from raftkv.errors import BadRequest
-from raftkv.wire.parsing import DIGEST_HEADERS, quoted
+from raftkv.wire.headers import DIGEST_HEADERS
+from raftkv.wire.parsing import quoted
 
 CLAIMS: Final = frozenset({"Content-Range", "Content-MD5", *DIGEST_HEADERS})
 # The RFCs let a server ignore other algorithms.

@@ -21,7 +21,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from raftkv.wire.parsing import HEADERS
+from raftkv.wire.headers import HEADERS
 from raftkv.wire.problems import ForeignOrigin, WrongHost
 
 # Top-level domains that never appear in public DNS (RFC 6761, RFC 6762, and `internal`). Kubernetes service

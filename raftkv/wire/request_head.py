@@ -23,19 +23,17 @@ from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.wire.conditions import WriteConditions, read_conditions, write_conditions
 from raftkv.wire.content import CLAIMS
-from raftkv.wire.origins import AllowedSites, may_be_from_browser
-from raftkv.wire.parsing import (
+from raftkv.wire.headers import (
     check_expect,
     collect_headers,
-    over_limit,
     parse_idempotency_key,
     parse_request_id,
-    quoted,
     route_of,
-    split_target,
     stored_content_type,
     usable_request_id,
 )
+from raftkv.wire.origins import AllowedSites, may_be_from_browser
+from raftkv.wire.parsing import over_limit, quoted, split_target
 from raftkv.wire.problems import (
     HeadersTooLarge,
     HttpVersionNotSupported,

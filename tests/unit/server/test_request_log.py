@@ -21,7 +21,7 @@ from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 from raftkv.server.log_setup import configure_log
 from raftkv.server.wiring import spans_of
-from raftkv.wire.parsing import collect_headers
+from raftkv.wire.headers import collect_headers
 
 TRACE_ID, SPAN_ID = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 TRACEPARENT = f"00-{TRACE_ID}-{SPAN_ID}-01"

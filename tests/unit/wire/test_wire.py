@@ -21,14 +21,9 @@ from raftkv.rest.batch import TooLongLine, cut, lines_of
 from raftkv.rest.batch_lines import Line, parse_line, parse_lines
 from raftkv.rest.transaction_body import parse_transaction
 from raftkv.wire.conditions import entity_tags, read_conditions, write_conditions
-from raftkv.wire.parsing import (
-    Parameter,
-    collect_headers,
-    decoded,
-    parse_query,
-    split_target,
-    stored_content_type,
-)
+from raftkv.wire.headers import collect_headers, stored_content_type
+from raftkv.wire.parsing import Parameter, decoded, split_target
+from raftkv.wire.query import parse_query
 from raftkv.wire.responses import Response, fields_of
 
 DEFAULT_LIMITS = Limits()

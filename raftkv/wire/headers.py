@@ -1,0 +1,174 @@
+"""Picks the request headers that raftkv reads, and validates their values. PURE.
+
+A header that is not in `HEADERS` never reaches a handler. `conditions.py`, `byte_ranges.py` and `content.py`
+parse the headers that have a grammar of their own. Anything invalid raises `BadRequest`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+
+from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest
+from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.wire.parsing import quoted
+from raftkv.wire.responses import NDJSON
+
+FORM = "application/x-www-form-urlencoded"  # what `curl -d` declares, whatever it sends
+
+
+# The headers that the service reads, by lower-case name. Only `LIST_HEADERS` may be repeated.
+HEADERS = {
+    name.lower().encode(): name
+    for name in (
+        "Accept",
+        "Accept-Encoding",
+        "Authorization",
+        "Content-Digest",
+        "Content-Encoding",
+        "Content-MD5",
+        "Content-Range",
+        "Content-Type",
+        "Digest",
+        "Expect",
+        "Grpc-Metadata-Authorization",
+        "Grpc-Metadata-Hasleader",
+        "Grpc-Metadata-Token",
+        "Grpc-Timeout",
+        "Idempotency-Key",
+        "If-Match",
+        "If-None-Match",
+        "If-Range",
+        "Last-Event-ID",
+        "Origin",
+        "Raftkv-Forwarded-By",
+        "Raftkv-Route",
+        "Raftkv-Snapshot-Format",
+        "Range",
+        "Repr-Digest",
+        "Request-Id",
+        "Sec-Fetch-Site",
+        "Traceparent",
+        "Tracestate",
+    )
+}
+# An invalid trace or range header is ignored, and fails no request. So their repeats are joined too.
+TRACE_HEADERS = {"Traceparent", "Tracestate"}
+RANGE_HEADERS = {"Range", "If-Range"}
+DIGEST_HEADERS = ("Content-Digest", "Repr-Digest", "Digest")
+METADATA_HEADERS = {name for name in HEADERS.values() if name.startswith("Grpc-")}  # of etcd's gateway
+LIST_HEADERS = {
+    "Accept",
+    "Accept-Encoding",
+    *DIGEST_HEADERS,
+    *TRACE_HEADERS,
+    *RANGE_HEADERS,
+    *METADATA_HEADERS,
+}
+
+
+def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
+    """Returns the headers that the service reads, under their canonical names."""
+    headers: dict[str, str] = {}
+    for raw_name, raw_value in raw:
+        name = HEADERS.get(raw_name.lower())
+        if name is None:
+            continue
+        if not raw_value.isascii() and name not in RANGE_HEADERS:
+            if name in TRACE_HEADERS or name in METADATA_HEADERS:
+                continue
+            value = "its value" if name == "Authorization" else quoted(raw_value)  # never quote a secret
+            raise BadRequest(f"header {name}: must be printable ASCII, not {value}")
+        value = raw_value.decode("ascii", "replace").strip()
+        if name not in headers:
+            headers[name] = value
+        elif name in LIST_HEADERS:
+            headers[name] += ", " + value
+        else:
+            raise BadRequest(f"header {name}: given more than once")
+    # Clients of etcd's JSON gateway may send their token as gRPC metadata.
+    if token := headers.get("Grpc-Metadata-Token"):  # As in etcd, it takes precedence.
+        headers["Authorization"] = as_bearer(token)
+    elif token := headers.get("Grpc-Metadata-Authorization"):
+        headers.setdefault("Authorization", as_bearer(token))
+    return headers
+
+
+def as_bearer(metadata: str) -> str:
+    """Converts the token in etcd's metadata to an Authorization header. Over TLS, python-etcd3 sends it
+    twice. Like etcd, we take the first."""
+    token = metadata.partition(",")[0]
+    return token if " " in token else f"Bearer {token}"
+
+
+_REQUEST_ID = re.compile(r"[\x21-\x7e]{1,128}")
+_IDEMPOTENCY_KEY = re.compile(r"[\x20-\x7e]{1,128}")
+_CONTENT_TYPE = re.compile(r"[A-Za-z0-9!#$&^_.+-]{1,127}/[A-Za-z0-9!#$&^_.+-]{1,127}(?:[ \t]*;[\x20-\x7e]*)?")
+
+
+def usable_request_id(headers: Mapping[str, str]) -> str | None:
+    """Returns the client's request ID, or None if it is missing or invalid."""
+    value = headers.get("Request-Id")
+    return value if value is not None and _REQUEST_ID.fullmatch(value) else None
+
+
+def parse_request_id(headers: Mapping[str, str]) -> str | None:
+    """Returns the client's request ID, if any. Raises BadRequest if it is invalid."""
+    value = headers.get("Request-Id")
+    if value is None or _REQUEST_ID.fullmatch(value):
+        return value
+    raise BadRequest(
+        f"header Request-Id: must be 1 to 128 printable ASCII characters without spaces, not {quoted(value)}"
+    )
+
+
+def parse_idempotency_key(headers: Mapping[str, str]) -> bytes | None:
+    value = headers.get("Idempotency-Key")
+    return None if value is None else check_idempotency_key(value, "header Idempotency-Key")
+
+
+def check_idempotency_key(value: str, what: str) -> bytes:
+    if not _IDEMPOTENCY_KEY.fullmatch(value):
+        raise BadRequest(
+            f"{what}: must be 1 to 128 printable ASCII characters, not {quoted(value)} ({len(value)} "
+            "characters)"
+        )
+    return value.encode()
+
+
+def stored_content_type(value: str | None, what: str, limits: Limits) -> str:
+    """Returns the content type to store. A missing type, or curl's form type, becomes the default."""
+    if value is None or value.partition(";")[0].strip().lower() == FORM:
+        return DEFAULT_CONTENT_TYPE
+    if len(value) > limits.content_type_bytes_max or not _CONTENT_TYPE.fullmatch(value):
+        raise BadRequest(
+            f"{what}: {quoted(value)} is not a media type; expected type/subtype with parameters, such as "
+            f"text/plain; charset=utf-8, in at most {limits.content_type_bytes_max} bytes"
+        )
+    return value
+
+
+def media_type(value: str | None) -> str | None:
+    """Returns the lower-case type without parameters, or None if it is missing or curl's form type."""
+    kind = None if value is None else value.partition(";")[0].strip().lower()
+    return None if kind == FORM else kind
+
+
+def wants_ndjson(headers: Mapping[str, str]) -> bool:
+    accept = headers.get("Accept")
+    return accept is not None and NDJSON in accept.lower()
+
+
+def check_expect(headers: Mapping[str, str]) -> None:
+    expect = headers.get("Expect")
+    if expect is not None and expect.lower() != "100-continue":
+        raise BadRequest(f"header Expect: must be 100-continue, not {quoted(expect)}")
+
+
+def route_of(headers: Mapping[str, str]) -> str | None:
+    """Returns `forward`, `redirect`, `local`, or None for the default. Nothing is forwarded twice."""
+    value = headers.get("Raftkv-Route")
+    if value is not None and value not in ("forward", "redirect", "local"):
+        raise BadRequest(f"header Raftkv-Route: must be forward, redirect or local, not {quoted(value)}")
+    return "local" if "Raftkv-Forwarded-By" in headers else value
