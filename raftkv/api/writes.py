@@ -26,7 +26,7 @@ from raftkv.service.past import check_kept
 from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.wire.conditions import WriteConditions
 from raftkv.wire.headers import parse_idempotency_key
-from raftkv.wire.problems import refusal
+from raftkv.wire.refusals import refusal
 
 # Larger writes are fingerprinted in a thread. This size takes 0.5 ms, and a 4 MiB transaction takes 7 ms.
 HASHED_BYTES_MAX: Final = 256 << 10

@@ -41,8 +41,10 @@ from raftkv.service.writes import Outcome
 from raftkv.system.clock import Deadline, seconds_until
 from raftkv.wire.headers import parse_idempotency_key
 from raftkv.wire.parsing import over_limit, quoted
-from raftkv.wire.problems import KeyNotFound, problem, refusal, status_of
-from raftkv.wire.responses import JSON, NDJSON, Response, encode_json, envelope, result_body
+from raftkv.wire.problems import KeyNotFound, problem, status_of
+from raftkv.wire.refusals import refusal
+from raftkv.wire.responses import JSON, NDJSON, Response, encode_json
+from raftkv.wire.results import envelope, result_body
 
 log = logging.getLogger("raftkv.http")
 

@@ -18,7 +18,8 @@ from raftkv.kv.operations.history import HistoryKept
 from raftkv.model import key_fields
 from raftkv.rest import schemas
 from raftkv.service.past import check_revision, latest_changes
-from raftkv.wire.responses import Response, envelope, json_response
+from raftkv.wire.responses import Response, json_response
+from raftkv.wire.results import envelope
 
 
 def range_of(request: Request) -> tuple[bytes, bytes | None]:

@@ -30,13 +30,12 @@ from raftkv.wire.problems import KeyNotFound
 from raftkv.wire.responses import (
     Response,
     encode_json,
-    envelope,
     item_response,
     json_response,
-    result_body,
     value_response,
     written_response,
 )
+from raftkv.wire.results import envelope, result_body
 
 
 async def _receive_read(request: Request) -> bytes:

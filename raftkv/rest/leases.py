@@ -18,7 +18,8 @@ from raftkv.kv.leases import Lease
 from raftkv.kv.operations import GrantLease
 from raftkv.rest import schemas
 from raftkv.wire.parsing import lease_of, parse_ttl_ms
-from raftkv.wire.responses import Response, json_response, key_lists
+from raftkv.wire.responses import Response, json_response
+from raftkv.wire.results import key_lists
 
 
 class LeaseBody(msgspec.Struct, forbid_unknown_fields=True):

@@ -29,7 +29,7 @@ from raftkv.service.lock_claims import Comeback, LockRequest
 from raftkv.service.locks import acquire
 from raftkv.service.past import check_kept
 from raftkv.wire.parsing import check_key, check_value, lease_of, parse_ttl_ms, parse_wait_s, quoted
-from raftkv.wire.problems import idempotency_mismatch
+from raftkv.wire.refusals import idempotency_mismatch
 from raftkv.wire.responses import Response, json_response
 
 LEASE_DIGITS_MAX: Final = 16  # of the lease id at the end of a lock's key

@@ -22,7 +22,8 @@ from raftkv.rest.pages import Range
 from raftkv.service.scans import FOLDED, Selection, scan
 from raftkv.values.resolver import stream_deadline
 from raftkv.wire.headers import wants_ndjson
-from raftkv.wire.responses import NDJSON, Response, encode_json, envelope, json_response, key_lists
+from raftkv.wire.responses import NDJSON, Response, encode_json, json_response
+from raftkv.wire.results import envelope, key_lists
 
 EXPORT_ITEMS = 250  # per page; a page blocks the event loop for 0.7 ms
 STREAMED_BYTES_MIN = 256 << 10  # a list of at least this size is streamed

@@ -29,7 +29,7 @@ from raftkv.kv.tokens import ENDS_WITH_MAKER, TOKENS_MAX, IdentityToken, Token, 
 from raftkv.rest import schemas
 from raftkv.rest.roles import GrantBody, check_roles, described_grants, described_ranges, grants_of
 from raftkv.wire.parsing import quoted
-from raftkv.wire.problems import refusal
+from raftkv.wire.refusals import refusal
 from raftkv.wire.responses import Response, json_response
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}", re.ASCII)

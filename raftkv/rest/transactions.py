@@ -12,7 +12,8 @@ from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.rest.transaction_body import parse_transaction
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire.parsing import body_too_large
-from raftkv.wire.responses import JSON, Response, encode_json, transaction_body
+from raftkv.wire.responses import JSON, Response, encode_json
+from raftkv.wire.results import transaction_body
 
 
 async def _receive(request: Request) -> bytes:

@@ -43,7 +43,8 @@ from raftkv.service.past import check_after, check_kept
 from raftkv.values.resolver import records_of, stream_deadline
 from raftkv.wire.headers import wants_ndjson
 from raftkv.wire.parsing import quoted
-from raftkv.wire.responses import EVENTS, NDJSON, Response, encode_json, envelope
+from raftkv.wire.responses import EVENTS, NDJSON, Response, encode_json
+from raftkv.wire.results import envelope
 
 log = logging.getLogger("raftkv.http")
 

@@ -10,7 +10,8 @@ rejection names the limit that was exceeded.
     content.py         checks a body against its digest and its Content-Range
     conditions.py      parses If-Match and If-None-Match
     origins.py         decides which browser origins and host names are accepted
-    responses.py       renders responses
+    responses.py       renders responses, and `results.py` their JSON
+    refusals.py        turns failed results into errors
     problems.py        is the only table from errors to HTTP statuses
     pause_detector.py  tells a stalled process from a slow client, so that timeouts blame the right side
     byte_ranges.py     parses the Range header
