@@ -1,8 +1,9 @@
-"""HPACK (RFC 7541): decodes request headers and encodes response headers. PURE.
+"""Turns header blocks into validated requests, and response headers into blocks. PURE.
 
-A client that repeats a request repeats its header block byte for byte, since its headers are in the dynamic
-table by then. So a connection caches decoded blocks until that table changes. A gRPC call with a timeout
-changes the table every time. The hpack library takes 80 µs to decode such a block, and this decoder takes 10.
+A client that repeats a request repeats its header block byte for byte, since its headers are in HPACK's
+dynamic table by then (`header_table.py`). So a connection caches decoded blocks until that table changes. A
+gRPC call with a timeout changes the table every time. For those, a second cache saves at least the
+validation: its key is the decoded fields without the timeout.
 
 Responses don't use the dynamic table, so the same headers encode to the same bytes on every connection.
 """
@@ -12,152 +13,17 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final
 
 from hpack import Encoder, NeverIndexedHeaderTuple
-from hpack.table import HeaderTable
 
-from raftkv.wire.http2 import huffman
-from raftkv.wire.http2.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, PROTOCOL_ERROR, Broken
+from raftkv.wire.http2.frames import PROTOCOL_ERROR, Broken
+from raftkv.wire.http2.header_table import Field, Table
 
 Headers = tuple[tuple[str, str], ...]
 
-TABLE_BYTES_MAX: Final = 4096  # the default size of a client's dynamic table
-FIELD_OVERHEAD: Final = 32
-INTEGER_BYTES_MAX: Final = 4  # after the first byte; no valid integer needs more
-
 CACHED_MAX: Final = 32  # cached blocks per connection
 CACHED_BYTES_MAX: Final = 2048  # the decoded size of a cached block
-
-
-class Field(NamedTuple):
-    name: bytes
-    value: bytes
-    size: int  # as the RFC counts it (§4.1)
-
-
-STATIC: Final = tuple(
-    Field(name, value, len(name) + len(value) + FIELD_OVERHEAD)
-    for name, value in ((b"", b""), *HeaderTable.STATIC_TABLE)
-)
-_STATIC_END: Final = len(STATIC)
-
-
-class Table:
-    """The static table and one client's dynamic table (§2.3), and the decoder that maintains them."""
-
-    def __init__(self, list_bytes_max: int) -> None:
-        """`list_bytes_max` bounds all headers of a block, since a few bytes can stand for many."""
-        self._list_bytes_max = list_bytes_max
-        self._fields = list(STATIC)  # by index, so the dynamic ones follow, the newest first
-        self._bytes = 0  # of the dynamic fields
-        self._bytes_max = TABLE_BYTES_MAX
-        self.changes = 0  # After each, the same block may decode to other headers.
-
-    def decode(self, block: bytes) -> tuple[list[Field], int]:
-        """Returns the headers and their size. Raises Broken, after which the connection must end, since the
-        table may be wrong."""
-        fields = self._fields
-        decoded: list[Field] = []
-        at, end, size = 0, len(block), 0
-        try:
-            while at < end:
-                first = block[at]
-                if 0x80 < first < 0xFF:  # 1xxxxxxx: an indexed field
-                    field = fields[first - 0x80]
-                    at += 1
-                elif first & 0xE0 == 0x20:  # 001xxxxx: a new size of the table
-                    if decoded:
-                        raise _broken("the table changes its size within a block")
-                    maximum, at = _integer(block, at, 0x1F)
-                    self._resize(maximum)
-                    continue
-                else:
-                    field, at = self._take(block, at, first)
-                size += field.size
-                if size > self._list_bytes_max:
-                    raise Broken(
-                        ENHANCE_YOUR_CALM, f"the headers have more than {self._list_bytes_max} bytes"
-                    )
-                decoded.append(field)
-        except IndexError:
-            raise _broken("it ends too early, or names a field that is not in the table") from None
-        return decoded, size
-
-    def _take(self, block: bytes, at: int, first: int) -> tuple[Field, int]:
-        """Returns the field at `at` and its end offset."""
-        fields = self._fields
-        if first >= 0x80:  # 1xxxxxxx, where x is 0 or large
-            index, at = _integer(block, at, 0x7F)
-            if not index:
-                raise IndexError
-            return fields[index], at
-        # 01xxxxxx: a literal that is added to the table. 0000xxxx and 0001xxxx: for this block only.
-        index, at = _integer(block, at, 0x3F if first & 0x40 else 0x0F)
-        if index:
-            name = fields[index].name
-        else:
-            name, at = _string(block, at)
-        value, at = _string(block, at)
-        field = Field(name, value, len(name) + len(value) + FIELD_OVERHEAD)
-        if first & 0x40:
-            self.changes += 1
-            fields.insert(_STATIC_END, field)
-            self._bytes += field.size
-            self._shrink()
-        return field, at
-
-    def _resize(self, maximum: int) -> None:
-        if maximum > TABLE_BYTES_MAX:
-            raise _broken(f"the table may have at most {TABLE_BYTES_MAX} bytes")
-        self.changes += 1
-        self._bytes_max = maximum
-        self._shrink()
-
-    def _shrink(self) -> None:
-        while self._bytes > self._bytes_max:
-            self._bytes -= self._fields.pop().size
-
-
-def _integer(block: bytes, at: int, maximum: int) -> tuple[int, int]:
-    """Returns the integer at `at` and its end offset (§5.1). `maximum` is the mask of its prefix."""
-    value = block[at] & maximum
-    at += 1
-    if value < maximum:
-        return value, at
-    for shift in range(0, 7 * INTEGER_BYTES_MAX, 7):
-        byte = block[at]
-        at += 1
-        value += (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value, at
-    raise _broken("an integer is too large")
-
-
-def _string(block: bytes, at: int) -> tuple[bytes, int]:
-    """Returns the string at `at` and its end offset (§5.2)."""
-    coded, size = block[at] >= 0x80, block[at] & 0x7F
-    if size < 0x7F:
-        at += 1
-    else:
-        size, at = _integer(block, at, 0x7F)
-    end = at + size
-    if end > len(block):
-        raise IndexError
-    text = block[at:end]
-    if not coded:
-        return text, end
-    try:
-        return huffman.decode(text), end
-    except ValueError:
-        raise _broken("a string is not valid Huffman code") from None
-
-
-def _broken(reason: str) -> Broken:
-    return Broken(COMPRESSION_ERROR, f"a header block can't be read: {reason}")
-
-
-# --- requests --------------------------------------------------------------------------------------------
 
 
 class RequestHeaders:
@@ -233,7 +99,7 @@ class HeaderBlocks:
 
 
 def read_request(fields: list[Field], read: Callable[[tuple[Field, ...]], RequestHeaders]) -> RequestHeaders:
-    """Raises Malformed."""
+    """Calls `read` with all fields but grpc-timeout, which would defeat its cache. Raises Malformed."""
     for at in range(len(fields) - 1, -1, -1):  # clients send it near the end
         if fields[at].name == b"grpc-timeout":
             timeout = fields.pop(at).value.decode("latin-1")  # only `wire.grpc.timeout_s` reads it
@@ -284,8 +150,6 @@ def check_fields(fields: Iterable[Field]) -> None:
         if name in _CONNECTION_HEADERS or (name == b"te" and value.lower() != b"trailers"):
             raise Malformed("a header is not allowed in HTTP/2")
 
-
-# --- responses -------------------------------------------------------------------------------------------
 
 _encoder = Encoder()
 

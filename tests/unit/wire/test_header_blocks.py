@@ -8,7 +8,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv.wire.http2.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, Broken
-from raftkv.wire.http2.header_blocks import HeaderBlocks, Table, encoded
+from raftkv.wire.http2.header_blocks import HeaderBlocks, encoded
+from raftkv.wire.http2.header_table import Table
 
 LIST_BYTES_MAX = 1 << 16
 GRPC = [
