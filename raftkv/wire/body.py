@@ -27,7 +27,7 @@ FREE_BYTES = 4096  # a body up to this size is not charged to the budget
 EVICTION_GRACE_S = 2.0
 
 
-TooLarge = Callable[[int | None], RaftkvError]
+TooLarge = Callable[[int | None], RaftkvError]  # makes the error from the size, if that is known
 
 
 class BodyServer(Protocol):
@@ -67,11 +67,18 @@ class Carrier(Protocol):
         """Sends 100 Continue."""
         ...
 
-    def resume_body(self) -> None: ...
+    def resume_body(self) -> None:
+        """Lifts the backpressure, because the reader has consumed all that was buffered."""
+        ...
 
 
 class Body:
-    """A queue between the connection, which feeds it, and one reader. `length` is None if it is unknown."""
+    """A queue between the connection and one reader. `length` is None if it is unknown.
+
+    The connection calls `feed` or `feed_frame` as bytes arrive, `cut` or `fail` if no more will, and
+    `release` when the request is over. The handler calls `read` for the whole body, or `pieces` for a stream
+    of it. The memory budget may `evict` the body until the handler has all of it.
+    """
 
     def __init__(self, length: int | None, carrier: Carrier, *, awaits_continue: bool = False) -> None:
         self.length = length
@@ -90,14 +97,14 @@ class Body:
         self._buffered: list[bytes] = []
         self._buffered_bytes = 0
         self._consumed_bytes = 0
-        self._kept = 0  # consumed bytes that the reader still has in memory
-        self._part: Part | None = None  # the charge for buffered and kept bytes, once they exceed FREE_BYTES
+        self._kept_bytes = 0  # consumed bytes that the reader still has in memory
+        self._charge: Part | None = None  # for buffered and kept bytes, once they exceed FREE_BYTES
 
         # The reader's side. It gets `_failure` after the buffered bytes, and checks `_claims` at the end.
         self._failure: Exception | None = None
         self._claims: BodyClaims | None = None
         # The whole body, once it has been read. It is kept so that the request can still be forwarded.
-        self._read: bytes | None = b"" if length == 0 else None
+        self._whole: bytes | None = b"" if length == 0 else None
         self._waiter: asyncio.Future[None] | None = None
         self.waits_since = inf  # when the reader began to wait for the client; infinite while it doesn't
         self.waited_s = 0.0  # in all
@@ -106,10 +113,8 @@ class Body:
     def from_bytes(cls, data: bytes, carrier: Carrier) -> Body:
         """Wraps a body that has already been read."""
         body = cls(0, carrier)
-        body._read = data
+        body._whole = data
         return body
-
-    # --- the connection's side ---------------------------------------------------------------------
 
     def feed(self, data: bytes) -> bytes:
         """Consumes the bytes that belong to the body, and returns the rest."""
@@ -162,6 +167,7 @@ class Body:
         self.fail(BadRequest(f"body: it ends after {received} bytes, before {expected}, so it is incomplete"))
 
     def fail(self, error: Exception) -> None:
+        """Ends an incomplete body. The reader gets `error` after the buffered bytes."""
         if not self.ended:
             self.ended = True
             self.failed = True
@@ -179,25 +185,23 @@ class Body:
         because other objects may refer to this one until the garbage collector runs."""
         if not self.ended:  # The rest may arrive while the response waits, and nobody would release it.
             self.skip()
-        if self._part is not None:
-            self._part.release()
-        self._part = self._failure = self._read = None
-
-    # --- memory accounting -------------------------------------------------------------------------
+        if self._charge is not None:
+            self._charge.release()
+        self._charge = self._failure = self._whole = None
 
     def keep(self, size: int) -> None:
         """Records that the reader of `pieces` holds `size` bytes for this request."""
-        self._kept = size
+        self._kept_bytes = size
         self._account_memory()
 
     def _account_memory(self) -> None:
         """Charges the buffered bytes to the budget, and rejects the body if they don't fit."""
-        size = self._buffered_bytes + self._kept
-        if self._part is None:
+        size = self._buffered_bytes + self._kept_bytes
+        if self._charge is None:
             if size <= FREE_BYTES:
                 return
-            self._part = Part(self._carrier.server.memory, self._carrier.who, self)
-        if not self._part.resize(size):
+            self._charge = Part(self._carrier.server.memory, self._carrier.who, self)
+        if not self._charge.resize(size):
             self.evict()
 
     @property
@@ -209,8 +213,9 @@ class Body:
         return self.refuse(self._carrier.no_room()) or (self.is_idle and self._carrier.evict())
 
     def refuse(self, error: RaftkvError) -> bool:
-        """Fails the reader with `error`. Returns False if the reader already has the whole body."""
-        if self._read is not None or self._skipped or self._failure is not None:
+        """Like `fail`, but drops the buffered bytes, even those of a complete body. Returns False if it is
+        too late for that."""
+        if self._whole is not None or self._skipped or self._failure is not None:
             return False
         if self.ended and not self._buffered:
             return False
@@ -221,8 +226,6 @@ class Body:
         self._buffered_bytes = 0
         wake(self._waiter)
         return True
-
-    # --- the reader's side -------------------------------------------------------------------------
 
     def abandoned(self) -> bool:
         """Returns whether the client seems to have stopped waiting for the response. Over HTTP/1.1, a
@@ -238,11 +241,11 @@ class Body:
     def expect(self, claims: BodyClaims) -> None:
         """Makes the reader fail at the end of the body, unless these claims hold. Raises BadRequest if
         the body is known already."""
-        if self._read is None:
+        if self._whole is None:
             claims.update(b"".join(self._buffered))
             self._claims = claims
         else:
-            claims.update(self._read)
+            claims.update(self._whole)
             claims.check()
 
     def send_continue(self) -> None:
@@ -253,18 +256,18 @@ class Body:
 
     async def read(self, limit: int, too_large: TooLarge) -> bytes:
         """Returns the whole body. Raises `too_large(...)`, RequestTimeout, BadRequest or Overloaded."""
-        if self._read is None:
+        if self._whole is None:
             self.check_length(limit, too_large)
             if await self.exceeds(limit):
                 raise too_large(None)
-        assert self._read is not None
-        return self._read
+        assert self._whole is not None
+        return self._whole
 
     async def exceeds(self, limit: int) -> bool:
         """Returns whether the body is longer than `limit`, and buffers about that much to find out. If it is,
         `pieces` still yields all of it."""
-        if self._read is not None:
-            return len(self._read) > limit
+        if self._whole is not None:
+            return len(self._whole) > limit
         if self.length is not None and self.length > limit:
             return True
         parts: list[bytes] = []
@@ -276,17 +279,16 @@ class Body:
                 self._buffered[:0] = parts
                 self._buffered_bytes += size
                 self._consumed_bytes -= size
-                self._kept = 0
+                self._kept_bytes = 0
                 return True
-            self._kept = size
-        self._read = parts[0] if len(parts) == 1 else b"".join(parts)
+            self._kept_bytes = size
+        self._whole = parts[0] if len(parts) == 1 else b"".join(parts)
         return False
 
     async def pieces(self, *, stall_s: float = inf) -> AsyncIterator[bytes]:
         """Yields the body as it arrives. Raises RequestTimeout if it arrives too slowly or pauses for
         `stall_s`, BadRequest if it is malformed, and ConnectionResetError if the client has disconnected."""
-        loop, limits = asyncio.get_running_loop(), self._carrier.server.limits
-        deadline = loop.time() + limits.header_seconds_max
+        began = asyncio.get_running_loop().time()
         self.send_continue()
         while True:
             self.waits_since = inf
@@ -299,20 +301,28 @@ class Body:
                     self._claims.check()
                 return
             else:
-                self._waiter = loop.create_future()
-                self.waits_since = monotonic()
-                minimum, flag = limits.body_bytes_per_second_min, limits.flag("body_bytes_per_second_min")
-                # Each byte extends the deadline by the time that it takes at the minimum rate.
-                remaining_s = deadline + self._consumed_bytes / minimum - loop.time()
-                try:
-                    async with asyncio.timeout(min(remaining_s, stall_s)):
-                        await self._waiter
-                except TimeoutError:
-                    reason = f"then none for {stall_s:g} s"
-                    if remaining_s < stall_s:
-                        reason = f"at less than {minimum} per second ({flag})"
-                    self.fail(RequestTimeout(f"body: {self._consumed_bytes} bytes arrived, {reason}"))
-                self.waited_s += monotonic() - self.waits_since
+                await self._wait_for_client(began, stall_s)
+
+    async def _wait_for_client(self, began: float, stall_s: float) -> None:
+        """Waits until the connection reports something, or fails the body if the client is too slow.
+
+        From `began` on, the client has as long as for its headers. Each byte extends that by the time that it
+        takes at the minimum rate.
+        """
+        loop, limits = asyncio.get_running_loop(), self._carrier.server.limits
+        self._waiter = loop.create_future()
+        self.waits_since = monotonic()
+        minimum, flag = limits.body_bytes_per_second_min, limits.flag("body_bytes_per_second_min")
+        remaining_s = began + limits.header_seconds_max + self._consumed_bytes / minimum - loop.time()
+        try:
+            async with asyncio.timeout(min(remaining_s, stall_s)):
+                await self._waiter
+        except TimeoutError:
+            reason = f"then none for {stall_s:g} s"
+            if remaining_s < stall_s:
+                reason = f"at less than {minimum} per second ({flag})"
+            self.fail(RequestTimeout(f"body: {self._consumed_bytes} bytes arrived, {reason}"))
+        self.waited_s += monotonic() - self.waits_since
 
     def _take(self) -> bytes:
         piece = self._buffered[0] if len(self._buffered) == 1 else b"".join(self._buffered)

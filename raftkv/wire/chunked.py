@@ -34,6 +34,8 @@ _SIZE, _DATA, _DATA_END, _TRAILERS, _ENDED = _State
 
 
 class Chunks:
+    """Decodes one body, whose bytes may arrive in pieces of any size."""
+
     def __init__(self) -> None:
         self._state = _SIZE
         self._remaining = 0  # the bytes left in this chunk; positive exactly in DATA
@@ -44,7 +46,7 @@ class Chunks:
         return self._state is _ENDED
 
     def take(self, data: bytes) -> tuple[list[bytes], bytes]:
-        """Returns the decoded pieces, and the bytes after its end. Raises BadRequest."""
+        """Returns the decoded pieces, and the bytes after the body's end. Raises BadRequest."""
         data, self._kept = self._kept + data, b""
         pieces: list[bytes] = []
         at = 0

@@ -1,11 +1,16 @@
-"""Parses conditional requests: entity tags, If-Match and If-None-Match (RFC 9110 §8.8.3 and §13). PURE."""
+"""Parses conditional requests: entity tags, If-Match and If-None-Match (RFC 9110 §8.8.3 and §13). PURE.
+
+A key's entity tag is its mod_revision in quotes, such as "57". The conditions of a write become part of its
+command, so that the state machine checks them atomically. Those of a read are checked against the item that
+was read.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkv.errors import BadRequest
 from raftkv.kv.operations.operation import Condition
@@ -53,7 +58,7 @@ def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> Wr
             )
         exists = False
     if if_match is not None:
-        if exists is False:
+        if if_none_match is not None:
             raise BadRequest(
                 "headers If-Match and If-None-Match: cannot be combined, because they never both hold"
             )
@@ -68,7 +73,7 @@ def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> Wr
                 "differ; send only one of them"
             )
         revisions = ()
-    if len(revisions) == 1:
+    if len(revisions) == 1:  # The command can check a single revision by itself.
         revision, revisions = revisions[0], ()
     return WriteConditions(Condition(revision, exists), revisions)
 
@@ -87,14 +92,19 @@ def _if_match_revisions(if_match: str) -> tuple[int, ...]:
     return tuple(dict.fromkeys(revisions))
 
 
-def entity_tags(name: str, value: str) -> Sequence[tuple[bool, str]]:
-    """Returns `(weak, tag)` for each entity tag in a list."""
+class EntityTag(NamedTuple):
+    weak: bool
+    text: str  # without its quotes
+
+
+def entity_tags(name: str, value: str) -> Sequence[EntityTag]:
+    """Parses the value of the header `name`. Raises BadRequest."""
     if not _ENTITY_TAGS.fullmatch(value):
         raise BadRequest(
             f"header {name}: {quoted(value)} is not a list of entity tags; expected * or quoted tags, such "
             'as "57"'
         )
-    tags = [(bool(weak), tag) for weak, tag in _ENTITY_TAG.findall(value)]
+    tags = [EntityTag(bool(weak), tag) for weak, tag in _ENTITY_TAG.findall(value)]
     if len(tags) > ENTITY_TAGS_MAX:
         raise BadRequest(f"header {name}: has {len(tags)} entity tags; the limit is {ENTITY_TAGS_MAX}")
     return tags
@@ -131,6 +141,6 @@ def read_conditions(headers: Mapping[str, str]) -> ReadConditions:
         return NO_READ_CONDITIONS
     match = None if if_match in (None, "*") else _if_match_revisions(if_match)
     if if_none_match is None or if_none_match == "*":
-        return ReadConditions(match, (), if_none_match is not None, byte_range)
-    none_match = tuple(tag for _, tag in entity_tags("If-None-Match", if_none_match))
+        return ReadConditions(match, none_match_any=if_none_match == "*", byte_range=byte_range)
+    none_match = tuple(tag.text for tag in entity_tags("If-None-Match", if_none_match))
     return ReadConditions(match, none_match, byte_range=byte_range)

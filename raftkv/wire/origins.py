@@ -69,9 +69,10 @@ class AllowedSites:
         """Returns whether a Host header is accepted. Browsers treat a name that ends in a number as an IP
         address."""
         name = _name_in(host)
-        last = name.rpartition(".")[2]
-        allowed = last == name or last.isdigit() or last in _PRIVATE or name in self._names
-        return allowed or self._any_host or name.startswith("[")
+        last_label = name.rpartition(".")[2]
+        is_address = last_label.isdigit() or name.startswith("[")
+        is_private = "." not in name or last_label in _PRIVATE
+        return self._any_host or is_address or is_private or name in self._names
 
     def knows(self, host: str, headers: Mapping[str, str]) -> bool:
         """Returns True if `check` accepts these headers with any method."""

@@ -29,7 +29,7 @@ AWAY_S = 20.0
 KERNEL_STEP_S = 0.01  # the kernel counts in ticks, so a new connection may appear one tick old
 
 _TCP_LAST_DATA_SENT = struct.Struct("=44xI")  # struct tcp_info in linux/tcp.h: tcpi_last_data_sent, in ms
-_NO_LINGER = struct.pack("ii", 1, 0)
+_NO_LINGER = struct.pack("ii", 1, 0)  # struct linger: on, for 0 seconds, which makes `close` send RST
 
 
 class PauseDetector:
@@ -39,12 +39,12 @@ class PauseDetector:
     def __init__(
         self, away_s: float, on_return: Callable[[float], None], clock: Callable[[], float] = now_s
     ) -> None:
-        self.away_s = away_s
-        self.seen_at = clock()
+        self.away_s = away_s  # A longer gap between two calls of `period` is a pause.
+        self.seen_at = clock()  # the last of those calls
         self._on_return = on_return
         self._clock = clock
         self._period = 1
-        self._returned_at = -math.inf
+        self._returned_at = -math.inf  # when the last pause ended
 
     def period(self) -> int:
         """Returns the number of the current period. Call this on every event."""
@@ -57,9 +57,13 @@ class PauseDetector:
         return self._period
 
     def missed(self, waited_s: float) -> bool:
-        """Returns whether a connection that has waited `waited_s` predates the end of the last pause, or is
-        too old. The kernel does not count time during which the machine was suspended."""
-        return waited_s > min(self.away_s, self._clock() - self._returned_at + KERNEL_STEP_S)
+        """Returns whether a connection that has waited `waited_s` to be accepted must be reset.
+
+        The length of the wait is not enough to tell, because the kernel does not count the time during which
+        the machine was suspended.
+        """
+        predates_return = waited_s > self._clock() - self._returned_at + KERNEL_STEP_S
+        return predates_return or waited_s > self.away_s
 
 
 def waited_s(transport: asyncio.BaseTransport) -> float:

@@ -43,13 +43,17 @@ from raftkv.wire.problems import (
 
 T = TypeVar("T")
 
-# Groups: method, target, key (where the target has one), query, minor version.
+# It also finds the key of a single-key request, which saves those the router.
 REQUEST_LINE = re.compile(
-    rb"([A-Z]+) "
-    rb"((?:/v1/kv/([!-\"$->@-~]+)|[!-\"$->@-~]*)(?:\?([!-\"$-~]*))?)"
-    rb" HTTP/1\.([01])\r\n"
+    rb"([A-Z]+) "  # group 1: the method
+    rb"("  # group 2: the target, in printable ASCII without "#"
+    rb"(?:/v1/kv/([!-\"$->@-~]+)|[!-\"$->@-~]*)"  # the path up to "?"; group 3: its key, if any
+    rb"(?:\?([!-\"$-~]*))?"  # group 4: the query, if any
+    rb") HTTP/1\.([01])\r\n"  # group 5: the minor version
 )
+# The beginning of a request line.
 _PARTIAL_LINE = re.compile(rb"[A-Z]+(?: [!-~]*(?: [!-~]*\r?)?)?")
+# Whatever has the shape of a request line, to tell the client what is wrong with it.
 _LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+) ([^ ]+)(?: (HTTP/[0-9]\.[0-9]))?")
 HEADER = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+:[\t\x20-\x7e\x80-\xff]*")
 _HEADERS = re.compile(rb"(?:%b\r\n)*" % HEADER.pattern)
@@ -62,12 +66,8 @@ KEEP_ALIVE = "Connection: keep-alive\r\n\r\n"  # HTTP/1.0 clients need this head
 
 
 class Head:
-    """The parsed headers of a request. `length` is None for a chunked body. `refusal` is set if the headers
-    are well-formed but unacceptable, and the other fields must then be ignored.
-
-    `plain` means that a single-key request may be served without a task. The fields for single-key reads and
-    writes are None if the headers are invalid for them.
-    """
+    """The parsed headers of a request. Requests with the same header bytes share one (`Heads`), so all that
+    depends only on those bytes is worked out here, once."""
 
     __slots__ = (
         "_limits",
@@ -102,19 +102,23 @@ class Head:
         self.from_browser = from_browser
         self.headers = headers
         self.host = host
-        self.length = length
-        self.ending = ending
+        self.length = length  # of the body, or None if it is chunked
+        self.ending = ending  # PERSISTENT, CLOSES or KEEP_ALIVE
+        # Set if the headers are well-formed but unacceptable. The request then fails with this error.
         self.refusal = refusal
         self.request_id = usable_request_id(headers)
         self.routing = or_none(lambda: route_of(headers))
         self.expects_continue = length != 0 and "Expect" in headers
         self.caller: Caller | None = None  # the owner of its token, set by `api/admission.py`
+        # An invalid header is an error only on the routes that use it. So each of the next four is None then,
+        # and a handler that needs it parses the header again to get the error.
         self.read_conditions = or_none(lambda: read_conditions(headers))
         self.write_conditions: WriteConditions | None = or_none(lambda: write_conditions(headers, {}))
         self.content_type: str | None = or_none(
             lambda: stored_content_type(headers.get("Content-Type"), "header Content-Type", limits)
         )
         self.idempotency_key = or_none(lambda: parse_idempotency_key(headers))
+        # Whether these headers allow the fast path (`api/fast_path.py`), which makes none of these checks.
         self.plain = (
             refusal is None
             and ending is PERSISTENT
@@ -152,28 +156,32 @@ class Heads:
 
     HEADS_MAX: Final = 1024
     HEAD_BYTES_MAX: Final = 512
-    ONCE: Final = frozenset({"Idempotency-Key", "Traceparent", "Request-Id"})
+    PER_REQUEST: Final = frozenset({"Idempotency-Key", "Traceparent", "Request-Id"})
 
     def __init__(self, limits: Limits, sites: AllowedSites) -> None:
         self._limits = limits
         self._sites = sites
         self._known: dict[bytes, Head] = {}
-        self.find = self._known.get
+        self.find = self._known.get  # Call this before `read`. A method would cost each request a call.
 
     def read(self, lines: bytes) -> Head:
         """Parses and caches a head. `lines` runs from the minor version in the request line to the last CRLF.
         Raises the same errors as `read_headers`."""
-        head = read_headers(lines[3:], self._limits, old_version=lines.startswith(b"0"))
+        head = read_headers(lines[3:], self._limits, is_http_1_0=lines.startswith(b"0"))
         if head.from_browser and not self._sites.knows(head.host, head.headers):
-            head.plain = False
-        if len(lines) <= self.HEAD_BYTES_MAX and head.refusal is None and self.ONCE.isdisjoint(head.headers):
+            head.plain = False  # Only a task checks the origin and the host.
+        if (
+            len(lines) <= self.HEAD_BYTES_MAX
+            and head.refusal is None
+            and self.PER_REQUEST.isdisjoint(head.headers)
+        ):
             if len(self._known) >= self.HEADS_MAX:
                 self._known.clear()
             self._known[lines] = head
         return head
 
 
-def read_headers(lines: bytes, limits: Limits, *, old_version: bool) -> Head:
+def read_headers(lines: bytes, limits: Limits, *, is_http_1_0: bool) -> Head:
     """Parses CRLF-terminated header lines. Raises BadRequest, HeadersTooLarge or NotImplementedHere."""
     if not _HEADERS.fullmatch(lines):
         raise _malformed_header(lines)
@@ -195,19 +203,19 @@ def read_headers(lines: bytes, limits: Limits, *, old_version: bool) -> Head:
     count = len(hosts) + len(framing_headers) + len(options) + len(pairs)
     if count > limits.headers_max:
         raise over_limit(HeadersTooLarge, "the request has", count, limits, "headers_max", "headers")
-    if len(hosts) != 1 and (hosts or not old_version):
+    if len(hosts) > 1 or (not hosts and not is_http_1_0):
         raise BadRequest(f"header Host: must be given once, not {len(hosts)} times")
     length = _body_length(framing_headers) if framing_headers else 0
-    if length is None and old_version:
+    if length is None and is_http_1_0:
         raise BadRequest(
             "header Transfer-Encoding: not supported in HTTP/1.0; use Content-Length, or HTTP/1.1"
         )
-    ending = _ending(options, old_version=old_version) if options or old_version else PERSISTENT
+    ending = _ending(options, is_http_1_0=is_http_1_0) if options or is_http_1_0 else PERSISTENT
     headers: dict[str, str] = {}
     refusal: RaftkvError | None = None
     try:
         headers = collect_headers(pairs)
-        if old_version:
+        if is_http_1_0:
             headers.pop("Expect", None)  # HTTP/1.0 has no 100 Continue (RFC 9110 §10.1.1)
         parse_request_id(headers)
         check_expect(headers)
@@ -248,19 +256,16 @@ def _body_length(framing_headers: list[tuple[bytes, bytes]]) -> int | None:
     return int(lengths[0])
 
 
-def _ending(options: list[bytes], *, old_version: bool) -> str:
+def _ending(options: list[bytes], *, is_http_1_0: bool) -> str:
     tokens = {option.strip(b" \t") for option in b",".join(options).lower().split(b",")}
-    if b"close" in tokens or (old_version and b"keep-alive" not in tokens):
+    if b"close" in tokens or (is_http_1_0 and b"keep-alive" not in tokens):
         return CLOSES
-    return KEEP_ALIVE if old_version else PERSISTENT
+    return KEEP_ALIVE if is_http_1_0 else PERSISTENT
 
 
 # Placeholders for requests that could not be parsed.
 NO_LINE = cast(re.Match[bytes], REQUEST_LINE.match(b"NONE  HTTP/1.1\r\n"))
 NO_HEAD = Head({}, 0, CLOSES, None, Limits())
-
-
-# --- incomplete heads and other bytes --------------------------------------------------------------------
 
 
 def check_unfinished(data: bytes, limits: Limits) -> None:
@@ -276,7 +281,7 @@ def check_unfinished(data: bytes, limits: Limits) -> None:
 
 
 def _malformed_line(line: bytes) -> RaftkvError:
-    if line.startswith(b"\x16\x03"):
+    if line.startswith(b"\x16\x03"):  # the type and the major version of a TLS handshake record
         return BadRequest(
             "the connection began with a TLS handshake; this port speaks plain HTTP: use http://"
         )

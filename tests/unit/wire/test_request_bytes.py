@@ -62,13 +62,13 @@ def test_no_prefix_of_a_valid_head_is_rejected() -> None:
 )
 def test_headers_that_a_proxy_may_parse_differently_are_rejected(lines: bytes) -> None:
     with pytest.raises(RaftkvError):
-        read_headers(lines, LIMITS, old_version=False)
+        read_headers(lines, LIMITS, is_http_1_0=False)
 
 
 def test_http_1_0_supports_neither_chunking_nor_100_continue() -> None:
     """An HTTP/1.0 proxy would mistake chunks for the next request, and a 100 for the final response."""
     with pytest.raises(BadRequest, match=r"Transfer-Encoding.*HTTP/1\.0"):
-        read_headers(b"Connection: keep-alive\r\nTransfer-Encoding: chunked\r\n", LIMITS, old_version=True)
+        read_headers(b"Connection: keep-alive\r\nTransfer-Encoding: chunked\r\n", LIMITS, is_http_1_0=True)
     expecting = b"Host: a\r\nContent-Length: 9\r\nExpect: 100-continue\r\n"
-    assert read_headers(expecting, LIMITS, old_version=False).expects_continue
-    assert not read_headers(expecting, LIMITS, old_version=True).expects_continue
+    assert read_headers(expecting, LIMITS, is_http_1_0=False).expects_continue
+    assert not read_headers(expecting, LIMITS, is_http_1_0=True).expects_continue
