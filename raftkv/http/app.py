@@ -61,13 +61,18 @@ TOKEN_REFRESH_S = 1.0  # to ask the leader about a token that this node doesn't 
 class ApiServer:
     """The listeners and their connections. `route` is what a follower does with writes by default.
 
-    Start the server with `open`. Stop it with `announce_stop`, `see_off`, `drain` and `close`.
+    Start the server with `open`. It stops in steps, so that clients can move to other nodes without an error:
+
+        announce_stop   readiness checks fail, so load balancers stop sending clients
+        see_off         the listeners close, and connected clients are asked to leave
+        drain           new writes are rejected, and requests in flight complete
+        close           whatever is left is cut off
     """
 
     __slots__ = (  # see docs/profile.md
         "__dict__",
         "_flushes",
-        "_last_at_once",
+        "_last_immediate",
         "_operations",
         "_tasks",
         "_timeout_check",
@@ -124,10 +129,17 @@ class ApiServer:
         origins: Collection[str] = (),
         audit: Audit | None = None,
     ) -> None:
-        """`tasks_only` runs every request in a task, which is slower but gives the same responses. The API
-        credentials in `security` are also used to call older nodes. `issuers` verifies client identities, and
-        `notes` holds the members' notes about certificates. For `away_s`, see `pause_detector.py`. `hosts`
-        are this node's names, and `origins` are other sites whose pages may use it."""
+        """Builds the pipeline, but opens no socket.
+
+        node_samples       further metrics to export
+        tasks_only         turns off the fast path of HTTP/1.1, which changes no response
+        security           TLS and `--auth`. Its API credentials are also used to call older nodes.
+        issuers            verifies the identities of clients
+        notes              lets members vouch for a client's certificate when they relay a request
+        away_s             see `wire/pause_detector.py`
+        other              a second API on the same port
+        hosts, origins     this node's names, and the other sites whose pages may use it
+        """
         self.service = service
         self.limits = limits
         self.metrics = Metrics(derive=None if other is None else other.derive_metrics)
@@ -143,12 +155,13 @@ class ApiServer:
         # State shared by all connections.
         self.connections: MutableSet[AnyConnection] = set()
         self.watch_streams: set[WatchStream] = set()
+        # `wire.body.BodyServer` says what each budget is for.
         self.slots = Budget(limits.connections_max)
         self.ops_slots = Budget(OPS_CONNECTIONS_MAX)
         self.memory = Budget(limits.buffered_body_bytes_max)
         self.transfer_memory = Budget(limits.buffered_body_bytes_max // 2)
         self.download_memory = Budget(self.transfer_memory.capacity * 3 // 4)
-        self.pauses = PauseDetector(away_s, self._returned)
+        self.pauses = PauseDetector(away_s, self._on_pause_ended)
         self.response_heads = ResponseHeads(service)
         self.last_client: str | None = None  # the client of the last fast-path request, for the scheduler
         self.connections_accepted = self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
@@ -156,8 +169,8 @@ class ApiServer:
         self.new_request_id: Callable[[], str] = map(
             f"{secrets.token_hex(6)}-%x".__mod__, itertools.count(1)
         ).__next__
-        self._last_at_once = 0  # the connection of the last immediate response
-        self._flushes: dict[Flushable, None] = {}
+        self._last_immediate: int | None = None  # the `id` of the connection with the last immediate response
+        self._flushes: dict[Flushable, None] = {}  # an ordered set; `_flush` is scheduled if it has any
         self._tasks: set[asyncio.Task[None]] = set()
         self._timeout_check: asyncio.TimerHandle | None = None
 
@@ -266,29 +279,39 @@ class ApiServer:
         Closing a connection would fail a request that is already on its way, so clients are told first."""
         self.listeners.close()
         self.retire()
-        service = self.service
         deadline = time.monotonic() + timeout_s
         received: int | None = None  # `bytes_received` before the last wait
         while (self.connections or self.watch_streams) and time.monotonic() < deadline:
-            waiting = service.writes.in_flight + service.reads.in_flight + service.watches.count
-            if received == self.bytes_received and not (waiting or self.requests_in_flight):
+            is_silent = received == self.bytes_received
+            if is_silent and not self._has_work():
                 return
             received = self.bytes_received
-            await _until_none(lambda: len(self.connections) + len(self.watch_streams), SILENCE_S)
+            await _until_zero(lambda: len(self.connections) + len(self.watch_streams), SILENCE_S)
             for connection in list(self.connections):
                 connection.leave()
+
+    def _has_work(self) -> bool:
+        service = self.service
+        return any(
+            (
+                self.requests_in_flight,
+                service.writes.in_flight,
+                service.reads.in_flight,
+                service.watches.count,
+            )
+        )
 
     async def drain(self, timeout_s: float = 5.0) -> None:
         """Rejects new writes, and waits for in-flight requests to complete."""
         self.retire()
         self.service.drain()
-        await _until_none(lambda: self.requests_in_flight, timeout_s)
+        await _until_zero(lambda: self.requests_in_flight, timeout_s)
 
     async def close(self, timeout_s: float = 1.0) -> None:
         """Closes the listeners, then the connections: idle ones at once, others after at most `timeout_s`.
         Watches end as soon as their clients have caught up."""
         self._stop_listening()
-        await _until_none(self._close_idle_connections, timeout_s)
+        await _until_zero(self._close_idle_connections, timeout_s)
         self.abort()
         await self._end_tasks()
         await self.admission.close()
@@ -360,7 +383,7 @@ class ApiServer:
         for connection in list(self.connections):
             connection.check_timeouts(now)
 
-    def _returned(self, away_s: float) -> None:
+    def _on_pause_ended(self, away_s: float) -> None:
         """Drops all requests and connections after this process was paused for `away_s` seconds."""
         log.warning("was_away seconds=%.1f connections=%d", away_s, self.connections_open)
         for task in self._tasks:
@@ -378,7 +401,7 @@ class ApiServer:
         """Flushes a response that needed no waiting, such as a stale read. With several active clients, all
         pending requests are read first, which saves a quarter of the time per request. A lone client gets its
         response at once."""
-        before, self._last_at_once = self._last_at_once, id(connection)
+        before, self._last_immediate = self._last_immediate, id(connection)
         if before == id(connection):
             connection.flush()
         else:
@@ -390,7 +413,7 @@ class ApiServer:
             connection.flush()
 
 
-async def _until_none(remaining: Callable[[], int], timeout_s: float) -> None:
+async def _until_zero(remaining: Callable[[], int], timeout_s: float) -> None:
     """Polls, so that requests don't have to report their end."""
     deadline = time.monotonic() + timeout_s
     while remaining() and time.monotonic() < deadline:  # noqa: ASYNC110  # see the docstring

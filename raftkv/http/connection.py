@@ -37,11 +37,20 @@ class Flushable(Protocol):
 class AnyConnection(Protocol):
     """What the server does with a connection, whether it speaks HTTP/1.1 or HTTP/2."""
 
-    def check_timeouts(self, now: float) -> None: ...
-    def leave(self) -> None: ...
-    def close_if_idle(self) -> None: ...
-    def abort(self) -> None: ...
-    def drop(self) -> None: ...
+    def check_timeouts(self, now: float) -> None:
+        """Called once a second, with the monotonic time."""
+
+    def leave(self) -> None:
+        """Asks the client to send further requests elsewhere, if the protocol can."""
+
+    def close_if_idle(self) -> None:
+        """Closes gracefully, unless a request is in progress."""
+
+    def abort(self) -> None:
+        """Closes at once, and discards unsent output."""
+
+    def drop(self) -> None:
+        """Like `abort`, but also cancels the requests, and sends a TCP reset."""
 
 
 class Server(BodyServer, Protocol):
@@ -52,14 +61,14 @@ class Server(BodyServer, Protocol):
     connections: MutableSet[AnyConnection]
     ops_slots: Budget  # for probes and metrics, so that a client flood can't get the node restarted
     requests_in_flight: int
-    last_client: str | None
+    last_client: str | None  # of the last request on the fast path, for the scheduler
     bytes_received: int
     bytes_sent: int
-    keeps_alive: bool
-    closing: bool
+    keeps_alive: bool  # If not, each HTTP/1.1 connection ends with its next response.
+    closing: bool  # If so, HTTP/2 clients are sent away too.
     pauses: PauseDetector
     heads: Heads
-    planned: dict[tuple[bytes, bytes | None], Endpoint]
+    planned: dict[tuple[bytes, bytes | None], Endpoint]  # see `Router.planned`
     new_request_id: Callable[[], str]
 
     def flush_soon(self, connection: Flushable) -> None: ...

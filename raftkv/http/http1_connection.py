@@ -31,9 +31,9 @@ from raftkv.http.http1_states import (
     CLOSED,
     CLOSING,
     LINGERING,
+    PARSING,
     READY,
     SKIPPING,
-    TAKING,
     TASK,
     THROTTLED,
     WAITING,
@@ -83,7 +83,7 @@ class Connection(Responder):
         self._idle_seconds_max = limits.idle_seconds_max
         # If the detector's period differs from this one, the process was paused: see `drop`.
         self._period = server.pauses.period()
-        # How much `_take` has consumed. HTTP/2's preface is recognized only while this is 0.
+        # How much `_parse` has consumed. HTTP/2's preface is recognized only while this is 0.
         self._parsed_bytes = 0
         # The length of the incomplete request in `_unparsed`, or 0 if that is unknown. It saves parsing the
         # head again for each part of the body.
@@ -128,7 +128,7 @@ class Connection(Responder):
         if self.state is TASK and self._body is not None:
             self._body.cut()
         elif self.state is READY and self._unparsed:
-            self._take(self._unparsed)
+            self._parse(self._unparsed)
         elif self.state in (SKIPPING, LINGERING):
             return False
         return bool(self.pending or self._unparsed) and not secured(self._transport)
@@ -145,7 +145,7 @@ class Connection(Responder):
     def evict(self) -> bool:
         """Evicts the connection. An incomplete request is rejected, and pending responses are aborted."""
         if self._stalled is None and self._body is not None and self._body.refuse(self.no_room()):
-            pass  # its task responds, and closes the connection
+            pass  # The request's task responds with that error.
         elif self.state is READY and not self.pending and self._stalled is None:
             if self._unparsed:
                 self._refuse(self.no_room())
@@ -163,7 +163,7 @@ class Connection(Responder):
         if self._stalled is not None:
             self._stalled.check(self._transport, now, self.server.limits.write_stall_seconds_max)
         elif self.state is READY and self._unparsed:
-            self._take(self._unparsed)  # Parsing it again notices if the request is overdue.
+            self._parse(self._unparsed)  # Parsing it again notices if the request is overdue.
         elif self.state in (SKIPPING, LINGERING) and now - self._unparsed_since > LINGER_S:
             self._close()
         elif self._is_idle_too_long(now):
@@ -194,7 +194,7 @@ class Connection(Responder):
                 if len(data) < self._needed_bytes:
                     self._unparsed = data
                     return
-            self._take(data)
+            self._parse(data)
         elif self.state is not CLOSING and self.state is not CLOSED:
             self._keep(data)
 
@@ -211,23 +211,24 @@ class Connection(Responder):
         if self.state in (SKIPPING, LINGERING):
             self._skip()
 
-    def _take(self, data: bytes) -> None:
+    def _parse(self, data: bytes) -> None:
         """Starts the requests that may run concurrently, and buffers the rest."""
         at, end = 0, len(data)
-        self._enter(TAKING)
-        while at < end and self.state is TAKING:
+        self._enter(PARSING)
+        while at < end and self.state is PARSING:
             if self._stalled is not None or len(self.pending) >= PENDING_MAX:
                 self._enter(WAITING)
                 break
-            consumed = self._take_one(data, at)
+            consumed = self._parse_one(data, at)
             if not consumed:
                 break
             at += consumed
         self._parsed_bytes += at
-        if self.state is TAKING:
+        if self.state is PARSING:
             self._enter(READY)
         if at < end or self._unparsed or self._memory is not None:
             self._buffer_rest(data, at)
+        # Responses were held back during PARSING, so that they can share a write.
         if self.pending and self.pending[0].response is not None:
             if self.state is READY:
                 self.server.flush_immediate_response(self)
@@ -244,16 +245,16 @@ class Connection(Responder):
         if len(self._unparsed) > FREE_BYTES or self._memory is not None:
             self._account_memory()
 
-    def _take_one(self, data: bytes, at: int) -> int:
+    def _parse_one(self, data: bytes, at: int) -> int:
         """Starts the request at `at` and returns its length, or 0 if it is incomplete, must wait, or is
         malformed."""
         line = REQUEST_LINE.match(data, at)
         if line is None:
-            return self._take_unfinished(data, at)
+            return self._parse_unfinished(data, at)
         headers_at = line.end()
-        headers_end = data.find(b"\r\n\r\n", headers_at - 2)
+        headers_end = data.find(b"\r\n\r\n", headers_at - 2)  # Without headers, the line's own CRLF counts.
         if headers_end < 0:
-            return self._take_unfinished(data, at)
+            return self._parse_unfinished(data, at)
         # Parsed heads are cached by their lines. These begin with the version's last digit and its CRLF.
         lines, body_at = data[headers_at - 3 : headers_end + 2], headers_end + 4
         try:
@@ -267,15 +268,18 @@ class Connection(Responder):
         endpoint = self._planned.get((method, None if key else target.partition(b"?")[0]))
         if endpoint is not None and head.plain:
             end = body_at + head.length  # type: ignore[operator]  # a plain one has a length
-            if end <= len(data) and end - at <= PLAIN_BYTES_MAX:
-                if self._start(endpoint, head, target, key, query, data[body_at:end]):
+            is_small, is_complete = end - at <= PLAIN_BYTES_MAX, end <= len(data)
+            if is_small and is_complete:
+                if self._start_fast(endpoint, head, target, key, query, data[body_at:end]):
                     return end - at
-            elif end - at <= PLAIN_BYTES_MAX and not self._is_overdue(at, UNFINISHED_S):
+            elif is_small and not self._is_overdue(at, UNFINISHED_S):
                 self._needed_bytes = end - at
                 return 0
-        return self._start_task(line, head, data, at, body_at) if self.state is TAKING else 0
+        if self.state is not PARSING:  # The request has to wait for earlier ones.
+            return 0
+        return self._start_task(line, head, data, at, body_at)
 
-    def _start(
+    def _start_fast(
         self,
         endpoint: Endpoint,
         head: Head,
@@ -294,7 +298,7 @@ class Connection(Responder):
         except RaftkvError:  # the task reports it
             return False
         request_id = head.request_id or server.new_request_id()
-        request = Request(
+        request = Request(  # Keywords would be slower.
             pipeline,
             self,
             endpoint,
@@ -308,6 +312,7 @@ class Connection(Responder):
             body,
             key,
         )
+        # The request must be pending first, because it may get its response during `start`.
         requests.append(request)
         server.requests_in_flight += 1
         server.last_client = self.who
@@ -327,7 +332,8 @@ class Connection(Responder):
         return not (last.relayed and self._pipeline.service.accepts_writes)
 
     def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:
-        """Starts a task that serves the request, with the part of the body that has arrived."""
+        """Starts a task that serves the request, with the part of the body that has arrived. Returns how many
+        bytes that consumed, or 0 if the request has to wait."""
         if self.pending:
             self._enter(WAITING)
             return 0
@@ -343,17 +349,20 @@ class Connection(Responder):
         self._task = self._pipeline.spawn(self._respond(request, method, body, chunked=minor_version == b"1"))
         return len(data) - len(rest) - at
 
-    def _take_unfinished(self, data: bytes, at: int) -> int:
-        """Handles input that is not a complete head: empty lines, a partial head, or garbage."""
+    def _parse_unfinished(self, data: bytes, at: int) -> int:
+        """Handles input that is not a complete head: empty lines, HTTP/2's preface, a partial head, or
+        garbage. Returns how many bytes it consumed."""
         part = data[at:].lstrip(b"\r\n")
-        if len(part) < len(data) - at:
-            return len(data) - at - len(part)
+        skipped = len(data) - at - len(part)
+        if skipped:  # Empty lines may precede a request (RFC 9112 §2.2).
+            return skipped
         limits = self.server.limits
         if not self._parsed_bytes and part.startswith(PREFACE):
             self._speak_http2(part)
             return len(data) - at
         try:
-            if self._parsed_bytes or not PREFACE.startswith(part):
+            may_become_preface = not self._parsed_bytes and PREFACE.startswith(part)
+            if not may_become_preface:
                 check_unfinished(part, limits)
             if self._client_ended:
                 raise BadRequest("the request is incomplete: it ends inside its headers")
@@ -368,9 +377,11 @@ class Connection(Responder):
         return 0
 
     def _is_overdue(self, at: int, seconds: float) -> bool:
-        """Returns whether an incomplete request has hit EOF, or began more than `seconds` ago."""
-        waited = not at and self._unparsed and monotonic() - self._unparsed_since > seconds
-        return self._client_ended or bool(waited)
+        """Returns whether the incomplete request at `at` has hit EOF, or began more than `seconds` ago."""
+        if self._client_ended:
+            return True
+        began_earlier = at == 0 and bool(self._unparsed)  # or else it began in the bytes that just arrived
+        return began_earlier and monotonic() - self._unparsed_since > seconds
 
     def _refuse(self, error: RaftkvError) -> int:
         """Responds with an error instead of parsing a request, and closes the connection afterwards.
@@ -395,7 +406,7 @@ class Connection(Responder):
 
     def throttle(self) -> None:
         """Briefly stops reading from a client that sends too many requests."""
-        if self.state in (READY, TAKING, WAITING):
+        if self.state in (READY, PARSING, WAITING):
             self._enter(THROTTLED)
             self._transport.pause_reading()
             self._loop.call_later(THROTTLE_S, self.unthrottle)
@@ -414,7 +425,7 @@ class Connection(Responder):
         if len(self.pending) > PENDING_MAX // 2:
             return  # Starting many at once lets them share a batch.
         unparsed, self._unparsed = self._unparsed, b""
-        self._take(unparsed)
+        self._parse(unparsed)
         self._unparsed_since = now  # the time until now does not count against the client
         if self.state is READY or (self.state is TASK and not self._unparsed):
             self._transport.resume_reading()

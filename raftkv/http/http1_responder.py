@@ -24,9 +24,9 @@ from raftkv.http.http1_states import (
     CLOSED,
     LINGERING,
     MAY_FOLLOW,
+    PARSING,
     READY,
     SKIPPING,
-    TAKING,
     TASK,
     WAITING,
     State,
@@ -88,8 +88,10 @@ class Responder(ClientSocket):
 
     def responded(self, request: Request) -> None:
         requests = self.pending
-        if self.state is TAKING or self._in_deferred_step or not requests or requests[0].response is None:
-            return  # earlier requests come first, or the caller will flush
+        if self.state is PARSING or self._in_deferred_step:
+            return  # A caller further up the stack will flush.
+        if not requests or requests[0].response is None:
+            return  # The connection is closed, or an earlier request must respond first.
         if len(requests) == 1:
             self.flush()
         else:
@@ -105,21 +107,17 @@ class Responder(ClientSocket):
         size = count = 0
         ending = PERSISTENT
         if requests and self._stalled is None:
-            ends = self._has_last_request()
-            while (
-                requests
-                and ending is not CLOSES
-                and size < JOINED_BYTES_MAX
-                and (response := requests[0].response or self._run_deferred(requests[0]))
-            ):
+            no_more_follow = self._has_last_request()
+            while requests and ending is not CLOSES and size < JOINED_BYTES_MAX:
+                response = requests[0].response or self._run_deferred(requests[0])
+                if response is None:
+                    break
                 request = requests.popleft()
                 count += 1
-                ending = CLOSES if response.close or (ends and not requests) else request.ending
-                out.append(
-                    server.response_heads.http1(
-                        request, response, response.fields or fields_of(response), ending, now
-                    )
-                )
+                is_last = no_more_follow and not requests
+                ending = CLOSES if response.close or is_last else request.ending
+                fields = response.fields or fields_of(response)
+                out.append(server.response_heads.http1(request, response, fields, ending, now))
                 if response.status != 304 and request.endpoint.method != "HEAD":
                     out.append(response.body)
                     size += len(response.body)
@@ -133,7 +131,7 @@ class Responder(ClientSocket):
             if size >= JOINED_BYTES_MAX:
                 self._note_long_response(size)
             if ending is CLOSES:
-                self._finish()
+                self._close_after_body()
             elif self.state is TASK:
                 self._end_task()
             elif size >= JOINED_BYTES_MAX:
@@ -180,7 +178,8 @@ class Responder(ClientSocket):
             self._task = self._pipeline.spawn(self._respond(request, None, request.body, chunked=True))
 
     async def _respond(self, request: Request, method: bytes | None, body: Body, *, chunked: bool) -> None:
-        """`method` is None if the request has been routed already."""
+        """The task of a request. `method` is None if the request has been routed already, and `chunked` says
+        whether the client understands chunks."""
         try:
             response = await self._pipeline.serve(request, method, ops=self._ops)
             if body.failed or body.is_awaited:
@@ -204,7 +203,8 @@ class Responder(ClientSocket):
         """Streams a body. With `then`, that protocol takes the connection over afterwards."""
         chunked = chunked and not response.has_content_length
         is_last = len(self.pending) == 1 and self._has_last_request()
-        if response.then is not None or not (chunked or response.has_content_length) or is_last:
+        ends_by_closing = not (chunked or response.has_content_length)  # as for an HTTP/1.0 client
+        if is_last or ends_by_closing or response.then is not None:
             request.ending = CLOSES
         self._stream_bytes = response.holds
         try:
@@ -222,7 +222,7 @@ class Responder(ClientSocket):
         if response.then is not None and request.method != "HEAD":
             self._leave_to(response.then(chunked))
         elif request.ending is CLOSES or (not self.pending and self._has_last_request()):
-            self._finish()
+            self._close_after_body()
         elif self.state is TASK:
             self._end_task()
             self._loop.call_soon(self._resume)
@@ -263,7 +263,7 @@ class Responder(ClientSocket):
             self._enter(SKIPPING)
             self._transport.resume_reading()
 
-    def _finish(self) -> None:
+    def _close_after_body(self) -> None:
         """Called after the last response. Closing while a body still arrives would reset the connection,
         which could destroy that response (RFC 9112 §9.6)."""
         if self.state is TASK:
@@ -300,6 +300,7 @@ class Responder(ClientSocket):
         reset(self._transport)
 
     def _end(self) -> None:
+        """Enters CLOSED, and abandons the pending requests. The transport is left to the caller."""
         if self.state is CLOSED:
             return
         self._enter(CLOSED)

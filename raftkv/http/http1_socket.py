@@ -53,8 +53,8 @@ class ClientSocket:
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport
         self._active_at = monotonic()  # when the last bytes arrived, or the last response left
-        self._slot: Part | None = None
-        self._memory: Part | None = None
+        self._slot: Part | None = None  # None if the connection has not been admitted
+        self._memory: Part | None = None  # the charge for `_unparsed` and `_unread`, while there is one
         self._unparsed = b""  # received bytes that have not been parsed yet
         self._unread = 0  # buffered response bytes that the client has not read
         self._stream_bytes = 0  # bytes held to produce the rest of a streamed response

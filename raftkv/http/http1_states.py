@@ -2,7 +2,7 @@
 
 state       incoming bytes are                                  until
 READY       parsed into requests; an incomplete one is kept
-TAKING      being parsed; responses are written afterwards      the last of these bytes
+PARSING     being parsed; responses are written afterwards      the last of these bytes
 WAITING     kept, since the next request may not start yet      earlier responses have been read
 THROTTLED   kept, since the client sends too many requests      THROTTLE_S has passed
 TASK        the body of the request that a task serves; any     its response
@@ -22,7 +22,7 @@ from enum import IntEnum, auto
 
 class State(IntEnum):  # A plain Enum is hashed in Python, and each request looks up two transitions.
     READY = auto()
-    TAKING = auto()
+    PARSING = auto()
     WAITING = auto()
     THROTTLED = auto()
     TASK = auto()
@@ -32,12 +32,12 @@ class State(IntEnum):  # A plain Enum is hashed in Python, and each request look
     CLOSED = auto()
 
 
-READY, TAKING, WAITING, THROTTLED, TASK, SKIPPING, LINGERING, CLOSING, CLOSED = State
+READY, PARSING, WAITING, THROTTLED, TASK, SKIPPING, LINGERING, CLOSING, CLOSED = State
 
 MAY_FOLLOW: dict[State, frozenset[State]] = {
-    READY: frozenset({TAKING, THROTTLED, CLOSING, CLOSED}),
-    TAKING: frozenset({READY, WAITING, THROTTLED, TASK, CLOSING, CLOSED}),
-    WAITING: frozenset({TAKING, THROTTLED, CLOSED}),
+    READY: frozenset({PARSING, THROTTLED, CLOSING, CLOSED}),
+    PARSING: frozenset({READY, WAITING, THROTTLED, TASK, CLOSING, CLOSED}),
+    WAITING: frozenset({PARSING, THROTTLED, CLOSED}),
     THROTTLED: frozenset({WAITING, CLOSED}),
     TASK: frozenset({WAITING, SKIPPING, CLOSED}),
     SKIPPING: frozenset({WAITING, LINGERING, CLOSED}),

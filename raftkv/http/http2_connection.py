@@ -24,7 +24,7 @@ from raftkv.http.connection import EVICTION_S, LINGER_S, Stall
 from raftkv.http.http2_dispatcher import FREE_CALLS_MAX, Dispatcher, Server
 from raftkv.http.http2_receiver import Receiver
 from raftkv.http.http2_session import CONNECTION_WINDOW_BYTES, DEFAULT_WINDOW_BYTES, Session
-from raftkv.http.http2_states import CLOSED, READY, TAKING, WAITING
+from raftkv.http.http2_states import CLOSED, PARSING, READY, WAITING
 from raftkv.net.tls.transports import unsent_mark
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.frames import (
@@ -179,11 +179,8 @@ class Http2Connection:
             return True
         # The frame may belong to a body, which is allowed to arrive slowly.
         frame_s = limits.header_seconds_max + PAYLOAD_BYTES_MAX / limits.body_bytes_per_second_min
-        return (
-            bool(self._unparsed)
-            and self._session.state is not WAITING
-            and now - self._unparsed_since > frame_s
-        )
+        awaits_rest_of_frame = bool(self._unparsed) and self._session.state is not WAITING
+        return awaits_rest_of_frame and now - self._unparsed_since > frame_s
 
     def data_received(self, data: bytes) -> None:
         session = self._session
@@ -198,7 +195,7 @@ class Http2Connection:
             return
         data = self._unparsed + data if self._unparsed else data
         if session.state is READY:
-            self._take(data)
+            self._parse(data)
         elif session.state is WAITING:
             self._unparsed = data
         else:
@@ -208,17 +205,17 @@ class Http2Connection:
         """Consumes the client's preface."""
         if data.startswith(PREFACE):
             self._unparsed = b""
-            self._take(data[len(PREFACE) :])
+            self._parse(data[len(PREFACE) :])
         elif PREFACE.startswith(data):
             self._unparsed = data
         else:
             self._fail(Broken(PROTOCOL_ERROR, "the connection does not begin with the HTTP/2 preface"))
 
-    def _take(self, data: bytes) -> None:
+    def _parse(self, data: bytes) -> None:
         """Handles the complete frames in `data`, and buffers the rest."""
         session = self._session
         at, end, budget = 0, len(data), FRAMES_PER_TURN
-        session.enter(TAKING)
+        session.enter(PARSING)
         try:
             while end - at >= HEAD_BYTES and budget > 0:
                 size, kind, flags, number = frames.read_head(data, at)
@@ -237,7 +234,7 @@ class Http2Connection:
             self._fail(error)
         if session.state is CLOSED:
             return
-        if at or not self._unparsed:
+        if at or not self._unparsed:  # The remaining bytes begin another frame, which has its own timeout.
             self._unparsed_since = session.active_at
         self._unparsed = data[at:]
         session.enter(READY if budget > 0 else WAITING)
@@ -252,7 +249,7 @@ class Http2Connection:
         if self._session.state is WAITING and not self._session.paused:
             self._transport.resume_reading()
             unparsed, self._unparsed = self._unparsed, b""
-            self._take(unparsed)
+            self._parse(unparsed)
 
     def pause_writing(self) -> None:
         self._session.paused = True

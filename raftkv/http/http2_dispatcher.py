@@ -76,7 +76,8 @@ class Dispatcher:
             self._open_streaming_call(number, request, ends=ends)
         else:  # Most streams are unary calls, which need no task.
             session.streams[number] = stream = UnaryStream(session, number, request, unary, server)
-            if len(session.streams) - session.tasks > FREE_CALLS_MAX and self._take_slot(stream) is None:
+            needs_slot = len(session.streams) - session.tasks > FREE_CALLS_MAX
+            if needs_slot and self._take_slot(stream) is None:
                 return
             if ends:
                 stream.receive(b"", ends=True)
@@ -177,6 +178,7 @@ class Dispatcher:
         return not isinstance(stream, UnaryStream) and not stream.awaits_first_response
 
     def _set_lasting(self, count: int) -> None:
+        """Tells the client the new limit, if `count` lasting streams change it."""
         session = self._session
         self._lasting = count
         streams_max = FREE_CALLS_MAX + count - count % LASTING_STEP

@@ -2,6 +2,8 @@
 
 The methods follow the frame definitions of RFC 9113 §6. Each raises `Broken` if the frame violates them. A
 *stream error* names a stream, and resets only that. Any other is a *connection error* (§5.4).
+
+`number` is always the frame's stream identifier, where 0 stands for the connection itself.
 """
 
 from __future__ import annotations
@@ -27,6 +29,9 @@ from raftkv.wire.http2.header_blocks import HeaderBlocks, Malformed, check_field
 # Resetting an older stream is free: that is a deadline or a cancelled watch, not a rapid reset attack.
 RAPID_RESET_S: Final = 0.1
 PRIORITY_BYTES: Final = 5  # a stream dependency and a weight
+FRAME_SIZE_LIMIT: Final = (1 << 24) - 1  # the most that a client may announce (§6.5.2)
+# A new initial window is applied to every open stream, so it costs one credit for this many of them.
+STREAMS_PER_CREDIT: Final = 10
 
 
 class _UnfinishedBlock(NamedTuple):
@@ -84,7 +89,7 @@ class Receiver:
             raise Broken(FLOW_CONTROL_ERROR, "the connection's flow-control window was exceeded")
         stream = session.streams.get(number)
         if stream is None or stream.client_ended:
-            session.give_back(size)
+            session.give_back(size)  # Even a discarded frame counts against the connection's window (§6.9).
             if not number or number > session.newest:
                 raise Broken(PROTOCOL_ERROR, "a DATA frame arrived before the request's headers")
             if number not in session.recently_reset:
@@ -228,7 +233,7 @@ class Receiver:
         stream = session.streams.get(number)
         if stream is not None:
             if session.active_at - stream.began > RAPID_RESET_S:
-                session.control_credit += 1
+                session.control_credit += 1  # refunds this frame
             stream.lose()
             session.forget(number)
 
@@ -244,9 +249,7 @@ class Receiver:
         for name, value in frames.SETTING.iter_unpack(payload):
             if name == frames.INITIAL_WINDOW:
                 initial_send_window = value
-            elif (name == frames.ENABLE_PUSH and value > 1) or (
-                name == frames.FRAME_SIZE_MAX and not PAYLOAD_BYTES_MAX <= value < 1 << 24
-            ):
+            elif not _is_valid_setting(name, value):
                 raise Broken(PROTOCOL_ERROR, f"setting {name} has the value {value}, which is not allowed")
         changes_windows = initial_send_window != session.initial_send_window
         if changes_windows:
@@ -262,11 +265,21 @@ class Receiver:
         if value > WINDOW_MAX:
             raise Broken(FLOW_CONTROL_ERROR, "the initial window size is too large")
         more, session.initial_send_window = value - session.initial_send_window, value
-        session.control_credit -= len(session.streams) // 10  # no other frame causes as much work
+        session.control_credit -= len(session.streams) // STREAMS_PER_CREDIT
         for stream in list(session.streams.values()):
             stream.send_window += more
             if stream.send_window > WINDOW_MAX:
                 raise Broken(FLOW_CONTROL_ERROR, "the window of a stream is too large")
+
+
+def _is_valid_setting(name: int, value: int) -> bool:
+    """These settings are only checked. The server never pushes, and sends no frames above the default
+    size."""
+    if name == frames.ENABLE_PUSH:
+        return value in (0, 1)
+    if name == frames.FRAME_SIZE_MAX:
+        return PAYLOAD_BYTES_MAX <= value <= FRAME_SIZE_LIMIT
+    return True
 
 
 def _check_priority(number: int, payload: bytes) -> None:

@@ -37,8 +37,8 @@ class RequestStream(Stream):
         self.server = server
         self.caller = ANYONE
         self.certificate = link.certificate
-        self._request: Request | None = None
-        self._body: Body | None = None
+        self._request: Request | None = None  # set while it counts among the requests in flight
+        self._body: Body | None = None  # None if the request was rejected at once
         self._remaining: int | None = None  # body bytes left, if Content-Length was given
         self._unconsumed = 0  # bytes received that the reader has not consumed
 
@@ -53,6 +53,7 @@ class RequestStream(Stream):
         self._remaining = head.length
         self._count_body(0, ends=ends)
         request = self._add_request(line, head)
+        # END_STREAM ends the body. Its declared length only lets a handler reject it early.
         body = Body(0 if ends else None, self, awaits_continue=head.expects_continue)
         body.length = head.length
         request.body_reader = self._body = body
@@ -217,9 +218,8 @@ def _read_head(received: RequestHeaders, server: Server, *, ends: bool) -> tuple
     headers = b"".join(lines)
     line = REQUEST_LINE.fullmatch(first)
     limits = server.limits
-    if line is None or len(first) + len(headers) > min(
-        limits.request_line_bytes_max, limits.header_bytes_max
-    ):
+    may_be_too_long = len(first) + len(headers) > min(limits.request_line_bytes_max, limits.header_bytes_max)
+    if line is None or may_be_too_long:
         check_unfinished(first + headers, limits)
     assert line is not None
     read = b"1\r\n" + headers  # `Heads` expects the end of the request line first.

@@ -17,7 +17,7 @@ from typing import Final
 
 from raftkv.access.certificates import Certificate
 from raftkv.http.connection import Server, address_of, certificate_of
-from raftkv.http.http2_states import CLOSED, MAY_FOLLOW, OPENING, TAKING, State
+from raftkv.http.http2_states import CLOSED, MAY_FOLLOW, OPENING, PARSING, State
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.frames import ENHANCE_YOUR_CALM, NO_ERROR, Broken
 from raftkv.wire.http2.streams import STREAM_WINDOW_BYTES, Link, Stream
@@ -68,7 +68,7 @@ class Session(Link):
         self.receive_window = CONNECTION_WINDOW_BYTES
         self._unreported_bytes = 0
 
-        # The queued frames. If there are any, a flush is scheduled, or follows when TAKING ends.
+        # The queued frames. If there are any, a flush is scheduled, or follows when PARSING ends.
         self._out: list[bytes | memoryview] = []
         self._ping_acks = b""  # frames that wait for other output: see `acknowledge_ping`
         self._ping_timer: object = None  # set whenever `_ping_acks` has any
@@ -103,7 +103,7 @@ class Session(Link):
     def send(self, *frames: bytes | memoryview) -> None:
         if self.state is CLOSED:
             return
-        if not self._out and self.state is not TAKING:
+        if not self._out and self.state is not PARSING:
             self._server.flush_soon(self)
         self._out += frames
 
@@ -183,7 +183,7 @@ class Session(Link):
             self._waiting.pop(stream, None)
         if stream.client_ended:
             self.forget(stream.number)
-            others_may_join = bool(self.streams) or self.state is TAKING
+            others_may_join = bool(self.streams) or self.state is PARSING
             if not (others_may_join or stream.lost or self._server.closing):
                 self.flush()  # Waiting for the scheduled flush would only add latency.
         else:

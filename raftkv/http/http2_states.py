@@ -3,7 +3,7 @@
 state       incoming bytes are                                  until
 OPENING     compared with the client's preface                  all of it has arrived
 READY       parsed into frames; an incomplete one is kept
-TAKING      being parsed; responses are written afterwards      the last of these bytes, or of this turn
+PARSING     being parsed; responses are written afterwards      the last of these bytes, or of this turn
 WAITING     kept, since the connection has used up its turn     the next turn in which it can write
 CLOSED      ignored
 
@@ -18,17 +18,17 @@ from enum import IntEnum, auto
 class State(IntEnum):  # as in `http1_states.py`
     OPENING = auto()
     READY = auto()
-    TAKING = auto()
+    PARSING = auto()
     WAITING = auto()
     CLOSED = auto()
 
 
-OPENING, READY, TAKING, WAITING, CLOSED = State
+OPENING, READY, PARSING, WAITING, CLOSED = State
 
 MAY_FOLLOW: dict[State, frozenset[State]] = {
-    OPENING: frozenset({TAKING, CLOSED}),
-    READY: frozenset({TAKING, CLOSED}),
-    TAKING: frozenset({READY, WAITING, CLOSED}),
-    WAITING: frozenset({TAKING, CLOSED}),
+    OPENING: frozenset({PARSING, CLOSED}),
+    READY: frozenset({PARSING, CLOSED}),
+    PARSING: frozenset({READY, WAITING, CLOSED}),
+    WAITING: frozenset({PARSING, CLOSED}),
     CLOSED: frozenset({CLOSED}),  # the transport reports the loss of a connection that this side has closed
 }
