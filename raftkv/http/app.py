@@ -36,7 +36,7 @@ from raftkv.net.tls.credentials import Security
 from raftkv.rest.node import VERSION, NodeHandlers
 from raftkv.rest.snapshots import Operations
 from raftkv.rest.table import handlers
-from raftkv.rest.watch import WatchStream
+from raftkv.rest.watch_stream import WatchStream
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.system.clock import deadline_in

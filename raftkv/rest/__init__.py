@@ -3,11 +3,16 @@
 **The problem.** Everything must be usable with curl: values are plain bodies, revisions are ETags, and errors
 are problem documents.
 
-Each family of routes has a file, and `table.py` maps the rows of `api/routes/` to handlers. `keys.py` is
-the place to start. `pages.py` has the cursors of lists, and `large_values.py` streams values to and from the
-store. `transaction_body.py` and `batch_lines.py` decode JSON requests with `bodies.py`, and `schemas.py` has
-the types of the responses. `openapi.py` builds the OpenAPI document from the routes, those types
-(`json_schema.py`) and `examples.py`.
+Each family of routes has a file, and `table.py` maps the routes of `api/routes/` to their handlers. `keys.py`
+is the place to start. These files support the handlers:
+
+    bodies.py          decodes operations from JSON, for `transaction_body.py` and `batch_lines.py`
+    line_splitting.py  cuts the body of a batch into lines
+    pages.py           the cursors of lists
+    large_values.py    streams values to and from the store
+    watch_stream.py    the connection of a watch
+    schemas.py         the types of the responses
+    openapi.py         the OpenAPI document, from the routes, those types (`json_schema.py`) and `examples.py`
 
 Handlers raise errors, and `wire/problems.py` maps them to statuses. A handler rejects what it can before it
 reads the body, so that a large upload fails before it crosses the network.

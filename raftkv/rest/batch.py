@@ -35,6 +35,7 @@ from raftkv.kv.operations import Command, Fenced, Get
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
 from raftkv.rest.batch_lines import Line, parse_lines
+from raftkv.rest.line_splitting import TooLongLine, lines_of
 from raftkv.service.cold_writes import may_be_overtaken
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.writes import Outcome
@@ -54,10 +55,9 @@ OUTPUT_BYTES = 16 << 10  # responses are sent in pieces of about this size
 # other work can run and several parts are in flight at once.
 PART_LINES_MAX = 256
 PART_BYTES_MAX = 256 << 10
-PIECE_BYTES_MIN = 4 << 10  # smaller pieces of an unfinished line are joined, since each has an overhead
 OVERHEAD_DIVISOR = 16  # An unfinished line was measured to take up to 3% more memory than its bytes.
 
-NO_WRITES = (Get, type(None))
+NOT_WRITES = (Get, type(None))  # the types of `Line.operation` that are not proposed
 
 
 async def batch(request: Request) -> Streamed:
@@ -67,13 +67,6 @@ async def batch(request: Request) -> Streamed:
     request.check_writable()
     request.body.send_continue()  # the response starts before the body is read
     return Streamed(Response(200, content_type=NDJSON), Batch(request).responses())
-
-
-class TooLongLine:
-    """A placeholder for a line that was skipped because it exceeded the size limit."""
-
-    def __len__(self) -> int:
-        return 0
 
 
 class Part:
@@ -87,7 +80,8 @@ class Part:
         self.first = first  # the number of its first line, from 1
         self.size = size
         self.pending = len(lines)  # writes without an outcome
-        self.groups: dict[int, bytes] = {}  # the responses to the others, by their first line
+        # Outcomes may arrive for a few lines at a time. These are their responses, by index in `lines`.
+        self.groups: dict[int, bytes] = {}
         self.responses: bytes | None = None  # set once every line has its response
 
 
@@ -100,7 +94,7 @@ class Batch:
         self._service = request.service
         self._key = parse_idempotency_key(request.headers)
         self._lines_max = request.limits.batch_in_flight_max
-        self._lines_read = 0
+        self._lines_read = 0  # that have become part of a `Part`, since the batch began
         self._parts: deque[Part] = deque()  # in order; the first ones may be complete
         self._lines = 0  # in all parts
         self._bytes = 0  # the sum of the parts' sizes
@@ -164,7 +158,9 @@ class Batch:
         """Yields the body, and accounts for the memory that this batch holds."""
         async for piece in self._request.body.pieces():
             end = piece.rfind(b"\n") + 1
-            self._unfinished_bytes = len(piece) - end + (0 if end else self._unfinished_bytes)
+            if end:
+                self._unfinished_bytes = 0
+            self._unfinished_bytes += len(piece) - end
             self._account_memory()
             yield piece
 
@@ -184,31 +180,32 @@ class Batch:
         Later lines wait for two kinds of writes: one that may have to be proposed again with a cold value,
         which they would overtake, and one whose lock takes long to check."""
         size = sum(map(len, lines))
-        await self._until(
-            lambda: (
-                not self._parts
-                or (self._lines + len(lines) <= self._lines_max and self._bytes + size <= BYTES_IN_FLIGHT_MAX)
-            )
-        )
+        await self._until(partial(self._has_room, len(lines), size))
         self._request.restart_deadline(self._request.timeout_s)
         together: list[Line] = []  # consecutive writes, which are proposed as one part
         for parsed_line in parsed(lines, self._request.limits):
             line = self._prepared(parsed_line, self._lines_read + len(together) + 1)
-            if isinstance(line, RaftkvError) or isinstance(line.operation, NO_WRITES):
+            if isinstance(line, RaftkvError) or isinstance(line.operation, NOT_WRITES):
                 self._write(together)
                 await self._take_non_write(line)
             elif may_be_overtaken(line.operation, self._service.machine):
                 self._write(together)
                 self._write([line], pipelined=False)
                 await self._until(lambda: not self._parts_pending)
+            elif isinstance(line.operation, Fenced) and await self._is_long(line.operation):
+                self._write([*together, line])
+                await self._until(lambda: not self._parts_pending)
             else:
                 together.append(line)
-                if not (isinstance(line.operation, Fenced) and await self._is_long(line.operation)):
-                    continue
-                self._write(together)
-                await self._until(lambda: not self._parts_pending)
+                continue
             together = []
         self._write(together)
+
+    def _has_room(self, lines: int, size: int) -> bool:
+        """With nothing in flight there is always room, or a very long line could never start."""
+        if not self._parts:
+            return True
+        return self._lines + lines <= self._lines_max and self._bytes + size <= BYTES_IN_FLIGHT_MAX
 
     async def _is_long(self, operation: Fenced) -> bool:
         """Whether many keys have the lock's prefix. Every node scans all of them, so such lines wait for
@@ -255,7 +252,7 @@ class Batch:
             await self._progressed.wait()
 
     async def _take_non_write(self, line: Line | RaftkvError) -> None:
-        """Handles a line that is not a write."""
+        """Responds to an invalid line, a `get`, or the last line of an export."""
         part = self._add_part((Line(None),))
         if isinstance(line, RaftkvError):
             self._complete(part, self._error_line(line))
@@ -397,51 +394,6 @@ def _key_of_line(batch_key: bytes, number: int) -> bytes:
 
 def _line(body: dict[str, Any]) -> bytes:
     return encode_json(body) + b"\n"
-
-
-async def lines_of(
-    pieces: AsyncIterator[bytes], line_bytes_max: int
-) -> AsyncIterator[list[bytes | TooLongLine]]:
-    """Yields the non-blank lines of a body as they arrive. The last one may lack its newline."""
-    unfinished = _UnfinishedLine(line_bytes_max)
-    async for piece in pieces:
-        end = piece.rfind(b"\n") + 1
-        if end:
-            yield unfinished.complete(piece[: end - 1])
-        unfinished.add(piece[end:])
-    if last := unfinished.complete(b""):
-        yield last
-
-
-class _UnfinishedLine:
-    """Buffers a line in pieces. Growing one buffer would fragment the heap, which no limit accounts for."""
-
-    def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
-        self._pieces: list[bytes] = []
-        self._size = 0
-
-    def add(self, piece: bytes) -> None:
-        self._size += len(piece)
-        if self._size > self._bytes_max:
-            self._pieces.clear()
-        elif self._pieces and len(self._pieces[-1]) < PIECE_BYTES_MIN:
-            self._pieces[-1] += piece
-        else:
-            self._pieces.append(piece)
-
-    def complete(self, data: bytes) -> list[bytes | TooLongLine]:
-        """Returns this line, which `data` ends, and the other whole lines in `data`."""
-        first, *following = data.split(b"\n")
-        self.add(first)
-        lines: list[bytes | TooLongLine] = [TooLongLine()] if self._size > self._bytes_max else []
-        for line in (b"".join(self._pieces), *following):
-            if len(line) > self._bytes_max:
-                lines.append(TooLongLine())
-            elif line and not line.isspace():
-                lines.append(line)
-        self._pieces, self._size = [], 0
-        return lines
 
 
 def cut(lines: Sequence[bytes | TooLongLine], lines_max: int) -> Sequence[Sequence[bytes | TooLongLine]]:

@@ -8,6 +8,7 @@ from raftkv.api.request import Handler
 from raftkv.rest import (
     batch,
     console,
+    health,
     history,
     keys,
     leases,
@@ -21,11 +22,12 @@ from raftkv.rest import (
     transactions,
     values,
     watch,
+    watch_stream,
 )
 
 
 def handlers(
-    node_handlers: node.NodeHandlers, operations: snapshots.Operations, server: watch.Server
+    node_handlers: node.NodeHandlers, operations: snapshots.Operations, server: watch_stream.Server
 ) -> dict[str, Handler]:
     """Returns the handlers by route name."""
     return {
@@ -68,9 +70,9 @@ def handlers(
         "list_roles": roles.list_roles,
         "set_role": roles.set_role,
         "delete_role": roles.delete_role,
-        "livez": node.livez,
-        "readyz": node.readyz,
-        "startupz": node.startupz,
+        "livez": health.livez,
+        "readyz": health.readyz,
+        "startupz": health.startupz,
         "list_snapshots": snapshots.list_snapshots,
         "create_snapshot": operations.create_snapshot,
         "get_snapshot": snapshots.get_snapshot,

@@ -1,0 +1,253 @@
+"""The connection of a watch after its initial response, and the format of its messages.
+
+A `WatchStream` has no task, parser or timer, so an idle watch costs only its socket. It has no queue either,
+only a position in the history. `raftkv/service/watches.py` calls `take` when there are changes after it.
+While the client does not read, the position stays where it is.
+
+    text/event-stream                        application/x-ndjson: the same objects, one a line
+      id: 58
+      event: change
+      data: {"revision":58,"changes":[…]}    {"revision":58,"changes":[…]}
+
+The other events are `items` (the initial items, in pages), `ready`, `progress`, and errors such as
+`compacted` or `no_leader`. An id is a revision: everything up to it has been sent, and any node can resume
+after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol, cast
+
+from msgspec import Raw
+
+from raftkv.budget import Budget, Part
+from raftkv.errors import Compacted, RaftkvError
+from raftkv.kv.history import Change, is_gone
+from raftkv.kv.record import Record
+from raftkv.net.tls.transports import secured
+from raftkv.rest.history import change_body
+from raftkv.service.feeds import Range, Revision, Taken
+from raftkv.service.kv_service import KVService
+from raftkv.values.resolver import records_of
+from raftkv.wire.responses import encode_json
+
+log = logging.getLogger("raftkv.http")
+
+SECOND_PROBE_S: Final = 1.0  # time for a closed socket to answer the first probe with a reset
+_LAST_CHUNK = b"0\r\n\r\n"
+
+
+@dataclass(frozen=True, slots=True)
+class Form:
+    """A client's message format."""
+
+    events: bool  # server-sent events, or else NDJSON
+    chunked: bool  # Messages are framed as HTTP/1.1 chunks.
+    previous: bool = False  # A change includes the item that it replaced.
+    only: str | None = None  # "put" or "delete", to leave out the other type
+
+    def encode(self, changes: Sequence[Change]) -> bytes:
+        """Returns the changes as the members of a JSON array, without its brackets. `changes` joins such
+        parts."""
+        matching = changes if self.only is None else filter(self._wants, changes)
+        return encode_json([change_body(change, previous=self.previous) for change in matching])[1:-1]
+
+    def records(self, change: Change) -> tuple[Record, ...]:
+        """Returns the records whose values `encode` will need."""
+        return records_of(change, previous=self.previous) if self._wants(change) else ()
+
+    def _wants(self, change: Change) -> bool:
+        return self.only is None or self.only == ("delete" if is_gone(change.new) else "put")
+
+    def changes(self, revisions: Sequence[Revision]) -> bytes:
+        """Returns one message for each revision."""
+        messages = [
+            self._message("change", {"revision": revision, "changes": Raw(b"[%b]" % b",".join(parts))})
+            for revision, parts in revisions
+        ]
+        return self._framed(b"".join(messages))
+
+    def progress(self, revision: int) -> bytes:
+        """Returns the message that tells a client that it is up to date and that this node is alive."""
+        return self.message("progress", {"revision": revision})
+
+    def message(self, event: str, body: dict[str, Any], *, resumable: bool = True) -> bytes:
+        """A message is `resumable` if a client that has it has everything up to its revision."""
+        return self._framed(self._message(event, body, resumable=resumable))
+
+    def _message(self, event: str, body: dict[str, Any], *, resumable: bool = True) -> bytes:
+        if not self.events:
+            return encode_json(body) + b"\n"
+        event_id = b"id: %d\n" % body["revision"] if resumable else b""
+        return b"%bevent: %b\ndata: %b\n\n" % (event_id, event.encode(), encode_json(body))
+
+    def _framed(self, data: bytes) -> bytes:
+        return b"%x\r\n%b\r\n" % (len(data), data) if self.chunked and data else data
+
+
+class Server(Protocol):
+    """What a `WatchStream` needs from its server."""
+
+    service: KVService
+    slots: Budget
+    memory: Budget
+    bytes_sent: int
+    watch_streams: set[WatchStream]
+
+
+class WatchStream(asyncio.Protocol):
+    """The connection of one watch, after the initial response. `check` raises if the caller may no longer
+    read. The connection counts toward the slots of `who`."""
+
+    __slots__ = (
+        "_check",
+        "_ended",
+        "_feed",
+        "_memory",
+        "_paused",
+        "_server",
+        "_slot",
+        "_transport",
+        "_written_bytes",
+        "form",
+        "position",
+        "ranges",
+    )
+    is_idle = False  # Budgets evict idle holders first, but waiting is what a watch is for.
+
+    def __init__(
+        self,
+        server: Server,
+        ranges: tuple[Range, ...],
+        form: Form,
+        position: int,
+        check: Callable[[], None],
+        who: str,
+    ) -> None:
+        self.position = position  # Every change up to this revision has been written.
+        self._server = server
+        self.ranges = ranges
+        self.form = form
+        self._check = check
+        self._slot = Part(server.slots, who, self)
+        self._memory = Part(server.memory, who, self)  # charged while the client is not reading
+        self._written_bytes = 0  # this watch's share of the last message, which others may share
+        self._paused = False  # The transport's buffer is full. This may still change after the end.
+        self._ended = False  # Set once, when the watch leaves its feed and releases its slot.
+        self._transport: asyncio.Transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        server = self._server
+        self._slot.resize(1)  # takes over the request's connection slot
+        server.watch_streams.add(self)
+        self._feed = server.service.watches.follow(self, self.ranges, self.form)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._end()
+
+    def data_received(self, data: bytes) -> None:
+        """Ignores all data. The response never ends, so no request can follow."""
+
+    def eof_received(self) -> bool:
+        """The client has half-closed the connection, and may still be reading. If it isn't, the second of two
+        probes fails. With TLS, EOF closes both directions."""
+        self._probe()
+        asyncio.get_running_loop().call_later(SECOND_PROBE_S, self._probe)
+        return not secured(self._transport)
+
+    def pause_writing(self) -> None:
+        self._paused = True
+        # One large message must get through, even when the memory limit is low.
+        size = min(self._written_bytes, self._server.memory.capacity // 2)
+        if not self._ended and not self._memory.resize(size):
+            asyncio.get_running_loop().call_soon(self.abort)
+
+    def resume_writing(self) -> None:
+        self._paused = False
+        self._memory.release()
+        if not self._ended:
+            self._server.service.watches.resume(self._feed, self)
+
+    def take(self, *, last: bool) -> Taken:
+        """See `Watcher`."""
+        if self._ended or self._paused:
+            return Taken.NOT_READING
+        try:
+            self._check()
+            batch = self._feed.after(self.position)
+        except RaftkvError as error:
+            self.fail(error)
+            return Taken.NOT_READING
+        except Exception:  # the edge: the client will reconnect, and other watches must continue
+            log.exception("watch_failed position=%d", self.position)
+            self.abort()
+            return Taken.NOT_READING
+        self.position = batch.position
+        if batch.message:
+            self._write(batch.message)
+        if self._paused:
+            return Taken.NOT_READING  # type: ignore[unreachable]  # writing may have paused it
+        caught_up = self._feed.is_caught_up(batch.position)
+        if last and caught_up:
+            self._finish(b"")
+            return Taken.NOT_READING
+        return Taken.CAUGHT_UP if caught_up else Taken.MORE
+
+    def progress(self, revision: int) -> None:
+        """See `Watcher`. Never reports an older revision to a client that came from a node that was ahead."""
+        if self._ended or self._paused:
+            return
+        try:
+            self._check()
+        except RaftkvError as error:
+            self.fail(error)
+            return
+        self._write(self.form.progress(max(revision, self.position)))
+
+    def fail(self, error: RaftkvError) -> None:
+        self._finish(self._error_message(error))
+
+    def _probe(self) -> None:
+        """Writes to the client, to find out whether it is still there."""
+        revision = None if self._ended else self._server.service.watches.reached(self._feed, self)
+        if revision is not None:
+            self.progress(revision)
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    def evict(self) -> bool:
+        """Evicts the watch. The client can resume on another node without missing anything."""
+        self.abort()
+        return True
+
+    def _error_message(self, error: RaftkvError) -> bytes:
+        body: dict[str, Any] = {"code": error.code, "detail": str(error)}
+        if isinstance(error, Compacted):
+            body["oldest_revision"] = error.oldest_revision
+        return self.form.message(error.code, body, resumable=False)
+
+    def _write(self, data: bytes) -> None:
+        self._server.bytes_sent += len(data)
+        self._written_bytes = len(data) // max(1, len(self._feed.watchers))
+        self._transport.write(data)
+
+    def _finish(self, last: bytes) -> None:
+        self._write(last + (_LAST_CHUNK if self.form.chunked else b""))
+        self._transport.close()
+        self._end()
+
+    def _end(self) -> None:
+        if self._ended:
+            return
+        self._ended = True
+        server = self._server
+        self._slot.release()
+        self._memory.release()
+        server.watch_streams.discard(self)
+        server.service.watches.leave(self._feed, self)
