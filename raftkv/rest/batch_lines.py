@@ -1,4 +1,10 @@
-"""Decodes the lines of a batch, from the parts in `bodies.py`. PURE."""
+"""Decodes the lines of a batch, from the parts in `bodies.py`. PURE.
+
+    {"key": "a", "value": "1"}               a put, which is the default
+    {"op": "incr", "key": "a", "by": 2}      any other operation on one key
+
+An export is a valid batch. So a put may have an item's revisions, which are ignored, as is the `_end` line.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +22,7 @@ from raftkv.kv.operations.parameter import INTEGER_MAX
 from raftkv.rest.bodies import (
     ON_KEY,
     KeyBody,
+    Member,
     Number,
     StrictBody,
     Text,
@@ -67,10 +74,10 @@ def _line_body(name: str) -> type[msgspec.Struct]:
     kind = ON_KEY[name]
     members = list(members_of(kind.takes).values())
     if issubclass(kind, KeyWrite):
-        members += [("if_revision", Number, UNSET), ("idempotency_key", Text, UNSET)]
-        members += [("lock", Text, UNSET), ("token", Number, UNSET)]
+        members += [Member("if_revision", Number), Member("idempotency_key", Text)]
+        members += [Member("lock", Text), Member("token", Number)]
     if kind is Put:  # lines of an export are puts as well, with more members
-        members += [(field, Number, UNSET) for field in ("create_revision", "mod_revision", "version")]
+        members += [Member(field, Number) for field in ("create_revision", "mod_revision", "version")]
         return defstruct("PutLine", [("op", Literal["put"], "put"), *members], bases=(KeyBody,))
     op = ("op", Literal[name])
     return defstruct(f"{kind.__name__}Line", [op, *members], bases=(KeyBody,), kw_only=True)
@@ -118,7 +125,7 @@ def _plain_line(body: PlainPut, limits: Limits) -> Line:
     condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
     value, kind = parse_value(body.value, body.base64, UNSET, body.content_type, "line", limits)
     operation = Put(key, value, kind, condition, body.prev)
-    if body.lease is not UNSET and body.mod_revision is UNSET:
+    if body.lease is not UNSET and body.mod_revision is UNSET:  # as in `parse_line`
         lease = lease_of(body.lease, "line.lease")
         operation = LeasedPut(key, value, kind, condition, body.prev, lease=lease)
     return Line(operation, _idempotency_key(body.idempotency_key), body.prev)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from codecs import BOM_UTF8
 from collections.abc import Iterable
-from typing import Any, Final, Literal, TypeVar, get_args
+from typing import Any, Final, Literal, NamedTuple, TypeVar, get_args
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -49,17 +49,25 @@ class KeyBody(StrictBody):
     key_base64: Text = UNSET
 
 
-def members_of(takes: Iterable[Parameter]) -> dict[str, tuple[str, Any, Any]]:
-    """Returns the name, type and default of each member."""
-    members: dict[str, tuple[str, Any, Any]] = {}
+class Member(NamedTuple):
+    """A member of a JSON object, in the form that `msgspec.defstruct` takes."""
+
+    name: str
+    type: Any
+    default: Any = UNSET
+
+
+def members_of(takes: Iterable[Parameter]) -> dict[str, Member]:
+    """Returns the members that stand for an operation's parameters, by name."""
+    members: dict[str, Member] = {}
     for parameter in takes:
         kind: Any = Text
         default: Any = UNSET
         match parameter.kind:
             case "value":
-                members |= {name: (name, Text, UNSET) for name in ("value", "base64")}
-                members["json"] = ("json", msgspec.Raw | UnsetType, UNSET)
-                members["content_type"] = ("content_type", str | None, None)
+                members |= {name: Member(name, Text) for name in ("value", "base64")}
+                members["json"] = Member("json", msgspec.Raw | UnsetType)
+                members["content_type"] = Member("content_type", str | None, None)
                 continue
             case "boolean":
                 kind, default = bool, False
@@ -69,7 +77,7 @@ def members_of(takes: Iterable[Parameter]) -> dict[str, tuple[str, Any, Any]]:
                 kind, default = Literal[parameter.choices], parameter.default
             case "ttl":
                 kind = Ttl
-        members[parameter.name] = (parameter.name, kind, default)
+        members[parameter.name] = Member(parameter.name, kind, default)
     return members
 
 
@@ -84,7 +92,10 @@ def parse_arguments(body: Any, takes: Iterable[Parameter], at: str, limits: Limi
             continue
         argument = getattr(body, param.name)
         if argument is UNSET:
-            argument = getattr(limits, param.limit) if param.limit and not param.unbounded else param.missing
+            if param.limit and not param.unbounded:  # The default is the most that this node allows.
+                argument = getattr(limits, param.limit)
+            else:
+                argument = param.missing
         elif param.kind == "ttl":
             argument = parse_ttl_ms(argument, f"{at}.{param.name}")
         elif param.kind == "lease":
@@ -110,8 +121,9 @@ def parse_value(
     """Returns `(value, content type)`. A `json` member is stored verbatim, by default as JSON."""
     if document == _NULL and (value is not UNSET or encoded is not UNSET):
         document = UNSET  # Generated clients send null for a member that was not given.
-    if (value is UNSET) + (encoded is UNSET) + (document is UNSET) != 2:
-        what = "missing" if value is encoded is document else "given twice"
+    given = (value is not UNSET) + (encoded is not UNSET) + (document is not UNSET)
+    if given != 1:
+        what = "given twice" if given else "missing"
         raise BadRequest(f"{at}: the value is {what}; give exactly one of value, base64 and json")
     if isinstance(value, str):
         location = f"{at}.value"
@@ -163,7 +175,11 @@ def optional_bytes(body: KeyBody, name: str, at: str) -> bytes | None:
 
 
 def decode_json(decoder: msgspec.json.Decoder[T], body: bytes, what: str, allowed: dict[str, str]) -> T:
-    """Ignores a byte order mark, as RFC 8259 §8.1 allows. Raises BadRequest."""
+    """Ignores a byte order mark, as RFC 8259 §8.1 allows. Raises BadRequest.
+
+    `allowed` describes what is valid within each member, for the message. Its key "" stands for the whole
+    body.
+    """
     try:
         return decoder.decode(body.removeprefix(BOM_UTF8))
     except (msgspec.MsgspecError, RecursionError) as error:
@@ -181,6 +197,7 @@ def check_utf8(body: bytes, what: str) -> None:
         ) from error
 
 
+# msgspec ends a message with the place of the error, such as " - at `$.success[0].put`".
 _LOCATION = re.compile(r" - at `\$([^`]*)`$")
 _LAST_NAME = re.compile(r"\.([a-z_]+)(?:\[(?:\d+|\.\.\.)\])?$")
 

@@ -1,4 +1,12 @@
-"""Decodes single-key requests (`/v1/kv/{key}` and `/v1/kv?key=`), and encodes their responses."""
+"""Decodes single-key requests (`/v1/kv/{key}` and `/v1/kv?key=`), and encodes their responses.
+
+The handlers are `Planned` (`api/request.py`), so each has three parts. `_receive_…` reads the body, and runs
+only in a task. `_decode_…` makes the plan, without side effects. `_encode_…` makes the response. A request
+that needs more than one lookup or one command, such as a long poll, decodes to a coroutine instead.
+
+The writes are PUT, DELETE, and POST with `op`. Each operation in `kv/operations/` declares its own
+parameters.
+"""
 
 from __future__ import annotations
 
@@ -55,8 +63,9 @@ def _decode_read(request: Request) -> Plan:
         contradictory = freshness.max_staleness_ms is not None and freshness.consistency != "stale"
         if "after" in query or "revision" in query or contradictory:  # `read_barrier` rejects the last.
             return partial(_read_in_steps, request, key)
-    may_omit_value = request.endpoint.method == "HEAD" or "If-None-Match" in request.head.headers
-    return Lookup(key, _encode_lookup, freshness, None, not may_omit_value)
+    # HEAD has no body and a 304 neither, so a cold value is fetched only once it turns out to be needed.
+    needs_value = request.endpoint.method != "HEAD" and "If-None-Match" not in request.head.headers
+    return Lookup(key, _encode_lookup, freshness, None, needs_value)
 
 
 def _encode_lookup(request: Request, key: bytes, stored: record.Record | None) -> Response | Steps:
@@ -94,7 +103,8 @@ def _encode_item(
     conditions, as_json = request.head.read_conditions, request.parsed.values.get("format") == "json"
     plain = record.revision_and_value(stored)
     if plain is not None and conditions is NO_READ_CONDITIONS and not as_json:
-        return value_response(plain[0], plain[1])
+        mod_revision, value = plain  # the most common read, which needs no `Item`
+        return value_response(mod_revision, value)
     item = record.item(key, stored)
     if conditions is not None and conditions.is_not_modified(item.mod_revision):
         return not_changed(item.mod_revision)
@@ -122,19 +132,16 @@ async def _encode_cold(request: Request, key: bytes, stored: record.Record, revi
 def _encode_raw(request: Request, item: Item) -> Response | Steps:
     """Returns the value's bytes, or the requested range of them. Raises RangeNotSatisfiable."""
     response, offsets = item_response(item), range(item.size)
-    byte_range = request.head.read_conditions and request.head.read_conditions.byte_range
-    if byte_range and request.method == "GET" and (part := byte_range.resolve(item.size, item.mod_revision)):
-        headers = (*response.headers, content_range(part, item.size))
-        response, offsets = (
-            Response(206, item.value[part.start : part.stop], response.content_type, headers),
-            part,
-        )
+    conditions = request.head.read_conditions
+    if conditions is not None and conditions.byte_range is not None and request.method == "GET":
+        part = conditions.byte_range.resolve(item.size, item.mod_revision)
+        if part:
+            headers = (*response.headers, content_range(part, item.size))
+            response = Response(206, item.value[part.start : part.stop], response.content_type, headers)
+            offsets = part
     if item.reference is None:
         return response
     return partial(large_values.download, request, response, item.reference, offsets)
-
-
-# The writes are PUT, DELETE, and POST with `op`. Each operation declares its own parameters.
 
 
 async def _receive_write(request: Request) -> bytes:
@@ -164,6 +171,8 @@ def _decode_write(request: Request) -> Plan:
 
 
 def _command(request: Request) -> tuple[Command, WriteConditions]:
+    """Builds the write. What `Head` has cached is parsed again only if it is invalid, to raise the error, or
+    if the query may add to it."""
     head, query, value, limits = request.head, request.parsed, request.value, request.pipeline.limits
     kind, arguments, takes_value = _operation(request.endpoint.method, query)
     key = key_of(request)
@@ -188,14 +197,13 @@ def _command(request: Request) -> tuple[Command, WriteConditions]:
 def _operation(method: str, query: Query) -> tuple[type[KeyWrites], Mapping[str, Any], bool]:
     """Returns the operation, its arguments from the query, and whether it takes a value."""
     kind = _posted(query.values) if method == "POST" else WRITES[method.lower()]
-    return (
-        kind,
-        {parameter.name: query.values.get(parameter.name, parameter.missing) for parameter in kind.takes},
-        VALUE in kind.takes,
-    )
+    arguments = {each.name: query.values.get(each.name, each.missing) for each in kind.takes}
+    return kind, arguments, VALUE in kind.takes
 
 
 def _posted(query: Mapping[str, Any]) -> type[KeyWrites]:
+    """Returns the operation that `op` names. The route takes the parameters of all such operations, so those
+    of the others are rejected here."""
     op = query.get("op")
     if op is None:
         raise BadRequest(f"query parameter op: missing; expected op={' or op='.join(POSTED)}")

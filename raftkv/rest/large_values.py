@@ -92,27 +92,36 @@ async def _upload(request: Request, put: Put, conditions: WriteConditions) -> tu
     earlier = _EarlierAttempt(request, writes.prepare(request, put, key).idempotency)
     with _transferring(request, min(UPLOAD_BYTES, length or UPLOAD_BYTES)):
         if earlier.has_outcome():
-            parts = Parts(_pieces(request, earlier, None))
-            async for _ in parts:  # Only the digest tells whether this is the same request.
-                pass
-            reference = Reference(0, 0, parts.length, parts.digest)
-            return earlier.replay(PutReference.of_put(put, reference), conditions), reference
+            return await _replay(request, put, conditions, earlier)
         values = _store(request)
         _check_preconditions(request, put)
         await values.transfers.submit(values.check_identity, timeout_s=seconds_until(request.deadline))
         size = length or FIRST_RESERVED_BYTES
         async with reserve(service, size, deadline=request.deadline) as reserved:
             parts = Parts(_pieces(request, earlier, reserved))
+            # The deadline stands still during the transfer.
             left_s = seconds_until(request.deadline)
             copy = SecondCopy(values, reserved.object, left_s)
             await write_object(values.transfers, reserved.object, parts, copy)
             request.restart_deadline(left_s)
             reference = Reference(reserved.object, 0, parts.length, parts.digest)
             command = PutReference.of_put(put, reference)
-            if earlier.has_outcome():
+            if earlier.has_outcome():  # The earlier attempt was committed during this transfer.
                 return earlier.replay(command, conditions), reference
             commit = partial(writes.write, request, command, conditions, size_bytes=command.size_bytes)
             return await across_elections(commit, request.deadline), reference
+
+
+async def _replay(
+    request: Request, put: Put, conditions: WriteConditions, earlier: _EarlierAttempt
+) -> tuple[Result, Reference]:
+    """Responds to a retry without storing anything. Its body must still be read, because only the digest
+    tells whether this is the same request."""
+    parts = Parts(_pieces(request, earlier, None))
+    async for _ in parts:
+        pass
+    reference = Reference(object=0, offset=0, length=parts.length, digest=parts.digest)  # in no object
+    return earlier.replay(PutReference.of_put(put, reference), conditions), reference
 
 
 def _store(request: Request) -> ValueStore:

@@ -1,4 +1,11 @@
-"""`/v1/locks` and `/v1/elections`. `service/locks.py` does the waiting."""
+"""`/v1/locks` and `/v1/elections`, which differ only in their names. `service/locks.py` does the waiting.
+
+Each client that wants a lock writes a *claim*: a key made of the lock's prefix and the id of a lease. The
+oldest claim holds the lock, and its create_revision is the fencing token.
+
+A request that is repeated must find its earlier claim, or it would queue behind itself. So the lease id is
+either the client's own, or derived from the idempotency key.
+"""
 
 from __future__ import annotations
 
@@ -53,14 +60,7 @@ async def take_lock(request: Request) -> Response:
     ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
     wait_s = parse_wait_s(body.wait, "body.wait", request.limits)
     value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", request.limits)
-    has_lease = not isinstance(body.lease, UnsetType)
-    comeback = Comeback.ALWAYS if has_lease else _comeback_without_lease(request)
-    # After a leader change, the request continues there and finds its claim by this key.
-    if "Idempotency-Key" not in request.headers:
-        request.head = request.head.under_key(secrets.token_hex(16))
-    lease = lease_of(str(body.lease), "body.lease") if has_lease else _implicit_lease(request, prefix)
-    if comeback is Comeback.NEVER:
-        request.lease_to_revoke = lease
+    lease, comeback = _choose_lease(request, body, prefix)
     await _check_present(request)
     deadline = request.deadline
     request.due += wait_s  # The client has asked to wait that long, beyond its timeout.
@@ -68,7 +68,7 @@ async def take_lock(request: Request) -> Response:
     check_kept(request.service.machine)
     await lock_turn(request, prefix)
     key = prefix + b"%x" % lease
-    if not has_lease:
+    if body.lease is UNSET:
         _check_replay(request, key, value)
     lock_request = LockRequest(
         prefix=prefix,
@@ -87,7 +87,7 @@ async def take_lock(request: Request) -> Response:
         acquired = await acquire(request.service, lock_request, lock_client(request))
     except LockHeld as error:
         if not request.caller.may_all("read", prefix):
-            error.holder = ""
+            error.holder = ""  # It is the value of a key that the caller may not read.
         raise
     token = acquired.item.create_revision
     return json_response(200, schemas.LockAcquired(token=token, lease=f"{lease:x}", ttl_ms=acquired.ttl_ms))
@@ -113,17 +113,27 @@ async def _check_present(request: Request) -> None:
         raise ConnectionResetError("the client is gone")
 
 
-def _comeback_without_lease(request: Request) -> Comeback:
-    # `request.lease_to_revoke` is set if this node is serving the request again, under a key that it made up.
-    has_own_key = "Idempotency-Key" in request.headers and request.lease_to_revoke is None
-    return Comeback.AFTER_ERRORS if has_own_key else Comeback.NEVER
+def _choose_lease(request: Request, body: LockBody, prefix: bytes) -> tuple[int, Comeback]:
+    """Returns the claim's lease, and when the client can come back to the claim."""
+    has_key = "Idempotency-Key" in request.headers
+    if not has_key:  # After a leader change, the request continues there and finds its claim by this key.
+        request.head = request.head.under_key(secrets.token_hex(16))
+    if not isinstance(body.lease, UnsetType):
+        return lease_of(body.lease, "body.lease"), Comeback.ALWAYS
+    lease = _implicit_lease(request, prefix)
+    # `lease_to_revoke` is set if this node is serving the request again, under the key that it made up.
+    if has_key and request.lease_to_revoke is None:
+        return lease, Comeback.AFTER_ERRORS
+    request.lease_to_revoke = lease  # The client does not know the key, so it can't find the claim again.
+    return lease, Comeback.NEVER
 
 
 def _implicit_lease(request: Request, prefix: bytes) -> int:
     """Derives the lease id from the idempotency key, so that a retry finds its claim."""
     key = request.headers["Idempotency-Key"]
     requested = b"\0".join((request.caller.id.encode(), key.encode(), prefix))
-    return int.from_bytes(hashlib.blake2b(requested, digest_size=8).digest(), "big") >> 1 or 1
+    digest = hashlib.blake2b(requested, digest_size=8).digest()
+    return max(1, int.from_bytes(digest, "big") >> 1)  # positive as etcd's int64, where 0 means no lease
 
 
 async def get_lock(request: Request) -> Response:
@@ -134,7 +144,9 @@ async def get_lock(request: Request) -> Response:
     if sum(entry.size for entry in queue if entry.reference is not None) > request.service.list_bytes_max:
         raise ValueNotInline("the values of this lock's keys are too large to show; list its keys instead")
     order = await request.service.resolver.items(queue, request.deadline)
-    holder, *waiting = map(_claim, order) if order else [schemas.Claim(token=None, value=None, lease=None)]
+    if not order:
+        return json_response(200, schemas.Lock(token=None, value=None, lease=None, waiting=[]))
+    holder, *waiting = map(_claim, order)
     return json_response(200, schemas.Lock(**holder, waiting=waiting))
 
 

@@ -73,6 +73,25 @@ NAME_HELP = {
     "name": "The name, slashes percent-encoded.",
 }
 
+# The names of routes.
+_CONSOLE = ("console", "console_file")
+_WITH_ETAG = {"get_key", "put_key", "change_key", "get_snapshot_manifest", "get_snapshot_chunk", *_CONSOLE}
+
+# How a request may be denied, by the access rule of its route. Other rules have all `_AUTH_CODES`.
+_AUTH_CODES = ("unauthenticated", "forbidden", "rate_limited")
+_DENIALS: dict[Access, tuple[str, ...]] = {"open": (), "token": ("unauthenticated", "rate_limited")}
+
+# The headers of error responses, each with the codes that have it.
+_AFTER_READ = {"key_not_found", "lease_not_found", "compacted", "range_not_satisfiable"}
+_PROBLEM_HEADERS = {
+    "WWW-Authenticate": {"unauthenticated"},
+    "Allow": {"method_not_allowed"},
+    "ETag": {"precondition_failed"},
+    "Content-Range": {"range_not_satisfiable"},
+    "Raftkv-Consistency": _AFTER_READ,
+    "Raftkv-Applied-Revision": _AFTER_READ,
+}
+
 # Statuses and outcomes by problem code. Two types may share a code, never a status for different meanings.
 STATUS_BY_CODE: dict[str, Status] = {}
 OUTCOME_BY_CODE: dict[str, Outcome] = {}
@@ -133,41 +152,41 @@ def without_bodies(described: dict[str, Any]) -> dict[str, Any]:
     return described
 
 
-def _merge(path_item: dict[str, Any], method: str, second: dict[str, Any]) -> None:
+def _merge(path_item: dict[str, Any], method: str, of_key: dict[str, Any]) -> None:
     """Merges `/v1/kv?key=` into the same path and method, for which OpenAPI allows only one operation."""
     if method not in path_item:
-        path_item[method] = second
+        path_item[method] = of_key
         return
-    first = path_item[method]
-    first["summary"] = f"{first['summary']}; with ?key=: {second['summary'].lower()}"
-    declared = {(parameter["in"], parameter["name"]) for parameter in first["parameters"]}
-    first["parameters"] += [
+    of_range = path_item[method]
+    of_range["summary"] = f"{of_range['summary']}; with ?key=: {of_key['summary'].lower()}"
+    declared = {(parameter["in"], parameter["name"]) for parameter in of_range["parameters"]}
+    of_range["parameters"] += [
         parameter
-        for parameter in second["parameters"]
+        for parameter in of_key["parameters"]
         if (parameter["in"], parameter["name"]) not in declared
     ]
-    for status, response in second["responses"].items():
+    for status, response in of_key["responses"].items():
         for media in response.get("content", {}).values():
             if media["schema"] is BINARY:  # or a generated client would return a list as a file too
                 media["schema"] = TEXT
-        if status not in first["responses"]:
-            first["responses"][status] = response
+        if status not in of_range["responses"]:
+            of_range["responses"][status] = response
         elif status == "200":
-            both = first["responses"][status]
+            both = of_range["responses"][status]
             both["description"] = f"{both['description']} With ?key=: {response['description']}"
             both["headers"] |= response["headers"]
             if "content" in both:
                 both["content"] = _either(response["content"], both["content"])
 
 
-def _either(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
-    """Returns content that matches either of two schemas. Generators take the type of `second`."""
-    merged = {**second, **first}
-    for kind in first.keys() & second.keys():
-        merged[kind] = {"schema": {"anyOf": [second[kind]["schema"], first[kind]["schema"]]}}
+def _either(of_key: dict[str, Any], of_range: dict[str, Any]) -> dict[str, Any]:
+    """Returns content that matches either of two schemas. Generators take the type of `of_range`."""
+    merged = {**of_range, **of_key}
+    for kind in of_key.keys() & of_range.keys():
+        merged[kind] = {"schema": {"anyOf": [of_range[kind]["schema"], of_key[kind]["schema"]]}}
         merged[kind]["examples"] = {
-            "many": {"value": second[kind]["example"]},
-            "one": {"value": first[kind]["example"]},
+            "many": {"value": of_range[kind]["example"]},
+            "one": {"value": of_key[kind]["example"]},
         }
     return merged
 
@@ -182,7 +201,7 @@ def operation(route: Route, operation_id: str) -> dict[str, Any]:
             *(_header_parameter(name) for name in route.headers),
         ],
         "responses": {
-            **{str(status): _respond(route, status, text) for status, text in route.responses.items()},
+            **{str(status): _response(route, status, text) for status, text in route.responses.items()},
             **_problems(route),
         },
         "x-access": route.access,
@@ -190,19 +209,24 @@ def operation(route: Route, operation_id: str) -> dict[str, Any]:
     if route.access == "open":
         spec["security"] = []
     if route.body is not None:
-        content: dict[str, Any] = {"schema": BINARY}
-        if route.name in REQUESTS:
-            _, content["example"] = REQUESTS[route.name]
-            if route.body == JSON:
-                content["schema"] = REQUEST_SCHEMAS[route.name]
-            elif route.body == NDJSON:  # JSON Schema has no lines, so `x-line` says what each line is
-                content["schema"] = {**TEXT, "contentMediaType": NDJSON}
-                content["x-line"] = REQUEST_SCHEMAS[route.name]
-        spec["requestBody"] = {
-            "required": route.name != "change_key",  # some of its operations take no value
-            "content": dict.fromkeys(_media_types(route.body), content),
-        }
+        spec["requestBody"] = _request_body(route, route.body)
     return spec
+
+
+def _request_body(route: Route, media_type: str) -> dict[str, Any]:
+    content: dict[str, Any] = {"schema": BINARY}
+    if route.name in REQUESTS:
+        _, example = REQUESTS[route.name]
+        content["example"] = example
+        if media_type == JSON:
+            content["schema"] = REQUEST_SCHEMAS[route.name]
+        elif media_type == NDJSON:  # JSON Schema has no lines, so `x-line` says what each line is
+            content["schema"] = {**TEXT, "contentMediaType": NDJSON}
+            content["x-line"] = REQUEST_SCHEMAS[route.name]
+    return {
+        "required": route.name != "change_key",  # some of its operations take no value
+        "content": dict.fromkeys(_media_types(media_type), content),
+    }
 
 
 def _media_types(*kinds: str) -> tuple[str, ...]:
@@ -261,7 +285,7 @@ def _header_parameter(name: str) -> dict[str, Any]:
     }
 
 
-def _respond(route: Route, status: int, text: str) -> dict[str, Any]:
+def _response(route: Route, status: int, text: str) -> dict[str, Any]:
     response: dict[str, Any] = {"description": text, "headers": _headers(headers_of(route, status))}
     if status not in (304, 307):
         response["content"] = {kind: _content(route, kind) for kind in _media_types(*route.produces)}
@@ -286,7 +310,7 @@ def headers_of(route: Route, status: int) -> tuple[str, ...]:
     names = []
     if status in (202, 307):
         names.append("Location")
-    if status == 304 or (route.name in _TAGGED and status != 307):
+    if status == 304 or (route.name in _WITH_ETAG and status != 307):
         names.append("ETag")
     if CONSISTENCY in route.parameters:
         names += ["Raftkv-Consistency", "Raftkv-Applied-Revision"]
@@ -295,14 +319,12 @@ def headers_of(route: Route, status: int) -> tuple[str, ...]:
     if route.name == "list_keys":
         names.append("Raftkv-Next-Cursor")
     if route.name == "get_key" and status != 304:
-        names += ["Accept-Ranges", "Repr-Digest", *(["Content-Range"] if status == 206 else [])]
+        names += ["Accept-Ranges", "Repr-Digest"]
+    if status == 206:
+        names.append("Content-Range")
     if route.name in ("get_key", *_CONSOLE):
         names += ["Content-Security-Policy", "X-Content-Type-Options"]
     return tuple(names)
-
-
-_CONSOLE = ("console", "console_file")
-_TAGGED = {"get_key", "put_key", "change_key", "get_snapshot_manifest", "get_snapshot_chunk", *_CONSOLE}
 
 
 def _headers(names: tuple[str, ...]) -> dict[str, Any]:
@@ -312,10 +334,6 @@ def _headers(names: tuple[str, ...]) -> dict[str, Any]:
 def codes_of(route: Route) -> tuple[str, ...]:
     """Returns every problem code that the route can respond with."""
     return tuple(dict.fromkeys((*EVERYWHERE, *_DENIALS.get(route.access, _AUTH_CODES), *route.problems)))
-
-
-_AUTH_CODES = ("unauthenticated", "forbidden", "rate_limited")
-_DENIALS: dict[Access, tuple[str, ...]] = {"open": (), "token": ("unauthenticated", "rate_limited")}
 
 
 def _problems(route: Route) -> dict[str, Any]:
@@ -342,12 +360,7 @@ def _problems(route: Route) -> dict[str, Any]:
 def _problem_headers(codes: list[str]) -> tuple[str, ...]:
     rows = [STATUS_BY_CODE[code] for code in codes]
     names = ["Retry-After"] if any(row.retry_after_seconds is not None for row in rows) else []
-    names += ["WWW-Authenticate"] if "unauthenticated" in codes else []
-    names += ["Allow"] if "method_not_allowed" in codes else []
-    names += ["ETag"] if "precondition_failed" in codes else []
-    names += ["Content-Range"] if "range_not_satisfiable" in codes else []
-    is_read = not {"key_not_found", "lease_not_found", "compacted", "range_not_satisfiable"}.isdisjoint(codes)
-    names += ["Raftkv-Consistency", "Raftkv-Applied-Revision"] if is_read else []
+    names += [name for name, having in _PROBLEM_HEADERS.items() if not having.isdisjoint(codes)]
     return tuple(names)
 
 

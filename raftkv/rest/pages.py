@@ -1,4 +1,8 @@
-"""The pages of a list: the range that a query names, and the cursors that continue it. PURE."""
+"""The pages of a list: the range that a query names, and the cursors that continue it. PURE.
+
+A cursor holds all that the next page needs, so any node can serve that page. Its position can only narrow the
+range, so a forged cursor reveals no other keys.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,9 @@ class Range:
         if self.end is not None:
             upper = self.end if upper is None else min(upper, self.end)
         lower = max(self.prefix, self.start)
-        return lower if cursor is None else max(lower, self._position(cursor)), upper
+        if cursor is not None:
+            lower = max(lower, self._position(cursor))
+        return lower, upper
 
     def fold(self, key: bytes) -> bytes | None:
         """Returns the key up to and including the first delimiter after the prefix, if it has one."""

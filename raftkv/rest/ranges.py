@@ -1,4 +1,9 @@
-"""Lists, deletes and exports ranges of keys."""
+"""Lists, deletes and exports ranges of keys.
+
+A list is one page at one revision, and its cursor leads to the next (`pages.py`). An export has all keys at
+one revision, however long the client takes to read it. Both are built in small steps, between which other
+requests run.
+"""
 
 from __future__ import annotations
 
@@ -36,10 +41,10 @@ async def list_keys(request: Request) -> Response | Streamed:
     query = request.query
     limit = bounded(request, "limit", "list_items_max")
     key_range = Range(
-        query.get("prefix", b""),
-        query.get("start", b""),
-        query.get("end") or None,
-        query.get("delimiter", b""),
+        prefix=query.get("prefix", b""),
+        start=query.get("start", b""),
+        end=query.get("end") or None,
+        delimiter=query.get("delimiter", b""),
     )
     await no_body(request)
     await read_barrier(request)
@@ -118,10 +123,16 @@ async def _scheduled(request: Request, parts: Iterator[bytes]) -> AsyncIterator[
         await request.next_turn()
 
 
-async def delete_prefix(request: Request) -> Response:
+async def delete_keys(request: Request) -> Response:
+    has_bounds = "start" in request.query or "end" in request.query
+    result = await _delete_range(request) if has_bounds else await _delete_prefix(request)
+    return json_response(
+        200, schemas.RangeDeleted(revision=result.revision, deleted=result.deleted, more=result.more)
+    )
+
+
+async def _delete_prefix(request: Request) -> Deleted:
     query = request.query
-    if "start" in query or "end" in query:
-        return await _delete_range(request)
     prefix: bytes = query.get("prefix", b"")
     all_keys = query.get("all", False)
     if not prefix and not all_keys:
@@ -136,12 +147,10 @@ async def delete_prefix(request: Request) -> Response:
     requested = DeletePrefix(prefix, request.query.get("limit", DEFAULT_LIMITS.delete_keys_max))
     result = await write(request, DeletePrefix(prefix, limit), requested=requested)
     assert isinstance(result, Deleted)
-    return json_response(
-        200, schemas.RangeDeleted(revision=result.revision, deleted=result.deleted, more=result.more)
-    )
+    return result
 
 
-async def _delete_range(request: Request) -> Response:
+async def _delete_range(request: Request) -> RangeDeleted:
     query = request.query
     if "prefix" in query or "all" in query:
         raise BadRequest("query parameters: start and end cannot be combined with prefix or all")
@@ -153,11 +162,10 @@ async def _delete_range(request: Request) -> Response:
         )
     limit = bounded(request, "limit", "delete_keys_max")
     await no_body(request)
+    # This needs no `requested`: `DeleteRange.as_requested` keeps the limit out of the fingerprint.
     result = await write(request, DeleteRange(start, end, limit))
     assert isinstance(result, RangeDeleted)
-    return json_response(
-        200, schemas.RangeDeleted(revision=result.revision, deleted=result.deleted, more=result.more)
-    )
+    return result
 
 
 async def export(request: Request) -> Streamed:

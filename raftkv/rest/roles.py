@@ -1,4 +1,8 @@
-"""Defines and deletes roles, and parses the grants in requests."""
+"""Defines and deletes roles, and parses the grants in requests.
+
+A *grant* is a built-in role on a prefix, such as write on `builds/`, or a role without one, such as operator.
+A custom role is a named list of grants. It can contain only built-in roles, so roles never nest.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +75,7 @@ async def delete_role(request: Request) -> Response:
 
 
 def grants_of(bodies: Sequence[GrantBody], request: Request) -> tuple[Grant, ...]:
-    """Raises BadRequest."""
+    """Checks the form of the grants, but not that their roles exist (`check_roles`). Raises BadRequest."""
     if not 1 <= len(bodies) <= GRANTS_MAX:
         raise BadRequest(f"body.grants: must have 1 to {GRANTS_MAX} grants, not {len(bodies)}")
     return tuple(_grant(grant, f"body.grants[{number}]", request) for number, grant in enumerate(bodies))

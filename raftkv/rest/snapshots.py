@@ -1,4 +1,8 @@
-"""`/v1/snapshots`, and `/v1/operations`, which reports on the snapshots that are being taken or verified."""
+"""`/v1/snapshots`, and `/v1/operations`, which reports on the snapshots that are being taken or verified.
+
+Those two may take longer than a request should, so they respond with 202 and a URL to poll. An operation
+exists only in the memory of the node that runs it.
+"""
 
 from __future__ import annotations
 
@@ -55,24 +59,26 @@ class Downloads:
     """Sends the chunks of snapshots, a few at a time."""
 
     def __init__(self) -> None:
-        self._chunks_sent = 0
+        self._chunks_in_flight = 0
 
     async def get_chunk(self, request: Request) -> Streamed:
         name, number = _chunk_address(request)
-        if self._chunks_sent >= CHUNKS_SENT_MAX:
-            raise Overloaded(f"{self._chunks_sent} snapshot chunks are already being sent; try again shortly")
+        if self._chunks_in_flight >= CHUNKS_SENT_MAX:
+            raise Overloaded(
+                f"{self._chunks_in_flight} snapshot chunks are already being sent; try again shortly"
+            )
         chunk, data = await request.service.consensus.snapshots.chunk(name, number, _format_max(request))
         return Streamed(_octets(b"", chunk.sha256), self._pieces(data))
 
     async def _pieces(self, data: bytes) -> AsyncIterator[bytes]:
         """Counts the chunk only from its first piece on, because a HEAD request reads none. Chunks that are
         still being loaded are limited by the node instead."""
-        self._chunks_sent += 1
+        self._chunks_in_flight += 1
         try:
             for at in range(0, len(data), PIECE_BYTES):
                 yield data[at : at + PIECE_BYTES]
         finally:
-            self._chunks_sent -= 1
+            self._chunks_in_flight -= 1
 
 
 class Operations:
@@ -124,16 +130,19 @@ class Operations:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _accept(self, kind: str, work: Callable[[], Awaitable[object]], base_url: str = "") -> Response:
-        running = (
-            entry for entry in self._by_id.values() if (entry["kind"], entry["state"]) == (kind, "running")
-        )
-        operation = next(running, None) or self._start(kind, work)
+        operation = self._running(kind) or self._start(kind, work)
         return json_response(202, operation, ("Location", f"{base_url}/v1/operations/{operation['id']}"))
+
+    def _running(self, kind: str) -> schemas.Operation | None:
+        for operation in self._by_id.values():
+            if operation["kind"] == kind and operation["state"] == "running":
+                return operation
+        return None
 
     def _start(self, kind: str, work: Callable[[], Awaitable[object]]) -> schemas.Operation:
         ended = [name for name, entry in self._by_id.items() if entry["state"] != "running"]
-        for name in ended[: max(0, len(ended) - OPERATIONS_MAX + 1)]:
-            del self._by_id[name]
+        while len(ended) >= OPERATIONS_MAX:
+            del self._by_id[ended.pop(0)]
         name = f"{kind}-{next(self._numbers)}"
         operation = schemas.Operation(
             id=name, kind=kind, state="running", progress=0.0, result=None, detail=""

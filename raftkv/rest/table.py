@@ -36,7 +36,7 @@ def handlers(
         "delete_key": keys.write_key,
         "change_key": keys.write_key,
         "list_keys": ranges.list_keys,
-        "delete_prefix": ranges.delete_prefix,
+        "delete_prefix": ranges.delete_keys,
         "transact": transactions.transact,
         "export": ranges.export,
         "grant_lease": leases.grant_lease,

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from raftkv.access.caller import NEVER
+from raftkv.access.caller import NEVER, Caller
 from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, split
 from raftkv.api.inputs import no_body, path_parameter, read_body
 from raftkv.api.reads import leader_read, linearizable_read
@@ -86,7 +86,7 @@ async def create_token(request: Request) -> Response:
 
 
 def _token(body: CreateBody, token_id: str, request: Request) -> Token:
-    """Returns the requested token, still without its hash. It expires no later than the caller's own."""
+    """Returns the requested token, still without its hash."""
     if not NAME.fullmatch(body.name):
         raise BadRequest(
             "body.name: must be 1 to 64 of A-Z a-z 0-9 _ . @ -, starting with a letter or digit, not "
@@ -100,9 +100,6 @@ def _token(body: CreateBody, token_id: str, request: Request) -> Token:
             raise BadRequest(f"body.{field}: must be an integer from 0 to {maximum}, not {value}")
     now_ms = int(time.time() * 1000)
     caller = request.caller
-    expires_ms = now_ms + 1000 * body.expires_in_seconds if body.expires_in_seconds else 0
-    if caller.expires_s is not NEVER:
-        expires_ms = min(expires_ms or INTEGER_MAX, int(caller.expires_s * 1000))
     return Token(
         id=token_id,
         name=body.name,
@@ -111,15 +108,27 @@ def _token(body: CreateBody, token_id: str, request: Request) -> Token:
         hash=b"",
         cost=RANDOM_SECRET_COST,
         created_ms=now_ms,
-        expires_ms=expires_ms,
+        expires_ms=_expiry_ms(body, caller, now_ms),
         rate=body.rate,
         created_by=caller.id if caller.token.is_root else caller.id + ENDS_WITH_MAKER,
     )
 
 
+def _expiry_ms(body: CreateBody, caller: Caller, now_ms: int) -> int:
+    """Returns the Unix time at which a new token expires, or 0 for never. It can't outlast the caller's
+    own."""
+    ends_ms = []
+    if body.expires_in_seconds:
+        ends_ms.append(now_ms + 1000 * body.expires_in_seconds)
+    if caller.expires_s is not NEVER:
+        ends_ms.append(min(int(caller.expires_s * 1000), INTEGER_MAX))
+    return min(ends_ms, default=0)
+
+
 def _check_token_count(request: Request) -> None:
     count = request.service.machine.tokens.count
-    if count >= TOKENS_MAX - TOKENS_KEPT and b"" not in request.caller.admins:
+    administers_every_key = b"" in request.caller.admins
+    if count >= TOKENS_MAX - TOKENS_KEPT and not administers_every_key:
         raise TooManyTokens(
             f"there are {count} tokens already, and the last {TOKENS_KEPT} of {TOKENS_MAX} are for "
             "administrators of every key; revoke some first"
@@ -178,7 +187,8 @@ async def revoke_token(request: Request) -> Response:
         raise NoSuchToken(f"there is no token with the id {quoted(name)}")
     result = await write(request, RevokeToken(name))
     assert isinstance(result, TokenRevoked)
-    # These are unusable already. The caller's own token may be among them, so they are revoked last.
+    # The tokens that end with this one are unusable already, so a failure to remove them does no harm. The
+    # caller's own token may be among them, so they are revoked last.
     derived = request.service.machine.tokens.made_from(name)
     await asyncio.gather(
         *(request.service.write(RevokeToken(other.id), deadline=request.deadline) for other in derived),

@@ -1,4 +1,12 @@
-"""Decodes the JSON of a transaction, from the parts in `bodies.py`. PURE."""
+"""Decodes the JSON of a transaction, from the parts in `bodies.py`. PURE.
+
+    {"compare": [{"key": "a", "target": "version", "op": "==", "value": 1}],
+     "success": [{"put": {"key": "a", "value": "x"}}, {"delete": {"prefix": "b/"}}],
+     "failure": [{"txn": {…}}]}
+
+msgspec checks the shape, against types that are built from the operations' parameters. The functions here
+check the rest, and build the command. `at` is the place in the body, for error messages.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +38,7 @@ from raftkv.rest.bodies import (
     parse_arguments,
     parse_key,
 )
-from raftkv.wire.parsing import (
-    decode_base64,
-    lease_of,
-    over_limit,
-    quoted,
-)
+from raftkv.wire.parsing import decode_base64, lease_of, over_limit, quoted
 
 TRANSACTION_DEPTH_MAX = 8  # of nested transactions
 
@@ -74,6 +77,7 @@ def _operation_body(name: str) -> type[msgspec.Struct]:
 
 _OPERATION_BODIES = {name: _operation_body(name) for name in ON_KEY}
 
+# One optional member for each operation, of which exactly one must be given. mypy cannot follow `defstruct`.
 if TYPE_CHECKING:
     OperationBody = Any
 else:
@@ -129,12 +133,15 @@ def _count(body: TransactionBody, depth: int) -> int:
         raise BadRequest(f"body: transactions are nested more than {TRANSACTION_DEPTH_MAX} deep")
     count = len(body.compare)
     for operation in body.success + body.failure:
-        count += 1 if operation.txn is UNSET else 1 + _count(operation.txn, depth + 1)
+        count += 1
+        if operation.txn is not UNSET:
+            count += _count(operation.txn, depth + 1)
     return count
 
 
 def _transaction(body: TransactionBody, at: str, limits: Limits, *, nested: bool = False) -> Transaction:
-    """A `nested` transaction must have a type that is valid as an operation."""
+    """Builds a plain `Transaction` if that suffices. Only a `RangeTransaction` can compare ranges, or be
+    `nested` in another."""
     success = _branch(body.success, at + "success", limits)
     failure = _branch(body.failure, at + "failure", limits) if body.failure else ()
     plain: list[Compare] = []
@@ -152,8 +159,8 @@ def _transaction(body: TransactionBody, at: str, limits: Limits, *, nested: bool
 
 def _branch(operations: list[OperationBody], at: str, limits: Limits) -> tuple[Step, ...]:
     steps: list[Step] = []
-    for operation in operations:
-        steps.append(_operation(operation, f"{at}[{len(steps)}]", limits))
+    for number, operation in enumerate(operations):
+        steps.append(_operation(operation, f"{at}[{number}]", limits))
     return tuple(steps)
 
 
@@ -161,6 +168,7 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
     payloads = astuple(body)
     if body.put is not UNSET and payloads.count(UNSET) == len(payloads) - 1:  # the most common operation
         return key_operation("put", body.put, None, at + ".put", limits)
+    # The names of the members that are set. Unlike a comprehension, this loop runs in C.
     present = list(compress(OperationBody.__struct_fields__, map(is_not, payloads, repeat(UNSET))))
     if len(present) != 1:
         raise BadRequest(f"{at}: it has {len(present)} operations; expected {_OPERATIONS}")
@@ -197,6 +205,7 @@ def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | No
 
 
 def _compare(body: CompareBody, at: str, limits: Limits) -> Compare | RangeCompare:
+    """A `Compare` has no target lease, so that becomes the comparison of a range with one key."""
     target, value = _compared(body, at)
     if target != "lease" and (body.key is not UNSET or body.key_base64 is not UNSET):
         return Compare(parse_key(body, at, limits), target, body.op, value)
@@ -205,6 +214,7 @@ def _compare(body: CompareBody, at: str, limits: Limits) -> Compare | RangeCompa
 
 
 def _compared(body: CompareBody, at: str) -> tuple[RangeTarget, bytes | bool | int]:
+    """Returns the target, and the value to compare it with in the target's type."""
     expected: object = body.value
     if not isinstance(body.base64, UnsetType):
         if body.target != "value" or not isinstance(body.value, UnsetType):
@@ -214,7 +224,8 @@ def _compared(body: CompareBody, at: str) -> tuple[RangeTarget, bytes | bool | i
         if not isinstance(expected, str):
             raise BadRequest(f"{at}.value: must be a string (or use base64), not {_describe(expected)}")
         if body.target == "lease":
-            return "lease", lease_of(expected, at + ".value") if expected.strip("0") else 0
+            means_no_lease = not expected.strip("0")
+            return "lease", 0 if means_no_lease else lease_of(expected, at + ".value")
         return "value", expected.encode()
     if body.target == "exists":
         if not isinstance(expected, bool):
