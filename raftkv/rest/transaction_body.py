@@ -192,7 +192,11 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
 
 
 def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | None]:
-    """Returns the bounds of `start <= key < end`. An `end` of None is unbounded."""
+    """Returns the bounds of `start <= key < end`. An `end` of None is unbounded.
+
+    If several forms are given, `key` wins over `prefix`, and `prefix` over `start` and `end`. Rejecting that
+    would break programs, since released versions accept it.
+    """
     if optional_bytes(body, "key", at) is not None:
         key = parse_key(body, at, limits)
         return key, key + b"\0"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import json
 from collections.abc import AsyncIterator
 from urllib.parse import quote, quote_from_bytes
 
@@ -250,3 +251,23 @@ def test_the_limits_table_and_the_defaults_agree() -> None:
 def test_route_names_and_paths_are_unique() -> None:
     assert len({(route.method, route.template) for route in ROUTES}) == len(ROUTES)
     assert len({route.name for route in ROUTES}) == len(ROUTES)
+
+
+@pytest.mark.parametrize(
+    ("counts", "ignored"),
+    [
+        ({"key": "k"}, {"prefix": "p", "start": "a", "end": "b"}),
+        ({"prefix": "p"}, {"start": "p1", "end": "p2"}),
+    ],
+)
+def test_a_key_wins_over_a_prefix_and_a_prefix_over_bounds(
+    counts: dict[str, str], ignored: dict[str, str]
+) -> None:
+    def transaction(keys: dict[str, str]) -> object:
+        body = {
+            "compare": [{**keys, "target": "version", "value": 1}],
+            "success": [{"get": keys}, {"delete": keys}],
+        }
+        return parse_transaction(json.dumps(body).encode(), Limits())
+
+    assert transaction(counts | ignored) == transaction(counts)
