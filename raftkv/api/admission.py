@@ -97,7 +97,7 @@ class Admission:
         try:
             caller = self.known_caller(head, certificate)
         except Unverified:
-            caller = None
+            caller = None  # Compiled code must not await while it handles an exception.
         if caller is None:
             authorization = self.credentials(head, certificate)
             caller = await self._guard.identify(authorization, deadline=deadline, address=address)
@@ -116,6 +116,8 @@ class Admission:
         the token must be verified first."""
         guard = self._guard
         proof = head if certificate is None else self._proof(head, certificate)
+        # The caller is cached in the head or the certificate, and counts while the guard is in the same
+        # epoch.
         caller = proof.caller
         if caller is not None and (caller.origin or caller).epoch is guard.current():
             guard.check_time(caller)
@@ -141,6 +143,7 @@ class Admission:
                 assert key is not None
                 caller.check_key("write", key)
                 kind = POSTED.get(query.get("op", ""))
+                # A write whose response shows the value is a read as well.
                 if query.get("prev", False) or (kind is not None and kind.reveals_value):
                     caller.check_key("read", key)
             case "read_range":
@@ -169,6 +172,7 @@ class Admission:
         if not self.audit.writes:
             return None
         touched = Touched()
+        # `Touched` poses as a caller, and notes each key that it is asked about.
         self.admit(touched, route, key, query)
         self.audit.check_touched(touched)
         return touched

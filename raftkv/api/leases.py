@@ -17,7 +17,7 @@ from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.kv.record import Key
 from raftkv.service.locks import Client
 
-PER_STEP: Final = 1_000  # leases or keys
+PER_STEP: Final = 1_000  # leases or keys that a listing handles before other requests may run
 
 
 def random_lease_id() -> int:
@@ -58,25 +58,29 @@ def lock_client(request: Request) -> Client:
 
 
 async def visible_leases(request: Request, after: int, count: int) -> list[Lease]:
-    """Returns up to `count` leases whose ids follow `after`.
-
-    Anyone who knows the id of an empty lease can revoke it, or attach keys so that its owner can no longer
-    renew it. So only callers that may read everything see such leases, or get their ids as a page's cursor.
-    """
+    """Returns up to `count` leases whose ids follow `after`, and that the caller may see."""
     visible: list[Lease] = []
     while len(visible) < count:
-        leases = request.service.machine.leases
-        page = leases.after(after, PER_STEP)
+        page = request.service.machine.leases.after(after, PER_STEP)
         if not page:
             break
-        for lease in page:
-            keys = leases.keys_of(lease.id, 1)
-            if request.caller.may("read", keys[0]) if keys else request.caller.may_all("read", b""):
-                visible.append(lease)
+        visible += (lease for lease in page if _may_see(request, lease))
         after = page[-1].id
         await request.turn()
         request.admission.recheck_token(request.caller)
     return visible[:count]
+
+
+def _may_see(request: Request, lease: Lease) -> bool:
+    """A lease is visible to those who may read its first key.
+
+    Anyone who knows the id of an empty lease can revoke it, or attach keys so that its owner can no longer
+    renew it. So only callers that may read everything see such a lease.
+    """
+    keys = request.service.machine.leases.keys_of(lease.id, 1)
+    if not keys:
+        return request.caller.may_all("read", b"")
+    return request.caller.may("read", keys[0])
 
 
 async def visible_keys(request: Request, lease: int) -> list[Key]:

@@ -48,14 +48,15 @@ class Router:
             self._other_routes[route.template.encode()] = route
             self._handlers[route.name] = handler
         self._endpoints: dict[tuple[str, str, str], Endpoint] = {}  # by template, route name and method
+        self._unmatched: dict[str, Endpoint] = {}  # by method
         self._queries: dict[tuple[Endpoint, bytes], Query] = {}  # a cache, which is emptied when it is full
 
     def find(
         self, method: str, path: bytes, query: bytes | None, *, ops: bool
     ) -> tuple[Endpoint, bytes | None]:
         """Returns the endpoint and the variable part of the path. Raises the same errors as `match`."""
-        route, rest = match(method, path, query_names(query), ops=ops, others=self._other_routes)
-        return self._endpoint(route, method), rest
+        route, argument = match(method, path, query_names(query), ops=ops, others=self._other_routes)
+        return self._endpoint(route, method), argument
 
     def by_path(self, path: str) -> Endpoint:
         """Returns the endpoint of one of the other API's methods."""
@@ -63,35 +64,34 @@ class Router:
 
     def unmatched(self, method: bytes) -> Endpoint:
         """Returns the endpoint of a request whose route is not known yet, or that matches none."""
-        name = method.decode() if method.decode() in METHODS else "other"
-        endpoint = self._endpoints.get((UNMATCHED, "", name))
+        name = method.decode() if method.decode() in METHODS else "other"  # bounds the labels of metrics
+        endpoint = self._unmatched.get(name)
         if endpoint is None:
             times = self._metrics.times(UNMATCHED, name)
-            endpoint = self._endpoints[UNMATCHED, "", name] = Endpoint(name, UNMATCHED, "write", times)
+            endpoint = self._unmatched[name] = Endpoint(name, UNMATCHED, "write", times)
         return endpoint
 
     def planned(self) -> dict[tuple[bytes, bytes | None], Endpoint]:
         """Returns our API's endpoints that `FastPath.start` can run, by method and path. The path is None
         for `/v1/kv/{key}`."""
-        return {
-            (method.encode(), None if route.template == KEY_TEMPLATE else route.template.encode()): (
-                self._endpoint(route, method)
-            )
-            for route in ROUTES
-            if isinstance(self._handlers[route.name], Planned)
-            for method in _allow((route.method,))
-        }
+        endpoints: dict[tuple[bytes, bytes | None], Endpoint] = {}
+        for route in ROUTES:
+            if isinstance(self._handlers[route.name], Planned):
+                path = None if route.template == KEY_TEMPLATE else route.template.encode()
+                for method in _allow((route.method,)):
+                    endpoints[method.encode(), path] = self._endpoint(route, method)
+        return endpoints
 
     def query(self, endpoint: Endpoint, raw: bytes | None) -> Query:
-        """Raises BadRequest or KeyTooLarge."""
+        """Parses a query, or finds it in the cache. Raises BadRequest or KeyTooLarge."""
         if not raw:
             return self.no_query
         parsed = self._queries.get((endpoint, raw))
         if parsed is None:
             assert endpoint.route is not None
             allowed = endpoint.route.by_name
-            # Only etcd's endpoints have a `render`. Like etcd, they ignore unknown parameters.
-            known = raw if endpoint.render is None else _keep_parameters(allowed, raw)
+            # Like etcd itself, the endpoints of its API ignore unknown parameters.
+            known = raw if endpoint.is_native else _keep_parameters(allowed, raw)
             parsed = Query(parse_query(known, allowed, self._limits), self._limits)
             if len(raw) <= QUERY_BYTES_MAX:
                 if len(self._queries) >= QUERIES_MAX:
@@ -118,25 +118,28 @@ class Router:
         return endpoint
 
 
-BY_TEMPLATE: dict[str, dict[str, Route]] = {}
+def _pattern(template: str) -> re.Pattern[bytes]:
+    """Returns a pattern in which each `{name}` of the template captures one segment of a path."""
+    fixed_parts = re.split(r"\{[a-z]+\}", template)
+    return re.compile(b"([^/]+)".join(re.escape(part).encode() for part in fixed_parts))
+
+
+BY_TEMPLATE: dict[str, dict[str, Route]] = {}  # and then by method
 for _route in ROUTES:
     BY_TEMPLATE.setdefault(_route.template, {})[_route.method] = _route
 
 _FIXED_PATHS = {template.encode(): template for template in BY_TEMPLATE if "{" not in template}
-_PLACEHOLDER = re.compile(r"\{[a-z]+\}")
-_PATH_PATTERNS = [
-    (re.compile(b"([^/]+)".join(re.escape(part).encode() for part in _PLACEHOLDER.split(template))), template)
-    for template in BY_TEMPLATE
-    if template != KEY_TEMPLATE and "{" in template
-]
+_PATH_PATTERNS = {
+    template: _pattern(template) for template in BY_TEMPLATE if "{" in template and template != KEY_TEMPLATE
+}
 
 
 class Match(NamedTuple):
-    """`rest` holds the template's parameter, still percent-encoded: a key or an id. Two parameters are joined
-    by a slash, which neither can contain."""
+    """`argument` is the variable part of the path, still percent-encoded: a key or an id. Two such parts are
+    joined by a slash, which neither can contain."""
 
     route: Route
-    rest: bytes | None
+    argument: bytes | None
 
 
 def match(
@@ -172,7 +175,7 @@ def match(
         route = _choose(method, BY_TEMPLATE[template], template)
         if not ops or route.name in OPS_ROUTES:
             return Match(route, None)
-    for pattern, template in _PATH_PATTERNS:
+    for template, pattern in _PATH_PATTERNS.items():
         named = None if ops else pattern.fullmatch(path)
         if named is not None:
             return Match(_choose(method, BY_TEMPLATE[template], template), b"/".join(named.groups()))
@@ -211,4 +214,6 @@ def _choose_by_query(method: str, names: list[bytes]) -> Route:
 
 
 def _allow(methods: Collection[str]) -> tuple[str, ...]:
-    return tuple(sorted({*methods, *(["HEAD"] if "GET" in methods else [])}))
+    """Returns the methods for an Allow header. Whatever takes GET also takes HEAD."""
+    allowed = {*methods, "HEAD"} if "GET" in methods else methods
+    return tuple(sorted(allowed))

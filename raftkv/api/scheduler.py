@@ -4,6 +4,9 @@
 keys for 7 ms, and one client may request hundreds of 8 MiB lists at once. The responses would exhaust
 memory, the leader would lose its followers, and other clients' small requests would wait.
 
+So a *long* request, one that blocks the loop, first waits for its *turn*. The long requests of one iteration
+of the loop are a *round*.
+
 - Within one loop iteration, no long request starts after `ROUND_S`. The rest wait, with no response in
   memory.
 - Callers are served round robin, however many requests each has. A long list is built in parts. The caller's
@@ -105,10 +108,10 @@ class Scheduler:
         return remaining_s if remaining_s > 0 and now < self._contended_until else 0.0
 
     def _is_full(self) -> bool:
+        """Whether no further long request may start now."""
         now = self._clock()
-        return now < self._blocked_until or (
-            self._round_began is not None and now - self._round_began >= ROUND_S
-        )
+        round_is_over = self._round_began is not None and now - self._round_began >= ROUND_S
+        return round_is_over or now < self._blocked_until
 
     async def _wait(self, caller: str, continuation: bool) -> None:
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()

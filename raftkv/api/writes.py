@@ -1,4 +1,11 @@
-"""The pipeline's steps for a write: fencing, authorization, the idempotency key, and the result."""
+"""The pipeline's steps for a write: fencing, authorization, the idempotency key, and the result.
+
+`prepare` makes the command that is proposed, and `result_of` interprets the outcome. `write` does both for a
+handler in a task, while the fast path and batches propose commands themselves.
+
+A follower authorizes a write against its own state, which may be behind. So the leader checks each forwarded
+write again (`authorize_forwarded`).
+"""
 
 from __future__ import annotations
 
@@ -110,11 +117,16 @@ def prepare(
 def _under_key(
     request: Request, command: Command, key: bytes, extra: bytes, requested: Command | None
 ) -> Command:
-    return keyed(command, key, extra, requested and fenced(request, requested), owner=request.owner)
+    if requested is not None:
+        requested = fenced(request, requested)
+    return keyed(command, key, extra, requested, owner=request.owner)
 
 
 def result_of(request: Request, applied: Applied, *, first: bool = True) -> Result:
-    """Returns the command's result, or raises it as an error if nothing was written."""
+    """Returns the command's result, or raises it as an error if nothing was written.
+
+    Only the `first` write of a request marks the response as replayed.
+    """
     if applied.replayed and first:
         request.add_header("Raftkv-Replayed", "true")
     result = applied.result
@@ -134,7 +146,8 @@ def authorize_forwarded(service: KVService, guard: Guard, owner: str, command: C
     caller = guard.by_id(owner)
     guard.check_time(caller)
     command.permit(caller)
-    for lease in (command.lease,) if isinstance(command, EndLease) else command.leases():
+    leases = (command.lease,) if isinstance(command, EndLease) else command.leases()
+    for lease in leases:
         _check_lease_keys(service, caller, lease, lambda put: put.permit(caller))
 
 
@@ -182,15 +195,12 @@ def _check_lease_keys(
     """Checks the lease's keys. Unless `per_key` is set, permission on their common prefix is enough."""
     leases = service.machine.leases
     entry = leases.get(lease)
-    if (
-        entry is not None
-        and entry.keys > 1
-        and not per_key
-        and caller.may_all("write", leases.common_prefix(lease))
-    ):
+    if entry is None:
+        return
+    if not per_key and entry.keys > 1 and caller.may_all("write", leases.common_prefix(lease)):
         return
     try:
-        for key in () if entry is None else leases.keys_of(lease, entry.keys):
+        for key in leases.keys_of(lease, entry.keys):
             check(Put(key, b""))
     except Forbidden:
         raise Forbidden(f"token {caller.who} has no write for all keys of the lease {lease:x}") from None
@@ -200,7 +210,10 @@ def fenced(request: Request, command: Command) -> Command:
     """Limits the write to the holder of a lock, if the request asks for that. A line of a batch may have
     named a lock of its own."""
     fence = fence_of(request)
-    return command if fence is None or isinstance(command, Fenced) else Fenced(*fence, command)
+    if fence is None or isinstance(command, Fenced):
+        return command
+    prefix, token = fence
+    return Fenced(prefix, token, command)
 
 
 def fence_of(request: Request) -> tuple[Key, int] | None:
@@ -208,9 +221,11 @@ def fence_of(request: Request) -> tuple[Key, int] | None:
     if "lock" not in request.route.by_name:
         return None
     lock, token = request.query.get("lock"), request.query.get("token")
-    if (lock is None) != (token is None):
+    if lock is None and token is None:
+        return None
+    if lock is None or token is None:
         raise BadRequest("query parameters lock and token: both must be given, or neither")
-    return None if lock is None or token is None else (lock_prefix(lock), token)
+    return lock_prefix(lock), token
 
 
 async def choose_revision(request: Request, command: Command, revisions: tuple[int, ...]) -> Command:

@@ -8,6 +8,7 @@ way, so it goes to the leader's client URL instead.
 
     relay.py     what is sent, when it is sent again, and what the client is told
     batch.py     the same for a batch, which is a stream in both directions
-    leader.py    one exchange with the current leader
-    session.py   the connections for that, on aiohttp's client
+    leader.py    one exchange (`exchange.py`) with the current leader
+    tunnel.py    sends it over the Raft connection
+    session.py   sends it to an older leader, with aiohttp's client
 """

@@ -86,7 +86,7 @@ class _Batch:
         """A paused leader would hang the batch forever, and no other may be elected."""
         waits_since = monotonic()
 
-        def reason() -> str:
+        def reason() -> str | None:
             if self._client_error is not None:
                 return str(self._client_error)
             if self._response_due_since is not None:

@@ -43,8 +43,9 @@ class Exchange:
     target: str
     headers: Mapping[str, str]
     body: Body
-    is_sent: bool = False
+    is_sent: bool = False  # From then on, the leader may have applied the request.
     began_s: float = field(default_factory=now_s)
+    # `tunnel.py` or `session.py` sets these two as it gets a connection and a response.
     read: Callable[[], Awaitable[bytes]] = field(init=False)
     close: Callable[[], None] = lambda: None
 
@@ -55,6 +56,7 @@ class Exchange:
         self.is_sent = True
 
     def streams(self, status: int) -> bool:
+        """Whether a response with this status is passed on in pieces, as that of an accepted batch is."""
         return status == 200 and not isinstance(self.body, bytes)
 
     def response(self, status: int, received: Mapping[str, str], body: bytes) -> Response:

@@ -35,7 +35,7 @@ HEADERS_PASSED: Final = (
     "If-None-Match",
 )
 
-GiveUp = Callable[[], str]  # returns why to stop waiting, or "" to go on
+GiveUp = Callable[[], str | None]  # returns why to stop waiting, or None to go on
 
 
 class NoResponse(Exception):
@@ -59,7 +59,7 @@ class Leader:
         """Prepares a request. Raises NoLeader."""
         leadership = self._service.leadership
         if leadership.leader is None or leadership.leader_url is None:
-            raise unreachable("")
+            raise unreachable()
         way: Way = "tunnel"
         if leadership.level < WITH_TUNNEL:
             # An idle connection may be about to close, which would leave the outcome of a request unknown.
@@ -87,9 +87,9 @@ class Leader:
         self.sent[exchange.method] += 1
         return await unless(give_up, self._send(exchange))
 
-    def was_replaced(self, exchange: Exchange) -> str:
+    def was_replaced(self, exchange: Exchange) -> str | None:
         """A `GiveUp`. A paused leader never responds, so a request stops waiting once there is another."""
-        return "" if self._service.leadership.leader in (None, exchange.leader) else "the leader changed"
+        return None if self._service.leadership.leader in (None, exchange.leader) else "the leader changed"
 
     async def close(self) -> None:
         if self._session is not None:
@@ -110,7 +110,7 @@ class Leader:
 async def unless(give_up: GiveUp, work: Awaitable[T]) -> T:
     """Awaits `work`. Raises NoResponse if it fails with an OSError, or once `give_up` names a reason."""
     loop = asyncio.get_running_loop()
-    reason = ""
+    reason: str | None = None
     timer: asyncio.TimerHandle
 
     def check() -> None:
@@ -137,6 +137,6 @@ def identity_of(request: Request) -> dict[str, str]:
     return headers if credentials is None else {**headers, "Authorization": credentials}
 
 
-def unreachable(cause: str) -> NoLeader:
+def unreachable(cause: str | None = None) -> NoLeader:
     reason = f" ({cause})" if cause else ""
     return NoLeader(f"the leader could not be reached{reason}; nothing was written, try again shortly")

@@ -70,9 +70,8 @@ class Relay:
 
         Raises rejections (not applied), CommitTimeout (unknown), and errors from reading the body."""
         if request.route.name == "batch":
-            return await _serve_if_leader(request) or await relay_batch(
-                request, self.leader, self._batch_slots
-            )
+            own_response = await _serve_if_leader(request)
+            return own_response or await relay_batch(request, self.leader, self._batch_slots)
         body = await request.body.read(*self._body_limit(request))
         key = self._keys.make() if _takes_key(request) and "Idempotency-Key" not in request.headers else None
         if key is not None:
@@ -93,7 +92,7 @@ class Relay:
             suppress(NoResponse, NoLeader),
             closing(self.leader.exchange(method, target, headers, body)) as call,
         ):
-            response = await self.leader.send(call, lambda: "" if seconds_until(deadline) else CUT_OFF)
+            response = await self.leader.send(call, lambda: None if seconds_until(deadline) else CUT_OFF)
             return response.status == 200
         return False
 
@@ -112,7 +111,7 @@ class Relay:
         """
         write = request.route.effect != "read"
         attempts = Attempts(write=write, keyed=_takes_key(request), random=self._random)
-        cause = ""
+        cause: str | None = None  # why the last attempt without a response had none
         while True:
             attempt = _Attempt(request)
             try:
@@ -121,7 +120,8 @@ class Relay:
                     return response
                 problem = problem_of(_received(response), write=write)
                 step = attempts.refused(problem, {})
-                if isinstance(step, Fail) or not (attempts.in_doubt or problem.code in LEADERSHIP_MOVES):
+                is_worth_retrying = attempts.in_doubt or problem.code in LEADERSHIP_MOVES
+                if isinstance(step, Fail) or not is_worth_retrying:
                     return response
             except NoResponse as lost:
                 cause = str(lost)
@@ -148,10 +148,10 @@ class Relay:
                 await unless(attempt.give_up, self._wait_for(slot))
             with closing(leader.exchange_for(request, body, repeatable=attempt.repeatable)) as exchange:
 
-                def give_up() -> str:
+                def give_up() -> str | None:
                     """A leader that steps down still responds, which settles what can't be repeated."""
                     may_leave = attempt.repeatable or not exchange.is_sent
-                    return attempt.give_up() or (leader.was_replaced(exchange) if may_leave else "")
+                    return attempt.give_up() or (leader.was_replaced(exchange) if may_leave else None)
 
                 try:
                     return await leader.send(exchange, give_up)
@@ -198,12 +198,12 @@ class _Attempt:
         self.is_evicted = self.repeatable
         return self.is_evicted
 
-    def give_up(self) -> str:
+    def give_up(self) -> str | None:
         if self.is_evicted:
             return "evicted for another client"
         if self.is_abandoned:
             return "the client is gone"
-        return "" if seconds_until(self.request.deadline) else CUT_OFF
+        return None if seconds_until(self.request.deadline) else CUT_OFF
 
 
 class GeneratedKey:

@@ -56,9 +56,11 @@ def _encode_request(exchange: Exchange) -> bytes:
 async def _read_head(reader: asyncio.StreamReader) -> tuple[int, dict[str, str]]:
     """Returns the status, and the headers by lowercase name. It validates nothing, because only the server
     of an authenticated member writes to a tunnel."""
-    first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")[:-2]
+    head = await reader.readuntil(b"\r\n\r\n")
+    status_line, *lines = head.decode("latin-1").removesuffix("\r\n\r\n").split("\r\n")
+    _version, status, *_reason = status_line.split()
     fields = (line.partition(":") for line in lines)
-    return int(first.split()[1]), {name.lower(): value.strip() for name, _, value in fields}
+    return int(status), {name.lower(): value.strip() for name, _, value in fields}
 
 
 async def _one(body: bytes) -> AsyncIterator[bytes]:
@@ -70,8 +72,9 @@ async def _chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
     while not chunks.ended:
         if not (data := await reader.read(READ_BYTES)):
             raise ConnectionResetError("the connection to the leader was closed")
-        if piece := b"".join(chunks.take(data)[0]):
-            yield piece
+        pieces, _ = chunks.take(data)
+        if pieces:
+            yield b"".join(pieces)
 
 
 def _start_upload(body: AsyncIterator[bytes], writer: asyncio.StreamWriter) -> Callable[[], None]:

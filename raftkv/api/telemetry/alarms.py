@@ -17,9 +17,10 @@ from raftkv.raft.status import NodeStatus, Room
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 
-OUTCOME_BYTES_MIN = 1 << 20  # Less is never the reason for a full disk.
+OUTCOME_BYTES_MIN = 1 << 20  # Fewer bytes of stored responses are never the reason for a full disk.
 QUOTA_SHARE_MAX = 0.85
 
+# Every alarm, with its description for the manual. Each has a series in the metrics, even while it is off.
 ALARMS = {
     "no_leader": "No leader is known. The detail names the unreachable members if they are a majority.",
     "client_url_failing": "This node's client URL does not lead to its API.",
@@ -202,15 +203,16 @@ def _node_alarms(status: NodeStatus) -> Iterator[Alarm]:
 
 
 def _backup_alarms(status: NodeStatus) -> Iterator[Alarm]:
-    if status.archive is not None and status.archive.state == "failing":
-        yield Alarm("archive_failing", status.archive.error)
-    if status.archive is not None and status.archive.damage:
-        yield Alarm("backup_damaged", status.archive.damage)
-    if status.archive is not None and status.archive.retention_mismatch:
-        yield Alarm("retention_mismatch", status.archive.retention_mismatch)
-    if status.log_archive is not None and status.log_archive.state == "failing":
-        yield Alarm("log_archive_failing", status.log_archive.error)
-    if status.log_archive is not None and status.log_archive.open_gap:
+    archive, log_archive = status.archive, status.log_archive
+    if archive is not None and archive.state == "failing":
+        yield Alarm("archive_failing", archive.error)
+    if archive is not None and archive.damage:
+        yield Alarm("backup_damaged", archive.damage)
+    if archive is not None and archive.retention_mismatch:
+        yield Alarm("retention_mismatch", archive.retention_mismatch)
+    if log_archive is not None and log_archive.state == "failing":
+        yield Alarm("log_archive_failing", log_archive.error)
+    if log_archive is not None and log_archive.open_gap:
         yield Alarm(
             "log_archive_gap",
             "entries were dropped before the store had them, and it has no snapshot from behind them yet: "

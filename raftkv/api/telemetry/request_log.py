@@ -82,7 +82,8 @@ class RequestLog:
         elif self.spans is not None:
             self.spans.record(request)
         slow = request.seconds >= self._slow_s and not request.streamed
-        self.slow += slow
+        if slow:
+            self.slow += 1
         if (slow or _failed(request)) and self._may_write():
             self._write(request)
 

@@ -38,8 +38,8 @@ def test_every_key_round_trips_through_a_path(key: str, slashes_encoded: bool) -
     path, query = split_target(b"/v1/kv/" + raw + b"?format=json")
     matched = match("GET", path, [])
     assert (path, query) == (KEY_PREFIX + raw, b"format=json")
-    assert matched.rest is not None
-    assert decoded(matched.rest, "path") == key.encode()
+    assert matched.argument is not None
+    assert decoded(matched.argument, "path") == key.encode()
 
 
 @given(keys)
