@@ -62,7 +62,7 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
             "formed), leader (none is known), catching_up, disk (it hangs), certificate (it has expired), "
             "first_token, or leader_url (requests can't be forwarded)."
         )
-        yield Sample("not_ready", help, float(reason == problem), {"reason": reason})
+        yield _gauge("not_ready", help, reason == problem, reason=reason)
     if status.log_archive is not None:
         yield from _log_archive_samples(status.log_archive)
     if status.archive is not None:
@@ -72,81 +72,79 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     if status.scrub is not None:
         yield from _scrub_samples(status.scrub)
     if status.mirror is not None and status.mirror.lag_s is not None:
-        yield Sample("mirror_lag_seconds", "How far the mirror is behind the store.", status.mirror.lag_s, {})
+        yield _gauge("mirror_lag_seconds", "How far the mirror is behind the store.", status.mirror.lag_s)
     labels = {
         "node": status.name,
         "cluster_id": status.cluster_id,
         "version": version,
         "python": platform.python_version(),
     }
-    yield Sample("info", "Always 1. The labels identify the node and its release.", 1.0, labels)
+    yield _gauge("info", "Always 1. The labels identify the node and its release.", 1.0, **labels)
     for kind in ("tls", "peer_tls", "auth"):
         help = "1 if tls, peer_tls or auth is on."
-        yield Sample("security_on", help, float(kind not in security.off), {"what": kind})
+        yield _gauge("security_on", help, kind not in security.off, what=kind)
     yield from _capacity_samples(service.capacity, service.capacity.refusing(machine.bytes))
     raised = {alarm.name for alarm in alarms(service, status, security, audit)}
     for name in ALARMS:
         help = "1 while this alarm is raised."
-        yield Sample("alarm", help, float(name in raised), {"alarm": name})
+        yield _gauge("alarm", help, name in raised, alarm=name)
     help = "Comparisons of this node's state hash with the leader's."
-    yield Sample("state_hash_checks", help, status.agreement.checks, {}, counter=True)
+    yield _counter("state_hash_checks", help, status.agreement.checks)
     help = "Comparisons in which the state hashes differed. This must be 0."
-    yield Sample("state_hash_mismatches", help, status.agreement.mismatches, {}, counter=True)
+    yield _counter("state_hash_mismatches", help, status.agreement.mismatches)
 
 
 def _state_samples(service: KVService, status: NodeStatus) -> Iterable[Sample]:
     """Yields the gauges without labels that every node has."""
     machine = service.machine
-    numbers: list[tuple[str, str, float]] = [
-        ("term", "The current Raft term.", status.term),
-        ("is_leader", "1 if this node is the leader.", status.role == "leader"),
-        ("has_leader", "1 if this node knows a leader.", status.leader is not None),
-        ("ready", "1 if this node can serve linearizable reads.", status.ready),
-        ("commit_index", "Index of the last entry known to be committed.", status.commit_index),
-        ("applied_index", "Index of the last applied entry.", status.applied_index),
-        ("revision", "The latest applied revision.", machine.revision),
-        ("keys", "Number of keys.", machine.keys),
-        ("store_bytes", "Size of the keys and values in memory.", machine.bytes),
-        (
-            "idempotency_records",
-            "Number of stored outcomes of writes with an idempotency key.",
-            machine.idempotency_records,
-        ),
-        (
-            "idempotency_bytes",
-            "Size of the stored outcomes. Near --idempotency-bytes-max, keyed writes get 429.",
-            machine.idempotency_bytes,
-        ),
-        ("history_oldest_revision", "The oldest revision that can be read.", machine.history.floor),
-        ("history_changes", "Number of past changes that can be read and watched.", machine.history.count),
-        ("history_bytes", "Size of the history of changes.", machine.history.bytes_kept),
-        ("leases", "Number of leases, including those of single keys.", machine.leases.count),
-        ("watches", "Watches on this node.", service.watches.count),
-        ("journal_first_index", "Index of the journal's first entry.", status.journal.first_index),
-        ("journal_last_index", "Index of the journal's last entry.", status.journal.last_index),
-        ("journal_durable_index", "Index of the last synced entry.", status.journal.durable_index),
-        ("journal_bytes", "Size of the journal on disk.", status.journal.bytes),
-        ("journal_segments", "Number of journal segments.", status.journal.segments),
-        ("snapshot_index", "Index of the newest local snapshot.", status.snapshot.index),
-        ("snapshot_bytes", "Size of the newest local snapshot.", status.snapshot.bytes),
-        (
-            "state_diverged",
-            "1 if this node's state hash has differed from the leader's.",
-            status.agreement.divergence is not None,
-        ),
-        ("state_hash_checked_index", "Index of the last comparison.", status.agreement.checked_index),
-        ("writes_in_flight", "Writes waiting to be committed.", service.writes.in_flight),
-        ("write_bytes_in_flight", "Size of the writes in flight.", service.writes.bytes_in_flight),
-        ("reads_in_flight", "Reads waiting for their read index.", service.reads.in_flight),
-        ("exports", "Exports in progress.", service.exports.count),
-        (
-            "staleness_seconds",
-            "Time since the last contact with a leader.",
-            service.consensus.staleness_ms() / 1000,
-        ),
-    ]
-    for name, help, value in numbers:
-        yield Sample(name, help, float(value), {})
+    yield _gauge("term", "The current Raft term.", status.term)
+    yield _gauge("is_leader", "1 if this node is the leader.", status.role == "leader")
+    yield _gauge("has_leader", "1 if this node knows a leader.", status.leader is not None)
+    yield _gauge("ready", "1 if this node can serve linearizable reads.", status.ready)
+    yield _gauge("commit_index", "Index of the last entry known to be committed.", status.commit_index)
+    yield _gauge("applied_index", "Index of the last applied entry.", status.applied_index)
+    yield _gauge("revision", "The latest applied revision.", machine.revision)
+    yield _gauge("keys", "Number of keys.", machine.keys)
+    yield _gauge("store_bytes", "Size of the keys and values in memory.", machine.bytes)
+    yield _gauge(
+        "idempotency_records",
+        "Number of stored outcomes of writes with an idempotency key.",
+        machine.idempotency_records,
+    )
+    yield _gauge(
+        "idempotency_bytes",
+        "Size of the stored outcomes. Near --idempotency-bytes-max, keyed writes get 429.",
+        machine.idempotency_bytes,
+    )
+    yield _gauge("history_oldest_revision", "The oldest revision that can be read.", machine.history.floor)
+    yield _gauge(
+        "history_changes", "Number of past changes that can be read and watched.", machine.history.count
+    )
+    yield _gauge("history_bytes", "Size of the history of changes.", machine.history.bytes_kept)
+    yield _gauge("leases", "Number of leases, including those of single keys.", machine.leases.count)
+    yield _gauge("watches", "Watches on this node.", service.watches.count)
+    yield _gauge("journal_first_index", "Index of the journal's first entry.", status.journal.first_index)
+    yield _gauge("journal_last_index", "Index of the journal's last entry.", status.journal.last_index)
+    yield _gauge("journal_durable_index", "Index of the last synced entry.", status.journal.durable_index)
+    yield _gauge("journal_bytes", "Size of the journal on disk.", status.journal.bytes)
+    yield _gauge("journal_segments", "Number of journal segments.", status.journal.segments)
+    yield _gauge("snapshot_index", "Index of the newest local snapshot.", status.snapshot.index)
+    yield _gauge("snapshot_bytes", "Size of the newest local snapshot.", status.snapshot.bytes)
+    yield _gauge(
+        "state_diverged",
+        "1 if this node's state hash has differed from the leader's.",
+        status.agreement.divergence is not None,
+    )
+    yield _gauge("state_hash_checked_index", "Index of the last comparison.", status.agreement.checked_index)
+    yield _gauge("writes_in_flight", "Writes waiting to be committed.", service.writes.in_flight)
+    yield _gauge("write_bytes_in_flight", "Size of the writes in flight.", service.writes.bytes_in_flight)
+    yield _gauge("reads_in_flight", "Reads waiting for their read index.", service.reads.in_flight)
+    yield _gauge("exports", "Exports in progress.", service.exports.count)
+    yield _gauge(
+        "staleness_seconds",
+        "Time since the last contact with a leader.",
+        service.consensus.staleness_ms() / 1000,
+    )
 
 
 def _readiness_problem(status: NodeStatus, *, lacks_token: bool) -> str | None:
@@ -168,150 +166,129 @@ def _readiness_problem(status: NodeStatus, *, lacks_token: bool) -> str | None:
 
 def http_samples(counts: HttpCounts) -> Iterable[Sample]:
     """Yields the server's metrics, other than the per-request ones."""
-    gauges: list[tuple[str, str, float]] = [
-        ("http_requests_in_flight", "Requests in progress.", counts.requests_in_flight),
-        ("http_connections", "Open client connections, plus HTTP/2 requests.", counts.connections_open),
-    ]
-    for name, help, value in gauges:
-        yield Sample(name, help, float(value), {})
-    counters: list[tuple[str, str, float]] = [
-        ("http_connections_accepted", "Client connections accepted.", counts.connections_accepted),
-        ("http_received_bytes", "Bytes received from clients, including headers.", counts.bytes_received),
-        ("http_sent_bytes", "Bytes sent to clients, including headers.", counts.bytes_sent),
-        ("http_slow", "Requests that took --slow-request-ms or longer.", counts.requests.slow),
-    ]
-    for name, help, value in counters:
-        yield Sample(name, help, float(value), {}, counter=True)
+    yield _gauge("http_requests_in_flight", "Requests in progress.", counts.requests_in_flight)
+    yield _gauge(
+        "http_connections", "Open client connections, plus HTTP/2 requests.", counts.connections_open
+    )
+    yield _counter("http_connections_accepted", "Client connections accepted.", counts.connections_accepted)
+    yield _counter(
+        "http_received_bytes", "Bytes received from clients, including headers.", counts.bytes_received
+    )
+    yield _counter("http_sent_bytes", "Bytes sent to clients, including headers.", counts.bytes_sent)
+    yield _counter("http_slow", "Requests that took --slow-request-ms or longer.", counts.requests.slow)
     for method in FORWARDED_METHODS:
         help = (
             "Requests relayed whole, such as membership changes. The leader counts them too, so subtract "
             "them from sums."
         )
         count = counts.forwarded.get(method, 0)
-        yield Sample("http_forwarded", help, float(count), {"method": method}, counter=True)
+        yield _counter("http_forwarded", help, count, method=method)
     help = "Deprecated, and always 0: a node is one process."
-    yield Sample("workers", help, 0.0, {})
-    yield Sample("worker_restarts", help, 0.0, {}, counter=True)
-    yield Sample("workers_cpu_seconds", help, 0.0, {}, counter=True)
+    yield _gauge("workers", help, 0.0)
+    yield _counter("worker_restarts", help, 0.0)
+    yield _counter("workers_cpu_seconds", help, 0.0)
 
 
 def tls_samples(security: Security) -> Iterable[Sample]:
     for port in security.ports:
         for certificate in port.certificates:
             help = "Time until the certificate expires, negative once it has."
-            yield Sample(
-                "tls_certificate_expiry_seconds", help, certificate.seconds_left(), {"use": certificate.use}
+            yield _gauge(
+                "tls_certificate_expiry_seconds", help, certificate.seconds_left(), use=certificate.use
             )
     for files in security.watched:
         help = "1 while the files on disk are invalid. The port 'secret' is --secret-file."
-        yield Sample("tls_reload_failing", help, float(bool(files.problem)), {"port": files.use})
+        yield _gauge("tls_reload_failing", help, bool(files.problem), port=files.use)
     for port in security.ports:
-        at = {"port": port.use}
-        yield Sample("tls_reloads", "Reloads of certificates and keys.", port.reloads, at, counter=True)
-        yield Sample(
-            "tls_reload_failures", "Reloads that found invalid files.", port.failures, at, counter=True
+        yield _counter("tls_reloads", "Reloads of certificates and keys.", port.reloads, port=port.use)
+        yield _counter(
+            "tls_reload_failures", "Reloads that found invalid files.", port.failures, port=port.use
         )
-        yield Sample("tls_handshakes_refused", "TLS handshakes that failed.", port.refused, at, counter=True)
+        yield _counter("tls_handshakes_refused", "TLS handshakes that failed.", port.refused, port=port.use)
 
 
 def _log_archive_samples(status: LogArchiveStatus) -> Iterable[Sample]:
     """`log_archive_lag_seconds` is how much would be lost if all disks failed."""
-    gauges: list[tuple[str, str, float]] = [
-        ("log_archive_failing", "1 if sending the log failed last time.", status.state == "failing"),
-        (
-            "log_archive_lagging",
-            "1 if the log in the store is behind or failing.",
-            status.state in ("failing", "lagging"),
-        ),
-        ("log_archive_index", "Index of the last log entry in the store.", status.index),
-        ("log_archive_lag_entries", "Entries that are not in the store yet.", status.lag_entries),
-        ("log_archive_lag_seconds", "Age of the oldest entry that the store lacks.", status.lag_s),
-    ]
-    for name, help, value in gauges:
-        yield Sample(name, help, float(value), {})
-    counters: list[tuple[str, str, float]] = [
-        ("log_archive_ranges", "Log ranges sent to the store.", status.ranges),
-        ("log_archive_bytes", "Bytes of log sent to the store.", status.bytes),
-        ("log_archive_gaps", "Store outages that left revisions unrestorable.", status.gaps),
-        ("log_archive_failures", "Failed attempts to send the log.", status.failures),
-    ]
-    for name, help, value in counters:
-        yield Sample(name, help, float(value), {}, counter=True)
+    yield _gauge("log_archive_failing", "1 if sending the log failed last time.", status.state == "failing")
+    yield _gauge(
+        "log_archive_lagging",
+        "1 if the log in the store is behind or failing.",
+        status.state in ("failing", "lagging"),
+    )
+    yield _gauge("log_archive_index", "Index of the last log entry in the store.", status.index)
+    yield _gauge("log_archive_lag_entries", "Entries that are not in the store yet.", status.lag_entries)
+    yield _gauge("log_archive_lag_seconds", "Age of the oldest entry that the store lacks.", status.lag_s)
+    yield _counter("log_archive_ranges", "Log ranges sent to the store.", status.ranges)
+    yield _counter("log_archive_bytes", "Bytes of log sent to the store.", status.bytes)
+    yield _counter("log_archive_gaps", "Store outages that left revisions unrestorable.", status.gaps)
+    yield _counter("log_archive_failures", "Failed attempts to send the log.", status.failures)
 
 
 def _archive_samples(status: ArchiveStatus) -> Iterable[Sample]:
     """Yields the archive's metrics. Nodes that don't publish omit those that only a publisher knows."""
-    numbers = [
-        (
-            "archive_publishing",
-            "1 if this node publishes snapshots to the store.",
-            status.state != "standby",
-        ),
-        ("archive_failing", "1 if publishing a snapshot failed last time.", status.state == "failing"),
-    ]
-    for name, help, value in numbers:
-        yield Sample(name, help, float(value), {})
+    yield _gauge(
+        "archive_publishing", "1 if this node publishes snapshots to the store.", status.state != "standby"
+    )
+    yield _gauge("archive_failing", "1 if publishing a snapshot failed last time.", status.state == "failing")
     if status.age_s is not None:
-        yield Sample("archive_age_seconds", "Age of the newest published snapshot.", status.age_s, {})
+        yield _gauge("archive_age_seconds", "Age of the newest published snapshot.", status.age_s)
     if status.restorable_since is not None:
         help = "Every moment since this Unix time can be restored."
-        yield Sample("archive_restorable_since_timestamp_seconds", help, status.restorable_since, {})
+        yield _gauge("archive_restorable_since_timestamp_seconds", help, status.restorable_since)
     if status.seconds_last is not None:
-        yield Sample(
-            "archive_upload_seconds", "Duration of the last snapshot upload.", status.seconds_last, {}
-        )
-    counts = [
-        ("archive_uploads", "Snapshots published.", status.uploads),
-        ("archive_upload_bytes", "Bytes of snapshots published.", status.bytes),
-        ("archive_failures", "Failed attempts to publish a snapshot.", status.failures),
-    ]
-    for name, help, count in counts:
-        yield Sample(name, help, float(count), {}, counter=True)
+        yield _gauge("archive_upload_seconds", "Duration of the last snapshot upload.", status.seconds_last)
+    yield _counter("archive_uploads", "Snapshots published.", status.uploads)
+    yield _counter("archive_upload_bytes", "Bytes of snapshots published.", status.bytes)
+    yield _counter("archive_failures", "Failed attempts to publish a snapshot.", status.failures)
 
 
 def _drill_samples(status: DrillStatus) -> Iterable[Sample]:
     """Only the member that runs the drills knows more than their interval."""
-    yield Sample("drill_interval_seconds", "Time between restore drills.", status.interval_s, {})
+    yield _gauge("drill_interval_seconds", "Time between restore drills.", status.interval_s)
     if status.succeeded_at:
         help = "Unix time of the last successful restore drill."
-        yield Sample("drill_succeeded_timestamp_seconds", help, status.succeeded_at, {})
+        yield _gauge("drill_succeeded_timestamp_seconds", help, status.succeeded_at)
     if status.seconds_last is not None:
-        yield Sample("drill_seconds", "Duration of the last restore drill.", status.seconds_last, {})
-    yield Sample("drills", "Successful restore drills.", status.successes, {}, counter=True)
-    yield Sample("drill_failures", "Failed restore drills.", status.failures, {}, counter=True)
+        yield _gauge("drill_seconds", "Duration of the last restore drill.", status.seconds_last)
+    yield _counter("drills", "Successful restore drills.", status.successes)
+    yield _counter("drill_failures", "Failed restore drills.", status.failures)
 
 
 def _scrub_samples(status: ScrubStatus) -> Iterable[Sample]:
-    yield Sample(
-        "scrub_bytes", "Bytes of values that the scrub has verified.", status.bytes, {}, counter=True
-    )
+    yield _counter("scrub_bytes", "Bytes of values that the scrub has verified.", status.bytes)
     help = "Objects that the scrub has repaired, in the store or in the mirror."
-    yield Sample("scrub_repaired_objects", help, status.repaired, {}, counter=True)
-    yield Sample("scrub_lost_objects", "Objects that are damaged beyond repair.", status.lost, {})
+    yield _counter("scrub_repaired_objects", help, status.repaired)
+    yield _gauge("scrub_lost_objects", "Objects that are damaged beyond repair.", status.lost)
 
 
 def _capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterable[Sample]:
     """Yields the quota and memory metrics. `node/measures.py` reports free disk space."""
-    yield Sample(
-        "quota_bytes", "The limit on raftkv_store_bytes, or 0 for none.", float(capacity.quota_bytes), {}
-    )
+    yield _gauge("quota_bytes", "The limit on raftkv_store_bytes, or 0 for none.", capacity.quota_bytes)
     help = "The memory limit of the container or systemd unit, or else the machine's memory."
-    yield Sample("memory_limit_bytes", help, float(memory_limit()), {})
+    yield _gauge("memory_limit_bytes", help, memory_limit())
     available = capacity.reading.memory_available
     if available is not None:
         help = "Memory left before the system's or the container's limit."
-        yield Sample("memory_available_bytes", help, float(available), {})
+        yield _gauge("memory_available_bytes", help, available)
     help = "1 while writes that add data are rejected for lack of quota, disk or memory."
     for kind in ("quota", "disk", "memory"):
-        yield Sample("room_refusing", help, float(kind in refusing), {"what": kind})
+        yield _gauge("room_refusing", help, kind in refusing, what=kind)
     help = "Writes rejected for lack of quota, disk or memory."
-    yield Sample("room_refusals", help, float(capacity.refused), {}, counter=True)
+    yield _counter("room_refusals", help, capacity.refused)
 
 
 def access_samples(audit: Audit, tokens: int) -> Iterable[Sample]:
     """Yields the counts of tokens, denials and administrative requests."""
-    yield Sample("tokens", "Number of tokens.", float(tokens), {})
+    yield _gauge("tokens", "Number of tokens.", tokens)
     help = "Requests and batch lines that were denied."
     for code in DENIAL_CODES:
-        yield Sample("auth_denials", help, float(audit.denials[code]), {"code": code}, counter=True)
-    yield Sample("admin_actions", "Administrative requests.", float(audit.actions), {}, counter=True)
+        yield _counter("auth_denials", help, audit.denials[code], code=code)
+    yield _counter("admin_actions", "Administrative requests.", audit.actions)
+
+
+def _gauge(name: str, help: str, value: float, /, **labels: str) -> Sample:
+    return Sample(name, help, float(value), labels)
+
+
+def _counter(name: str, help: str, value: float, /, **labels: str) -> Sample:
+    return Sample(name, help, float(value), labels, counter=True)
