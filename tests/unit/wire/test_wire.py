@@ -18,13 +18,14 @@ from raftkv.api.routes import ROUTES
 from raftkv.config.limits import LIMITS, Limits
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.kv.operations import Condition, Put
+from raftkv.kv.operations.parameter import Parameter
 from raftkv.rest.batch import cut
 from raftkv.rest.batch_lines import Line, parse_line, parse_lines
 from raftkv.rest.line_splitting import TooLongLine, lines_of
 from raftkv.rest.transaction_body import parse_transaction
 from raftkv.wire.conditions import entity_tags, read_conditions, write_conditions
 from raftkv.wire.headers import collect_headers, stored_content_type
-from raftkv.wire.parsing import Parameter, decoded, split_target
+from raftkv.wire.parsing import decoded, split_target
 from raftkv.wire.query import parse_query
 from raftkv.wire.responses import Response, fields_of
 
