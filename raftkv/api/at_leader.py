@@ -22,7 +22,7 @@ from raftkv.levels import WITH_HISTORY
 from raftkv.service.consensus import Consensus
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.system.clock import seconds_until
-from raftkv.wire.parsing import split_target
+from raftkv.wire.parsing import origin_form
 from raftkv.wire.responses import JSON, Response, encode_json
 
 HISTORY_POLL_S: Final = 0.01  # between checks of `awaits_history`
@@ -88,7 +88,5 @@ async def _relay(request: Request, relay: Relay) -> Response | Streamed:
 
 def _redirect(target: bytes, error: NotLeader) -> Response:
     """Redirects to the leader's advertised URL, with the path and query unchanged."""
-    path, query = split_target(target)
-    target = path if query is None else path + b"?" + query
     body = encode_json({"leader": error.leader, "location": error.leader_url})
-    return Response(307, body, JSON, (("Location", error.leader_url + target.decode()),))
+    return Response(307, body, JSON, (("Location", error.leader_url + origin_form(target)),))

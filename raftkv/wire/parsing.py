@@ -50,6 +50,12 @@ def split_target(target: bytes) -> tuple[bytes, bytes | None]:
     return path, query if mark else None
 
 
+def origin_form(target: bytes) -> str:
+    """Returns the path and the query exactly as they were sent, without the host of an absolute URL."""
+    path, query = split_target(target)
+    return (path if query is None else path + b"?" + query).decode()
+
+
 def decoded(raw: bytes, what: str, *, form: bool = False) -> bytes:
     """Percent-decodes `raw` and checks that it is UTF-8. With `form`, a plus sign is a space."""
     if form and b"+" in raw:

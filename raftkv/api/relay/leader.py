@@ -17,7 +17,7 @@ from raftkv.errors import NoLeader
 from raftkv.levels import WITH_TUNNEL
 from raftkv.net.tls.credentials import Credentials
 from raftkv.service.kv_service import KVService
-from raftkv.wire.parsing import split_target
+from raftkv.wire.parsing import origin_form
 from raftkv.wire.responses import Response
 
 if TYPE_CHECKING:
@@ -77,8 +77,7 @@ class Leader:
                 headers["Tracestate"] = trace.state
         # A response to HEAD has a length but no body, so send GET. The client's connection drops the body.
         method = "GET" if request.method == "HEAD" else request.method
-        path, query = split_target(request.target)  # They were validated, and must not be normalized.
-        target = (path if query is None else path + b"?" + query).decode()
+        target = origin_form(request.target)
         request.sent_on = True
         return self.exchange(method, target, headers | identity_of(request), body, repeatable=repeatable)
 
