@@ -130,15 +130,16 @@ class FastPath:
         if isinstance(outcome, RaftkvError):
             self.fail(request, outcome)
             return
+        applied = outcome[0]  # of the request's only command
         # A result may refer to a value that is only in the store. That is fetched, and this step runs again.
         # Most clusters have no objects there, which is cheaper to check than the result.
-        if self._consensus.machine.objects.count and has_cold_value(outcome[0].result):
+        if self._consensus.machine.objects.count and has_cold_value(applied.result):
             self._service.resolver.committed_soon(
-                outcome[0], partial(self._written, request, plan), request.deadline
+                applied, partial(self._written, request, plan), request.deadline
             )
             return
         try:
-            response = plan.encode(request, writes.result_of(request, outcome[0]))
+            response = plan.encode(request, writes.result_of(request, applied))
         except Exception as error:  # noqa: BLE001  # the edge, as in `start`
             response = error_response(request, error)
         self._finish(request, response)
@@ -191,6 +192,7 @@ class FastPath:
             request.deferred = partial(self._lookup, plan)
 
     def _lookup(self, plan: Lookup, request: Request) -> None:
+        """`request` comes last, so that `Request.deferred` need not refer back to its own request."""
         record = self._consensus.machine.lookup(plan.key)
         if record is not None and is_reference(record):
             self._resolve(request, plan, record)
@@ -235,14 +237,16 @@ class FastPath:
         """Completes a request that `start` has begun, or that a connection rejects."""
         if not isinstance(error, NotLeader) or request.connection.gone:
             self._finish(request, error_response(request, error))
-        elif (response := instead_of_relay(request, error)) is not None:
+            return
+        response = instead_of_relay(request, error)
+        if response is not None:
             self._finish(request, response)
-        else:
-            request.relayed = True
-            if request.connection.is_next(request):
-                self._start_relay(request)
-            else:  # Pipelined writes are relayed one by one, so that a retry can't reorder them.
-                request.deferred = self._start_relay
+            return
+        request.relayed = True
+        if request.connection.is_next(request):
+            self._start_relay(request)
+        else:  # Pipelined writes are relayed one by one, so that a retry can't reorder them.
+            request.deferred = self._start_relay
 
     def _start_relay(self, request: Request) -> None:
         if not seconds_until(request.deadline):
