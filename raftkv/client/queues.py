@@ -151,6 +151,10 @@ class Queue:
         """How often other workers had already claimed all the jobs that one transaction tried."""
         return self._claimer.races_lost
 
+    @races_lost.setter
+    def races_lost(self, count: int) -> None:
+        self._claimer.races_lost = count
+
     async def put(self, value: bytes | str) -> int:
         """Adds a job to the end, and returns its id."""
         data = bytes_of(value)
