@@ -13,18 +13,15 @@ error's `outcome` says whether the write may have been applied.
 **Where to start.** The public API:
 
     asynchronous.py    `Client`, which inherits its methods from:
-      reads.py           get, list and the other reads of keys
-      writes.py          put, delete and the other writes
+      reads.py           get and list; `writes.py` has put and delete
       transactions.py    atomic transactions
       bulk.py            batches and exports
-      watching.py        watches
-      mirror.py          a local copy of a prefix
+      watching.py        watches; `mirror.py` keeps a local copy of a prefix
       coordination.py    leases, locks and elections
       queues.py          job queues; `jobs.py` defines their keys, and `job_claims.py` claims a job
       administration.py  nodes, members, tokens and snapshots
       deprecated.py      methods of earlier releases
-    synchronous.py     `SyncClient`, a wrapper around `Client`
-      loop_thread.py     the thread that it runs on
+    synchronous.py     `SyncClient`, a wrapper around `Client`; `loop_thread.py` is its thread
 
 The request path (start with `requests.py` to follow a `put`):
 
@@ -33,8 +30,7 @@ The request path (start with `requests.py` to follow a `put`):
     uploads.py         does the same for a file; `downloads.py` reads a value like a file
     retry.py           decides whether to retry                                 PURE
     nodes.py           chooses the next node                                    PURE
-    connections.py     manages connections, and tracks whether a failed request was sent
-    sessions.py        sets up aiohttp for that
+    connections.py     makes one attempt, and tracks whether it was sent; `sessions.py` sets up aiohttp
     race.py            keeps an overdue attempt open beside the next
     cache.py           caches values and tracks their age                       PURE
     responses.py       turns a response into a result or an error               PURE

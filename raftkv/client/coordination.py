@@ -23,15 +23,7 @@ from typing import Any, Final, Literal, Protocol, Self
 from urllib.parse import quote
 
 from raftkv.client.encoding import Json, key_of
-from raftkv.client.errors import (
-    NO_STATUS,
-    LockHeld,
-    LockLost,
-    NotFound,
-    Problem,
-    Unavailable,
-    transient,
-)
+from raftkv.client.errors import NO_STATUS, LockHeld, LockLost, NotFound, Problem, Unavailable, transient
 from raftkv.client.requests import (
     TIMEOUT_SECONDS_MAX,
     TIMEOUT_SECONDS_MIN,

@@ -16,14 +16,8 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Final, NamedTuple
 
 from raftkv.client.encoding import Json
-from raftkv.client.errors import (
-    BadRequest,
-)
-from raftkv.client.jobs import (
-    Job,
-    JobKeys,
-    state_of,
-)
+from raftkv.client.errors import BadRequest
+from raftkv.client.jobs import Job, JobKeys, state_of
 from raftkv.client.reads import Reads
 from raftkv.client.responses import Item
 from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, Transactions, nested

@@ -11,13 +11,8 @@ from itertools import combinations
 
 from raftkv.access.secret import HASHED_TOKEN
 from raftkv.config.kinds import format_size
-from raftkv.config.limits import (
-    MEMORY_BYTES_LEAST,
-    Limits,
-)
-from raftkv.config.secrets import (
-    permission_warnings,
-)
+from raftkv.config.limits import MEMORY_BYTES_LEAST, Limits
+from raftkv.config.secrets import permission_warnings
 from raftkv.config.settings import Settings
 from raftkv.errors import ConfigError
 

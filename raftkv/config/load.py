@@ -20,12 +20,7 @@ from typing import Any
 
 from raftkv.config.consistency import check_consistency, tls_warnings
 from raftkv.config.deprecated import DEPRECATED, SnapshotRetention, deprecation_warnings, snapshot_retention
-from raftkv.config.limits import (
-    LIMIT_BY_NAME,
-    Limits,
-    transaction_pause_ms,
-    within_memory,
-)
+from raftkv.config.limits import LIMIT_BY_NAME, Limits, transaction_pause_ms, within_memory
 from raftkv.config.secret_file import legacy_secret, parse_secrets
 from raftkv.config.secrets import read_audit_key, read_backup_keys, read_bootstrap_token, read_secret_source
 from raftkv.config.setting import ENVIRONMENT_PREFIX

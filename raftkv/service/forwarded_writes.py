@@ -8,12 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftkv.errors import (
-    CommitTimeout,
-    InFlight,
-    LeaderChanged,
-    RaftkvError,
-)
+from raftkv.errors import CommitTimeout, InFlight, LeaderChanged, RaftkvError
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.values import WithValues
 from raftkv.raft.forward_receiver import ForwardedWrites

@@ -15,20 +15,9 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-from raftkv.errors import (
-    Draining,
-    NoSuchLease,
-    RaftkvError,
-    TooManyLeases,
-)
+from raftkv.errors import Draining, NoSuchLease, RaftkvError, TooManyLeases
 from raftkv.kv import record
-from raftkv.kv.operations import (
-    AbandonLock,
-    ClaimLock,
-    Command,
-    EndLease,
-    RepeatableClaim,
-)
+from raftkv.kv.operations import AbandonLock, ClaimLock, Command, EndLease, RepeatableClaim
 from raftkv.kv.operations.leases import LeaseRefused
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Key, Record
