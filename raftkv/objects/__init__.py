@@ -14,20 +14,23 @@ methods are the application's code, so copies can diverge; that must never go un
 
     replica.py         `Replica`: sends this process's calls, applies the log, and writes checkpoints
     log.py             the keys of the log and of checkpoints, and why a repeated append does no harm
-    consumers.py       intercepts and applies `@replicated` methods; the only module that knows PySyncObj
+    consumers.py       the objects of a replica; only `pysyncobj_adapter.py` imports PySyncObj
+    interceptor.py     catches each call to a `@replicated` method, and sends it or runs it on the spot
+    applier.py         runs the calls of the log, and decides which exceptions stop the replica
+    calls.py           a call in the log, and the future that its caller gets
     hooks.py           what a change hook is, and whether this process's entries have any
     nesting.py         tells a method's own code from a hook
     origins.py         names a hook's call, so that it takes effect once, however many processes make it
     outbox.py          this process's calls, until they have their results
-    results.py         the futures that calls return
+    results.py         futures that raise where waiting could only hang
     attributes.py      which attributes of an object are its state
     checkpoints.py     saves, verifies, loads and compares the state of all objects
     fingerprints.py    a hash of a value that is the same in every process
     codec.py           arguments and state as JSON, restricted to plain data and registered types
 """
 
-from raftkv.objects.consumers import CallFailed
 from raftkv.objects.log import ReplicaError
+from raftkv.objects.pysyncobj_adapter import CallFailed
 from raftkv.objects.replica import Replica
 
 __all__ = ["CallFailed", "Replica", "ReplicaError"]

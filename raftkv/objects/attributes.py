@@ -24,6 +24,13 @@ from typing import Any, Final
 
 from raftkv.objects.codec import Codec
 from raftkv.objects.fingerprints import fingerprint, is_cached_property
+from raftkv.objects.pysyncobj_adapter import (
+    BOOKKEEPING_ATTRIBUTES,
+    Consumer,
+    early_attributes,
+    is_consumer,
+    serializes_itself,
+)
 
 _CONTAINERS: Final = (list, dict, set, deque)
 # Objects of these packages belong to one process, although some can be copied, such as an idle asyncio.Event.
@@ -36,23 +43,19 @@ _WHOLE: Final = "_serialize()"  # stands for all attributes of an object that se
 class Attributes:
     """The attributes of one object. `defaults` has the fingerprints of their initial values."""
 
-    def __init__(self, name: str, consumer: Any, base: type, codec: Codec) -> None:
-        """`base` is PySyncObj's class of all consumers. Raises TypeError if the state can't be replicated."""
+    def __init__(self, name: str, consumer: Consumer, codec: Codec) -> None:
+        """Raises TypeError if the state can't be replicated."""
         self._name = name
         self._consumer = consumer
         self._kind = kind = type(consumer)
-        self._base = base
         self._codec = codec
         self._dict: dict[str, Any] = vars(consumer)
-        self._serializes_itself = any(
-            getattr(kind, method) is not getattr(base, method) for method in ("_serialize", "_deserialize")
-        )
+        self._serializes_itself = serializes_itself(kind)
         if isinstance(consumer, _CONTAINERS) and not self._serializes_itself:
             raise TypeError(
                 f"{kind.__name__} is a container, whose items are not saved; keep them in an attribute"
             )
-        self._local = set(_declared_local(kind))
-        self._local |= {"_syncObj", "_SyncObjConsumer__properies", "local_attributes"}
+        self._local = {*_declared_local(kind), *BOOKKEEPING_ATTRIBUTES, "local_attributes"}
         self._undecided = {} if self._serializes_itself else dict(self._find_undecided())
         self._used: set[str] = set()
         self._assigned: set[str] = set()
@@ -212,7 +215,7 @@ class Attributes:
         return {**watched, "__dict__": property(all_attributes)} if watched else {}
 
     def _find_undecided(self) -> Iterator[tuple[str, str | None]]:
-        names = set(self._dict["_SyncObjConsumer__properies"])
+        names = early_attributes(self._consumer)
         for base in self._kind.__mro__[:-1]:
             for name, value in vars(base).items():
                 is_shared = isinstance(value, _CONTAINERS) and name not in self._dict
@@ -227,7 +230,7 @@ class Attributes:
         """Returns the undecided attributes that the class chose to set before `super().__init__()`. A
         dataclass has no choice."""
         fields = getattr(self._kind, "__dataclass_fields__", ())
-        return set(self._dict["_SyncObjConsumer__properies"]).difference(fields, self._local)
+        return early_attributes(self._consumer).difference(fields, self._local)
 
     def _leave_local(self, attributes: Iterable[str]) -> list[str]:
         names = sorted(attributes)
@@ -247,7 +250,7 @@ class Attributes:
 
     def _is_foreign(self, value: object) -> bool:
         """Returns whether the value is a hook, a resource, or another replicated object."""
-        if callable(value) or isinstance(value, self._base):
+        if callable(value) or is_consumer(value):
             return True
         kind: type = type(value)
         return _is_resource(kind) and kind not in self._codec.types

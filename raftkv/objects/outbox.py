@@ -15,8 +15,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftkv.objects.consumers import DISCARDED, QUEUE_FULL, UNKNOWN_OUTCOME, Call, CallFailed
+from raftkv.objects.calls import Call
 from raftkv.objects.log import Entry, new_token
+from raftkv.objects.pysyncobj_adapter import DISCARDED, QUEUE_FULL, UNKNOWN_OUTCOME, CallFailed
 
 ORIGIN_BYTES: Final = 300  # what an origin adds to the request of an append
 

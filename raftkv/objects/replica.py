@@ -26,13 +26,15 @@ from raftkv.client import BadRequest, Client, ClientError, SyncClient
 from raftkv.client.compat import Compat
 from raftkv.client.errors import Unavailable, transient
 from raftkv.client.watching import Update, follow
+from raftkv.objects.calls import Call
 from raftkv.objects.checkpoints import Capture
 from raftkv.objects.codec import Codec
-from raftkv.objects.consumers import DISCARDED, REQUEST_DENIED, UNKNOWN_OUTCOME, Call, CallFailed, Consumers
+from raftkv.objects.consumers import Consumers
 from raftkv.objects.hooks import HookRule
 from raftkv.objects.log import APPEND_OPERATIONS, NO_HOOKS, QUIET_CHECKPOINT, Chunk, Entry, Log, ReplicaError
 from raftkv.objects.origins import Origins
 from raftkv.objects.outbox import Applied, Batch, Outbox, Outgoing
+from raftkv.objects.pysyncobj_adapter import DISCARDED, REQUEST_DENIED, UNKNOWN_OUTCOME, CallFailed
 from raftkv.objects.results import Home, Refresh, Result
 from raftkv.system.futures import Completion, raising_in_block
 
@@ -364,11 +366,9 @@ class Replica:
             self._segment, self._last_entry, self._log_bytes = 0, "", 0
             self._outbox.skip_to(contents.first_segment)
         self._checkpoint_bytes = len(contents.checkpoint or b"")
-        self._consumers.is_loading = self._revision is None
         # Only the checkpoint of the open segment may still arrive.
         for entry in entries:
             self._apply(entry, compares=entry.segment == entries[-1].segment > contents.first_segment)
-        self._consumers.is_loading = False
 
     def _apply(self, entry: Entry, *, compares: bool = True) -> None:
         self._hook_rule.note_entry(entry)
@@ -386,7 +386,9 @@ class Replica:
         version, has_hooks = entry.version, entry.has_hooks
         for number, encoded in enumerate(entry.calls):
             origins = Origins(entry.id, number)
-            result, error = self._consumers.apply(encoded, version, origins if has_hooks else None)
+            result, error = self._consumers.apply(
+                encoded, version, origins if has_hooks else None, is_replay=self._revision is None
+            )
             if origins.given:
                 self._hook_rule.note_call_of_hook()
             if (call := self._outbox.call_at(entry, number)) is not None:

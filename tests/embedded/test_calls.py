@@ -12,8 +12,9 @@ from pysyncobj import SyncObjConsumer, replicated
 from pysyncobj.batteries import ReplCounter
 
 from raftkv.objects import CallFailed, ReplicaError
+from raftkv.objects.calls import Call
 from raftkv.objects.codec import Codec
-from raftkv.objects.consumers import Call, Consumers
+from raftkv.objects.consumers import Consumers
 from raftkv.objects.results import Home, Result
 
 

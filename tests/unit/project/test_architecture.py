@@ -89,7 +89,7 @@ COMPOSITION_ROOTS = {"server"}
 
 # The module prefixes in which each library may be imported.
 LIBRARIES = {
-    "pysyncobj": ("raftkv.raft.pysyncobj_adapter", "raftkv.objects.consumers"),
+    "pysyncobj": ("raftkv.raft.pysyncobj_adapter", "raftkv.objects.pysyncobj_adapter"),
     "aiohttp": ("raftkv.client", "raftkv.api.relay.session", "cluster"),
     "rados": ("raftkv.backup.rados",),
     "boto3": ("raftkv.backup.s3",),

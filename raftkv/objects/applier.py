@@ -1,0 +1,168 @@
+"""Runs the calls of the log on this process's objects. No I/O.
+
+An exception in a method is an outcome like any other, because every replica gets the same one. But some
+exceptions show that this process is not like the others: its code has changed, or it is out of memory. Going
+on would make it diverge, so these become a ReplicaError, which stops it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import logging
+import threading
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+from raftkv.objects.calls import LoggedCall, decode_call, fits
+from raftkv.objects.codec import Codec
+from raftkv.objects.log import ReplicaError
+from raftkv.objects.origins import Origins
+from raftkv.objects.pysyncobj_adapter import (
+    Consumer,
+    ReplicatedMethod,
+    Versions,
+    body_of,
+    is_of_battery,
+    is_replicated,
+)
+from raftkv.objects.results import is_program_exit
+
+log = logging.getLogger("raftkv.objects")
+
+
+class CodeVersion(NamedTuple):
+    """Two of the numbers in `@replicated(ver=N)`, over all methods of a process."""
+
+    chosen: int  # the newest that its own calls use
+    newest: int  # the newest that it can run
+
+    @classmethod
+    def of(cls, methods: Collection[ReplicatedMethod], requested: int) -> CodeVersion:
+        return cls(
+            chosen=max((method.ver for method in methods if 0 <= method.ver <= requested), default=0),
+            newest=max((method.ver for method in methods), default=0),
+        )
+
+
+class CallOutcome(NamedTuple):
+    """What a method has returned, or else raised."""
+
+    result: Any = None
+    error: Exception | None = None
+
+
+@dataclasses.dataclass(slots=True)
+class Applying:
+    """The call from the log that is running. Other threads may make calls of their own meanwhile."""
+
+    thread: int
+    version: int  # for its nested calls
+    origins: Origins | None  # None if its entry has no hooks
+    is_replay: bool  # whether its entry is from before the replica started
+    missing_version: ReplicaError | None = None  # kept here, because the method may catch it
+
+
+class Applier:
+    def __init__(self, consumers: Mapping[str, Consumer], codec: Codec, version: CodeVersion) -> None:
+        self.version = version
+        self._consumers = consumers
+        self._codec = codec
+        self._applying: Applying | None = None
+        self._warned: set[tuple[str, type]] = set()  # about these exceptions of these replayed methods
+
+    def current(self) -> Applying | None:
+        """Returns the call from the log that this thread is running, if any."""
+        applying = self._applying
+        return applying if applying is not None and applying.thread == threading.get_ident() else None
+
+    def is_applying(self) -> bool:
+        return self.current() is not None
+
+    def apply(
+        self, encoded: bytes, version: int | None, origins: Origins | None = None, *, is_replay: bool = False
+    ) -> CallOutcome:
+        """Runs a call from an entry with that code version. Without `origins`, all calls that it makes are
+        nested. Raises ReplicaError if the call can't be run."""
+        call = decode_call(self._codec, encoded)
+        method = self._method_of(call)
+        writer_version = self.version.chosen if version is None else version
+        applying = Applying(threading.get_ident(), max(method.ver, writer_version), origins, is_replay)
+        result, error = self._run(call, method, applying)
+        if applying.missing_version is not None:
+            raise applying.missing_version
+        if isinstance(error, TypeError) and not fits(body_of(method), len(call.args), *call.kwargs):
+            _check_misfit(call, error)
+        elif error is not None and is_replay:
+            self._check_replayed_error(call, error)
+        if inspect.iscoroutine(result):
+            result.close()
+            return CallOutcome(error=TypeError(f"{call.label} returned a coroutine, which no replica runs"))
+        return CallOutcome(result, error)
+
+    def nested_method(self, applying: Applying, name: str, versions: Versions) -> ReplicatedMethod:
+        """Returns the version of a method that the writer of the current call would have run."""
+        version = applying.version
+        method = versions.at(version)
+        # PySyncObj's own ReplList has a method that only ever had version 1.
+        was_removed = version < method.ver <= self.version.chosen and not is_of_battery(method)
+        if was_removed or version > self.version.newest:
+            applying.missing_version = ReplicaError(
+                f"the log calls {name}.{method.origName} with code version {version}, which is missing here"
+            )
+            raise applying.missing_version
+        return method
+
+    def _method_of(self, call: LoggedCall) -> ReplicatedMethod:
+        if call.object_name not in self._consumers:
+            raise ReplicaError(f"the log has an object named {call.object_name!r}, but this Replica has none")
+        method = getattr(type(self._consumers[call.object_name]), call.method_name, None)
+        if not is_replicated(method):
+            raise ReplicaError(f"the log calls {call.label}, which is not a replicated method here")
+        return method
+
+    def _run(self, call: LoggedCall, method: ReplicatedMethod, applying: Applying) -> CallOutcome:
+        self._applying = applying
+        try:
+            return CallOutcome(body_of(method)(self._consumers[call.object_name], *call.args, **call.kwargs))
+        except BaseException as error:
+            if is_program_exit(error):
+                raise
+            # Other replicas may have had enough room, and no signal.
+            if isinstance(error, MemoryError | RecursionError) or not isinstance(error, Exception):
+                raise ReplicaError(f"{call.label} raised {type(error).__name__}") from error
+            return CallOutcome(error=error)
+        finally:
+            self._applying = None
+
+    def _check_replayed_error(self, call: LoggedCall, error: Exception) -> None:
+        """The log doesn't say whether a call raised when it was made. If it didn't, the code has changed
+        since, and the call's effect is lost. Only a field that a stored value lacks is proof of a change."""
+        if isinstance(error, AttributeError) and self._is_stored_field(error.obj, error.name):
+            advice = "Give the field a plain default, or set it in __setstate__"
+            if not hasattr(error.obj, "__dict__"):
+                advice = "A class with slots can't supply a default, so set the field in __setstate__"
+            raise ReplicaError(
+                f"the log calls {call.label} with a stored {type(error.obj).__name__} that lacks the "
+                f"field {error.name}. {advice}"
+            ) from error
+        if (call.label, type(error)) not in self._warned:
+            self._warned.add((call.label, type(error)))
+            log.warning("replayed_call_raised method=%s error=%s", call.label, type(error).__name__)
+
+    def _is_stored_field(self, value: object, name: str | None) -> bool:
+        """Returns whether the value is of a registered dataclass whose constructor sets that field."""
+        if type(value) not in self._codec.types or not dataclasses.is_dataclass(value):
+            return False
+        return any(field.init and field.name == name for field in dataclasses.fields(value))
+
+
+def _check_misfit(call: LoggedCall, error: TypeError) -> None:
+    """Handles arguments that don't fit the method. If they fitted in the writer, the parameters have changed.
+    Otherwise the call may always have been wrong, and have failed in every process."""
+    if call.fitted_in_writer:
+        raise ReplicaError(
+            f"the log calls {call.label} with arguments that don't fit its parameters here ({error}). Keep "
+            "the old parameters, and give new ones defaults or add the new method with @replicated(ver=N)"
+        ) from error
+    log.warning("call_skipped method=%s reason=%r", call.label, error)

@@ -1,0 +1,168 @@
+"""A replicated call as the log has it (`LoggedCall`), and as its caller sees it (`Call`).
+
+In the log, a call is `[object, method, args, kwargs]`, in the codec's format. It is a list if the arguments
+fitted the method's parameters in the calling process. It is a tuple if that isn't known, as in release 0.2.0,
+which reads both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import types
+from collections.abc import Callable, Generator
+from contextlib import suppress
+from functools import lru_cache, wraps
+from typing import Any, NamedTuple
+
+from raftkv.objects.codec import Codec
+from raftkv.objects.log import ReplicaError
+from raftkv.objects.pysyncobj_adapter import (
+    DISCARDED,
+    SUCCESS,
+    TIMEOUT,
+    CallFailed,
+    ReplicatedMethod,
+    body_of,
+    versioned_name,
+)
+from raftkv.objects.results import Home, Result
+from raftkv.system.clock import now_s
+
+log = logging.getLogger("raftkv.objects")
+
+# PySyncObj's form: it takes the result, and a FAIL_REASON or the exception that the method raised.
+Callback = Callable[[Any, Any], object]
+
+
+class LoggedCall(NamedTuple):
+    object_name: str
+    method_name: str  # with its version
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    fitted_in_writer: bool
+
+    @property
+    def label(self) -> str:
+        return f"{self.object_name}.{self.method_name}"
+
+
+def encode_call(
+    codec: Codec, name: str, method: ReplicatedMethod, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> bytes:
+    """Encodes a call to the object `name`. Raises TypeError or ValueError if it would stop every replica."""
+    body = body_of(method)
+    is_known_to_fit = fits(body, len(args), *kwargs)
+    if not is_known_to_fit:  # It may still fit if a decorator supplies arguments.
+        try:
+            inspect.signature(body, follow_wrapped=False).bind(None, *args, **kwargs)
+        except TypeError as error:
+            raise TypeError(f"{name}.{method.origName}(): {error}") from None
+    fields = (name, versioned_name(method), args, kwargs)
+    encoded = codec.encode(list(fields) if is_known_to_fit else fields)
+    codec.decode(encoded)  # A registered class may refuse to be rebuilt.
+    return encoded
+
+
+def decode_call(codec: Codec, encoded: bytes) -> LoggedCall:
+    """Raises ReplicaError."""
+    try:
+        fields = codec.decode(encoded)
+    except ValueError as error:
+        raise ReplicaError(str(error)) from error
+    match fields:
+        case (str(name), str(method), tuple(args), dict(kwargs)):
+            return LoggedCall(name, method, args, kwargs, fitted_in_writer=isinstance(fields, list))
+    raise ReplicaError("the log has an entry that is not a call")
+
+
+@lru_cache(maxsize=4096)
+def fits(body: Callable[..., Any], positional: int, /, *keywords: str) -> bool:
+    """Returns whether a method takes that many arguments after `self`, and those keywords."""
+    try:
+        inspect.signature(body).bind(None, *range(positional), **dict.fromkeys(keywords))
+    except TypeError:
+        return False
+    return True
+
+
+class Call(Result[Any]):
+    """The result of a replicated call. Like an asyncio task, it logs an error that nobody has retrieved.
+
+    Awaiting it, or `result()`, raises CallFailed once `timeout_s` have passed since the call.
+    """
+
+    def __init__(self, name: str, home: Home, timeout_s: float | None = None) -> None:
+        super().__init__(home)
+        self._name = name
+        self._retrieved = False
+        self._timeout_s = timeout_s
+        self._deadline = None if timeout_s is None else now_s() + timeout_s
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return super().__await__() if self._deadline is None else self._until(self._deadline).__await__()
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        if timeout is None and self._deadline is not None:
+            try:
+                return self.exception(self._deadline - now_s())
+            except TimeoutError:
+                raise self._timed_out() from None
+        error = super().exception(timeout)
+        self._retrieved = True
+        return error
+
+    def report_to(self, callback: Callback) -> None:
+        """Passes the outcome of this finished call to the callback."""
+        error = self.exception()
+        if error is None:
+            callback(self.result(), SUCCESS)
+        else:
+            callback(None, error.errorCode if isinstance(error, CallFailed) else error)
+
+    def discard(self, reason: str) -> None:
+        """Fails a call that is dropped on purpose, and so needs no warning."""
+        self._retrieved = True
+        self.fail(CallFailed(DISCARDED, reason))
+
+    async def _until(self, deadline: float) -> Any:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(deadline - now_s()):
+                return await self._wait()
+        if not self.done():
+            raise self._timed_out()
+        return self.result()
+
+    @types.coroutine
+    def _wait(self) -> Generator[Any, None, Any]:
+        return (yield from super().__await__())
+
+    def _timed_out(self) -> CallFailed:
+        return CallFailed(TIMEOUT, f"no result within {self._timeout_s} s; the call may still be applied")
+
+    def __del__(self) -> None:
+        if not self._retrieved and self.done() and (error := self.exception()) is not None:
+            log.warning("call_failed method=%s reason=%r", self._name, error)
+
+
+def awaitable_lock_method(manager: Any, method: str, home: Home) -> Callable[..., Any]:
+    """ReplLockManager's methods return None unless they block. This wraps one to return a Call."""
+    original = getattr(manager, method)
+
+    @wraps(original)
+    def awaitable(lockID: Any, callback: Any = None, sync: bool = False, timeout: Any = None) -> Any:
+        if sync or callback is not None:
+            return original(lockID, callback, sync, timeout)
+        call = Call(method, home, timeout)
+
+        def done(result: Any, error: Any) -> None:
+            if error == SUCCESS:
+                call.complete(result)
+            else:
+                call.fail(error if isinstance(error, Exception) else CallFailed(error, f"{method} failed"))
+
+        original(lockID, done)
+        return call
+
+    return awaitable

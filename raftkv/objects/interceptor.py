@@ -1,0 +1,186 @@
+"""Intercepts the calls to `@replicated` methods, and decides where each one goes.
+
+PySyncObj's decorator pickles the arguments before it hands a call to its owner, and returns nothing that
+could be awaited. So calls are intercepted before they reach it: an attached object gets a subclass that
+overrides each replicated method. The original classes are not modified, and still work with a `SyncObj`.
+
+    who calls                            what happens
+    the application                      the call goes to the log
+    a replicated method's own code       it runs on the spot, as a nested call (`nesting.py`)
+    a hook                               it goes to the log, with an origin (`origins.py`)
+    a hook, for an entry from before     it is dropped, or every restart would repeat it
+      the replica started
+    anyone, with `_doApply=True`         it runs on the spot
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable, Mapping
+from functools import wraps
+from types import FrameType
+from typing import Any, NamedTuple, NoReturn, Protocol
+
+from raftkv.objects.applier import Applier, Applying
+from raftkv.objects.calls import Call, Callback, encode_call
+from raftkv.objects.codec import Codec
+from raftkv.objects.nesting import Method, OwnCode
+from raftkv.objects.pysyncobj_adapter import (
+    Consumer,
+    ReplicatedMethod,
+    Versions,
+    body_of,
+    is_replicated,
+    is_sync_by_default,
+    versioned_name,
+)
+from raftkv.objects.results import Home
+
+log = logging.getLogger("raftkv.objects")
+
+
+class Sender(Protocol):
+    """The replica, as its objects see it."""
+
+    home: Home
+
+    @property
+    def connected(self) -> bool: ...
+
+    def submit(self, encoded: bytes, call: Call, origin: str | None) -> None: ...
+
+
+class _Options(NamedTuple):
+    """The keywords of a call that are PySyncObj's, and never reach the method."""
+
+    callback: Callback | None
+    timeout_s: float | None
+    waits: bool
+    runs_on_the_spot: bool
+
+    @classmethod
+    def pop_from(cls, kwargs: dict[str, Any], sync_by_default: bool) -> _Options:
+        callback = kwargs.pop("callback", None)
+        return cls(
+            callback=callback,
+            timeout_s=kwargs.pop("timeout", None),
+            waits=kwargs.pop("sync", sync_by_default) and callback is None,
+            runs_on_the_spot=kwargs.pop("_doApply", False),
+        )
+
+
+class _Request(NamedTuple):
+    """A call that is to go to the log."""
+
+    name: str  # of the object
+    method: ReplicatedMethod
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    options: _Options
+
+
+class Interceptor:
+    """The owner of a started replica's consumers, in place of a `SyncObj`."""
+
+    def __init__(self, sender: Sender, applier: Applier, own_code: OwnCode, codec: Codec) -> None:
+        self.codec = codec
+        self._sender = sender
+        self._applier = applier
+        self._own_code = own_code
+
+    def subclass_for(self, name: str, kind: type, descriptors: Mapping[str, object]) -> type:
+        """Returns the class for the object `name`. Its MRO has overrides in front of each class with
+        replicated methods, because one set of overrides at the top would miss calls through `super()`."""
+        layers = []
+        for base in kind.__mro__:
+            overrides = self._overrides_for(name, base)
+            if overrides or base is kind:
+                layers.append(_named_like(base, (base,), overrides))
+        return _named_like(kind, tuple(layers), descriptors)
+
+    def _overrides_for(self, name: str, kind: type) -> dict[str, object]:
+        overrides: dict[str, object] = {}
+        for attribute, member in vars(kind).items():
+            if is_replicated(member) and attribute != versioned_name(member):
+                inside = self._override(name, kind, member)
+                outside = self._override(name, kind, member, is_hook=True)
+                overrides[attribute] = Method(inside, outside, self._is_inside)
+            elif isinstance(member, property) and is_replicated(member.fset):
+                overrides[attribute] = member.setter(self._override(name, kind, member.fset))
+        return overrides
+
+    def _is_inside(self, frame: FrameType) -> bool:
+        return self._applier.is_applying() or self._own_code.is_in_class(frame)
+
+    def _override(
+        self, name: str, kind: type, method: ReplicatedMethod, *, is_hook: bool = False
+    ) -> Callable[..., Any]:
+        """With `is_hook`, the override itself counts as a hook if a replicated method calls it."""
+        versions = Versions(kind, method)
+        chosen = versions.at(self._applier.version.chosen)
+        sync_by_default = is_sync_by_default(method)
+
+        @wraps(method)
+        def override(consumer: Consumer, /, *args: Any, **kwargs: Any) -> Any:
+            options = _Options.pop_from(kwargs, sync_by_default)
+            applying = self._applier.current()
+            if applying is None:
+                if options.runs_on_the_spot:
+                    return body_of(chosen)(consumer, *args, **kwargs)
+                return self._send(_Request(name, chosen, args, kwargs, options))
+            if applying.origins is not None and not options.runs_on_the_spot:
+                hook = self._own_code.running_hook(Applier.apply.__code__)
+                if hook or is_hook:
+                    request = _Request(name, chosen, args, kwargs, options)
+                    return self._send_for_hook(request, applying, hook or [sys._getframe(1)])
+            return body_of(self._applier.nested_method(applying, name, versions))(consumer, *args, **kwargs)
+
+        return override
+
+    def _send(self, request: _Request) -> Any:
+        """Returns the call's result if its caller waits, and otherwise the `Call`."""
+        if request.options.waits:
+            self._sender.home.check_may_block()
+        encoded, call = self._prepare(request)
+        self._sender.submit(encoded, call, None)
+        return call.result() if request.options.waits else call
+
+    def _send_for_hook(self, request: _Request, applying: Applying, callers: list[FrameType]) -> Call:
+        """Ignores `sync=True`. A hook can't wait, and an error would cut the method short here only."""
+        assert applying.origins is not None
+        encoded, call = self._prepare(request)
+        if applying.is_replay:
+            call.discard("a hook made this call for a change from before the start")
+        else:
+            # This leaves out the method's version, which each process chooses for itself.
+            content = (request.name, request.method.origName, request.args, request.kwargs)
+            self._sender.submit(encoded, call, applying.origins.next_for(callers, content))
+        return call
+
+    def _prepare(self, request: _Request) -> tuple[bytes, Call]:
+        name, method, args, kwargs, options = request
+        encoded = encode_call(self.codec, name, method, args, kwargs)
+        call = Call(f"{name}.{method.origName}", self._sender.home, options.timeout_s)
+        if (callback := options.callback) is not None:
+            call.add_done_callback(lambda _: call.report_to(callback))
+        return encoded, call
+
+    def _getLeader(self) -> object:
+        """PySyncObj's ReplLockManager calls this, and renews its locks only while it is not None."""
+        return True if self._sender.connected else None
+
+    def _getFuncName(self, method: tuple[int, str]) -> NoReturn:
+        """PySyncObj's decorator calls this, so the call has bypassed the overrides."""
+        _, name = method
+        error = TypeError(
+            f"{name} was not called through its object, or was looked up before the Replica had started"
+        )
+        if self._applier.is_applying():  # The caller may be in another process, where nothing fails.
+            log.warning("call_failed method=%s reason=%r", name, error)
+        raise error
+
+
+def _named_like(kind: type, bases: tuple[type, ...], members: Mapping[str, object]) -> type:
+    """Creates a class with the name, the module and the metaclass of `kind`."""
+    return type(kind)(kind.__name__, bases, {"__module__": kind.__module__, **members})
