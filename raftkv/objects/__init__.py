@@ -25,6 +25,7 @@ methods are the application's code, so copies can diverge; that must never go un
     results.py         futures that raise where waiting could only hang
     attributes.py      which attributes of an object are its state
     checkpoints.py     saves, verifies, loads and compares the state of all objects
+    comparisons.py     holds the state until the checkpoint to compare it with has arrived
     fingerprints.py    a hash of a value that is the same in every process
     codec.py           arguments and state as JSON, restricted to plain data and registered types
 """

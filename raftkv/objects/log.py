@@ -1,5 +1,8 @@
 """The log of calls and its checkpoints, as keys under a prefix.
 
+The log is a sequence of *segments*, and each segment a sequence of *entries*. Only the last segment is *open*
+for appends. A checkpoint replaces whole segments.
+
     PREFIX/segment                      the number of the segment that is open for appends
     PREFIX/log/000000000007             the ids of that segment's entries, in order
     PREFIX/log/000000000007/ID          an entry: calls of one process, one per line after a header
@@ -33,19 +36,23 @@ import secrets
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.client import Append, Change, Client, Compare, Put
 from raftkv.client.encoding import fields_of_key
 
-_ENTRY: Final = re.compile(r"log/(\d{12})/(.+)")
-_IN_SEGMENT: Final = re.compile(r"log/(\d{12})([/+].+)?")
-_ORIGIN: Final = re.compile(r"log/\d{12}\+(.+)")
-_CHUNK: Final = re.compile(r"checkpoints/(\d{12})/(\d+)-of-(\d+)")
-_DISPUTE: Final = re.compile(r"checkpoints/(\d{12})/disputed")
+_ENTRY: Final = re.compile(r"log/(?P<segment>\d{12})/(?P<id>.+)")
+_IN_SEGMENT: Final = re.compile(r"log/(?P<segment>\d{12})([/+].+)?")  # its ids, an entry or an origin
+_ORIGIN: Final = re.compile(r"log/\d{12}\+(?P<origin>.+)")
+_CHUNK: Final = re.compile(r"checkpoints/(?P<segment>\d{12})/(?P<number>\d+)-of-(?P<count>\d+)")
+_DISPUTE: Final = re.compile(r"checkpoints/(?P<segment>\d{12})/disputed")
+
+NO_SEGMENT: Final = 0  # comes before every segment, and is the open one of an empty log
+FIRST_SEGMENT: Final = 1
 
 DISPUTED_SEGMENTS_MAX: Final = 32  # in one transaction
-APPEND_OPERATIONS: Final = 5  # the comparisons and writes of an append; each origin adds one of both
+APPEND_OPERATIONS: Final = 5  # the comparisons and writes of an append
+ORIGIN_OPERATIONS: Final = 2  # Each origin adds a comparison and a write.
 
 NO_HOOKS: Final = "~no-hooks"  # marks an entry whose methods run all their calls on the spot
 # Announces a checkpoint in place of the header, so that processes of release 0.3.0 don't compare it.
@@ -63,6 +70,8 @@ class ReplicaError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Entry:
+    """Calls of one process. With `starts_checkpoint`, that process saves the state before this entry."""
+
     segment: int
     id: str
     calls: Sequence[bytes]
@@ -71,7 +80,9 @@ class Entry:
 
     @property
     def token(self) -> str:
-        return self.id.partition(".")[0].partition("~")[0]
+        marked, _, _ = self.id.partition(".")
+        token, _, _ = marked.partition("~")
+        return token
 
     @property
     def has_hooks(self) -> bool:
@@ -81,7 +92,7 @@ class Entry:
     @property
     def version(self) -> int | None:
         """The code version of the writer, or None if its release did not record one."""
-        version = self.id.partition(".")[2]
+        _, _, version = self.id.partition(".")
         return int(version) if version.isdecimal() else None
 
 
@@ -97,11 +108,25 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class Contents:
-    """The checkpoint to start from, and all entries since. Without a checkpoint, `first_segment` is 1."""
+    """The checkpoint to start from, if there is one, and all entries since."""
 
     checkpoint: bytes | None
     first_segment: int
     entries: Sequence[Entry]
+
+
+class Dispute(NamedTuple):
+    """How a process's state differs from the checkpoint before `segment`."""
+
+    segment: int
+    reason: str
+
+
+def entry_id(token: str, version: int, *, has_hooks: bool, is_quiet_checkpoint: bool) -> str:
+    marks = "" if has_hooks else NO_HOOKS
+    if is_quiet_checkpoint:
+        marks += QUIET_CHECKPOINT
+    return f"{token}{marks}.{version}"
 
 
 def new_token() -> str:
@@ -109,14 +134,16 @@ def new_token() -> str:
 
 
 class Log:
+    """Writes the keys of one prefix, and parses the changes that a watch reports. It keeps no state."""
+
     def __init__(self, client: Client, prefix: str) -> None:
         self.prefix = prefix.removesuffix("/") + "/"
         self._client = client
         self._segment_key = self.prefix + "segment"
 
     async def append(self, entry: Entry, open_segment: int) -> None:
-        """Appends the entry if `open_segment` is still open; 0 means that there is none yet. An entry for the
-        following segment opens that one. Only the watch tells whether the entry was appended."""
+        """Appends the entry if `open_segment` is still open. An entry for the following segment opens that
+        one. Only the watch tells whether the entry was appended."""
         order = self._key("log", entry.segment)
         key = f"{order}/{entry.id}"
         header = (
@@ -124,7 +151,7 @@ class Log:
         )
         still_open = (
             Compare(self._segment_key, "value", "==", str(open_segment))
-            if open_segment
+            if open_segment != NO_SEGMENT
             else Compare(self._segment_key, "exists", "==", False)
         )
         writes: list[Put | Append] = [
@@ -189,29 +216,30 @@ class Log:
         deleted = self._values_of(change for change in changes if change.type == "delete")
         if "segment" in deleted:
             raise ReplicaError(f"the objects under {self.prefix!r} were deleted")
-        if any((match := _IN_SEGMENT.fullmatch(key)) and int(match[1]) >= segment for key in deleted):
+        if any(int(match["segment"]) >= segment for match in _matching(_IN_SEGMENT, deleted)):
             raise self._rewritten()
-        if not any(key == "segment" or _IN_SEGMENT.fullmatch(key) for key in values):
+        if "segment" not in values and not _matching(_IN_SEGMENT, values):
             return None
-        if "segment" in values or not segment:
+        if "segment" in values or segment == NO_SEGMENT:  # The entry opens the next segment.
             segment, length = segment + 1, 0
-        entries = list(filter(None, map(_ENTRY.fullmatch, values)))
-        order = values.get(f"log/{segment:012}")
-        if [int(match[1]) for match in entries] != [segment] or (order and len(order.split()) != length + 1):
+        entries = _matching(_ENTRY, values)
+        if [int(match["segment"]) for match in entries] != [segment]:
             raise self._rewritten()
-        key, id = entries[0].group(0, 2)
-        return self._entry(segment, id, values[key], self._origins_in(values))
+        order = values.get(f"log/{segment:012}")
+        if order and len(order.split()) != length + 1:
+            raise self._rewritten()
+        (key,) = entries
+        return self._entry(segment, key["id"], values[key.string], self._origins_in(values))
 
     def chunks_in(self, changes: Iterable[Change]) -> Iterator[Chunk]:
         for change in changes:
             if change.value and (match := _CHUNK.fullmatch(change.key, len(self.prefix))):
-                yield Chunk(int(match[1]), int(match[2]), int(match[3]), change.value)
+                yield _chunk_of(match, change.value)
 
-    def disputes_in(self, changes: Iterable[Change]) -> Iterator[tuple[int, str]]:
-        """Yields the segment and the reason of each dispute."""
+    def disputes_in(self, changes: Iterable[Change]) -> Iterator[Dispute]:
         for change in changes:
             if change.value and (match := _DISPUTE.fullmatch(change.key, len(self.prefix))):
-                yield int(match[1]), change.value.decode(errors="replace")
+                yield Dispute(int(match["segment"]), change.value.decode(errors="replace"))
 
     def contents_of(self, listing: Iterable[Change]) -> Contents:
         """Parses all keys of the prefix at one revision. Raises ReplicaError if any are missing."""
@@ -220,7 +248,7 @@ class Log:
         if not last.isdigit():
             raise self._damaged(f"{self._segment_key} is not a number")
         first, checkpoint = _newest_checkpoint(values)
-        if int(last) < first and any(_ENTRY.fullmatch(key) for key in values):
+        if int(last) < first and _matching(_ENTRY, values):
             raise self._damaged(f"{self._segment_key} is missing or wrong")
         entries, origins = [], self._origins_in(values)
         for segment in range(first, int(last) + 1):
@@ -239,11 +267,11 @@ class Log:
     def _origins_in(self, values: Mapping[str, bytes]) -> dict[str, dict[int, str]]:
         """Returns the `origins` of entries, by their ids."""
         origins: dict[str, dict[int, str]] = {}
-        for match in filter(None, map(_ORIGIN.fullmatch, values)):
-            id, _, number = values[match[0]].decode(errors="replace").partition(" ")
+        for match in _matching(_ORIGIN, values):
+            id, _, number = values[match.string].decode(errors="replace").partition(" ")
             if not number.isdecimal():
-                raise self._damaged(f"{self.prefix}{match[0]} names no call")
-            origins.setdefault(id, {})[int(number)] = match[1]
+                raise self._damaged(f"{self.prefix}{match.string} names no call")
+            origins.setdefault(id, {})[int(number)] = match["origin"]
         return origins
 
     def _entry(self, segment: int, id: str, value: bytes, origins: Mapping[str, Mapping[int, str]]) -> Entry:
@@ -269,18 +297,36 @@ class Log:
         return ReplicaError(f"the log under {self.prefix!r} is damaged: {reason}")
 
 
-def _newest_checkpoint(values: dict[str, bytes]) -> tuple[int, bytes | None]:
-    """Passes over a disputed checkpoint as long as the log before it exists."""
-    chunks: defaultdict[tuple[int, int], dict[int, bytes]] = defaultdict(dict)
-    for key, value in values.items():
-        if match := _CHUNK.fullmatch(key):
-            chunks[int(match[1]), int(match[3])][int(match[2])] = value
-    complete = {segment: present for (segment, count), present in chunks.items() if len(present) == count}
-    newest, *older = sorted({1, *complete}, reverse=True)
+def _matching(pattern: re.Pattern[str], keys: Iterable[str]) -> list[re.Match[str]]:
+    return [match for match in map(pattern.fullmatch, keys) if match is not None]
+
+
+def _chunk_of(key: re.Match[str], data: bytes) -> Chunk:
+    return Chunk(int(key["segment"]), int(key["number"]), int(key["count"]), data)
+
+
+def join_chunks(chunks: Iterable[Chunk]) -> bytes:
+    return b"".join(chunk.data for chunk in sorted(chunks, key=lambda chunk: chunk.number))
+
+
+def _complete_checkpoints(values: Mapping[str, bytes]) -> dict[int, list[Chunk]]:
+    """Returns the chunks of each checkpoint that has all of them, by segment."""
+    found: defaultdict[tuple[int, int], list[Chunk]] = defaultdict(list)
+    for key in _matching(_CHUNK, values):
+        chunk = _chunk_of(key, values[key.string])
+        found[chunk.segment, chunk.count].append(chunk)
+    return {segment: chunks for (segment, count), chunks in found.items() if len(chunks) == count}
+
+
+def _newest_checkpoint(values: Mapping[str, bytes]) -> tuple[int, bytes | None]:
+    """Returns the segment to start from, and the state before it, which is None for the initial one. Passes
+    over a disputed checkpoint as long as the log before it exists."""
+    complete = _complete_checkpoints(values)
+    newest, *older = sorted({FIRST_SEGMENT, *complete}, reverse=True)
     for segment in older:
         # A deletion begins with a segment's list of ids, so the segment is whole if that exists.
         if f"checkpoints/{newest:012}/disputed" in values and f"log/{segment:012}" in values:
             newest = segment
     if newest not in complete:
-        return 1, None
-    return newest, b"".join(chunk for _, chunk in sorted(complete[newest].items()))
+        return FIRST_SEGMENT, None
+    return newest, join_chunks(complete[newest])

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.objects.calls import Call
-from raftkv.objects.log import Entry, new_token
+from raftkv.objects.log import NO_SEGMENT, Entry, new_token
 from raftkv.objects.pysyncobj_adapter import DISCARDED, QUEUE_FULL, UNKNOWN_OUTCOME, CallFailed
 
 ORIGIN_BYTES: Final = 300  # what an origin adds to the request of an append
@@ -46,7 +46,7 @@ class Batch:
 
     calls: list[Outgoing] = field(default_factory=list)
     token: str = field(default_factory=new_token)  # identifies its entry
-    segment: int = 0  # where the sender last tried to append it
+    segment: int = NO_SEGMENT  # where the sender last tried to append it
 
 
 class Outbox:
@@ -69,6 +69,7 @@ class Outbox:
         return not self._queue and not self.batch.calls
 
     def add(self, outgoing: Outgoing) -> None:
+        """Queues the call, or fails it if the queue is full or closed."""
         with self._lock:
             queued = len(self._queue)
             if self._why_closed is None and queued < self._queued_max:
@@ -88,10 +89,13 @@ class Outbox:
         self.batch = batch = Batch()
         size = origins = 0
         while self._queue:
-            if self._is_due(outgoing := self._queue[0]):
-                size += len(outgoing.encoded) + 1
-                origins += outgoing.origin is not None
-                if batch.calls and (size + origins * ORIGIN_BYTES > bytes_max or origins > origins_max):
+            outgoing = self._queue[0]
+            if self._is_due(outgoing):
+                size += len(outgoing.encoded) + len(b"\n")
+                if outgoing.origin is not None:
+                    size += ORIGIN_BYTES
+                    origins += 1
+                if batch.calls and (size > bytes_max or origins > origins_max):
                     break
                 batch.calls.append(outgoing)
             self._queue.popleft()
@@ -112,6 +116,7 @@ class Outbox:
         self._deliver_results()
 
     def entry_applied(self, entry: Entry) -> None:
+        """Removes the calls for which the entry stands from the batch."""
         if entry.token == self.batch.token:
             self.batch.calls = []
         elif entry.origins:
@@ -129,7 +134,7 @@ class Outbox:
         """Fails the calls that may be in the log before `segment`, which this process will never see. Any
         process may have appended the call of a hook there."""
         detail = "this process fell behind a checkpoint, which may include the call"
-        if 0 < self.batch.segment < segment:
+        if NO_SEGMENT < self.batch.segment < segment:
             self.fail_batch(UNKNOWN_OUTCOME, detail)
         self._fail_calls_of_hooks(detail)
 
@@ -150,6 +155,7 @@ class Outbox:
             call.fail(CallFailed(UNKNOWN_OUTCOME, detail))
 
     def _is_due(self, outgoing: Outgoing) -> bool:
+        """Returns whether the call must still be sent, since no other process's call has stood for it."""
         return outgoing.origin is None or self._unapplied.get(outgoing.origin) is outgoing.call
 
     def _deliver_results(self) -> None:

@@ -18,7 +18,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, aclosing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
@@ -29,9 +29,21 @@ from raftkv.client.watching import Update, follow
 from raftkv.objects.calls import Call
 from raftkv.objects.checkpoints import Capture
 from raftkv.objects.codec import Codec
+from raftkv.objects.comparisons import Comparisons
 from raftkv.objects.consumers import Consumers
 from raftkv.objects.hooks import HookRule
-from raftkv.objects.log import APPEND_OPERATIONS, NO_HOOKS, QUIET_CHECKPOINT, Chunk, Entry, Log, ReplicaError
+from raftkv.objects.log import (
+    APPEND_OPERATIONS,
+    NO_SEGMENT,
+    ORIGIN_OPERATIONS,
+    Chunk,
+    Contents,
+    Dispute,
+    Entry,
+    Log,
+    ReplicaError,
+    entry_id,
+)
 from raftkv.objects.origins import Origins
 from raftkv.objects.outbox import Applied, Batch, Outbox, Outgoing
 from raftkv.objects.pysyncobj_adapter import DISCARDED, REQUEST_DENIED, UNKNOWN_OUTCOME, CallFailed
@@ -50,21 +62,12 @@ QUEUED_CALLS_MAX: Final = 100_000  # as in PySyncObj
 RETRY_S: Final = 0.5
 WATCH_TIMEOUT_S: Final = 2.5  # for the watch to deliver an append; doubled each time it runs out
 DISPUTE_S: Final = 1.0  # how long the log outlives a checkpoint, so that other processes can dispute it
-COMPARISONS_MAX: Final = 4  # that wait for their checkpoints, which never come if the writer has died
 
 _ADVICE: Final = (
     "Replicated methods must be deterministic, nothing else may change the objects, and every process must "
     "start with the same ones. List the attributes that belong to one process in `local_attributes`"
 )
 _HOOKS_ADVICE: Final = ". If only some processes have a hook that makes replicated calls, pass hooks=True"
-
-
-@dataclass(slots=True)
-class _Comparison:
-    """This process's state where another one takes a checkpoint, and the chunks that have arrived."""
-
-    own: Capture | Exception
-    chunks: dict[int, bytes] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -79,11 +82,21 @@ class _Fill:
         return self.entries >= SEGMENT_ENTRIES_MAX or self.size_bytes >= SEGMENT_BYTES_MAX
 
 
-class _Dispute(NamedTuple):
-    """How this process's state differs from the checkpoint before `segment`."""
+class _Limits(NamedTuple):
+    """What one request to this cluster can hold."""
 
-    segment: int
-    reason: str
+    value_bytes: int = VALUE_BYTES
+    origins_max: int = 1
+
+    @classmethod
+    def of(cls, response: Mapping[str, Any]) -> _Limits:
+        limits = {limit["name"]: limit["value"] for limit in response["limits"]}
+        spare_operations = limits.get("transaction_operations_max", 0) - APPEND_OPERATIONS
+        return cls(
+            # Escapes in a transaction's JSON can double the size of an entry.
+            value_bytes=min(VALUE_BYTES, limits["value_bytes_max"] // 2, limits["body_bytes_max"] // 4),
+            origins_max=max(1, spare_operations // ORIGIN_OPERATIONS),
+        )
 
 
 class Replica:
@@ -132,23 +145,28 @@ class Replica:
         self._consumers = Consumers(objects, Codec(types), version)
         self._hook_rule = HookRule(self._log.prefix, hooks)
         self._copies_results = not Compat.LIVE_RESULTS.enabled()
-        self._value_bytes = VALUE_BYTES
-        self._origins_max = 1  # in one entry
+        self._limits = _Limits()  # read from the cluster at the start
 
-        self._revision: int | None = None  # up to which the log has been applied
-        self._last_entry = ""
-        self._segment = 0  # the open one, or 0 if the log is empty
+        # How far the log has been applied. Only the follower changes these.
+        self._revision: int | None = None  # None until the objects have been loaded
+        self._last_entry: str | None = None  # its id
+        self._segment = NO_SEGMENT  # the open one
         self._fill = _Fill()
+
         self._log_bytes = 0  # since the last checkpoint
-        self._checkpoint_bytes = 0
-        self._checkpoints: set[asyncio.Task[None]] = set()
-        self._own_checkpoint = 0  # the last one that this process has written or loaded
-        self._comparisons: dict[int, _Comparison] = {}
-        self._dispute: _Dispute | None = None  # written to the log as this replica stops
+        self._checkpoint_bytes = 0  # roughly, of the last checkpoint
+        self._checkpoints: set[asyncio.Task[None]] = set()  # those that this process is writing
+        # The segment of the last checkpoint that this process has written or loaded. Its state follows from
+        # that checkpoint, so it stops if another process disputes it.
+        self._own_checkpoint: int | None = None
+        self._comparisons = Comparisons(self._consumers.checkpoints)
+        self._dispute: Dispute | None = None  # written to the log as this replica stops
 
         self._outbox = Outbox(QUEUED_CALLS_MAX, lambda: self._loop.call_soon_threadsafe(self._notify))
         self._changed = asyncio.Event()  # set, and replaced, whenever there is something for waiters to check
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = (
+            None  # runs the follower and the sender; None before the start
+        )
 
     @property
     def connected(self) -> bool:
@@ -170,8 +188,7 @@ class Replica:
             return
         if not self.stopped.done():
             self._sync_client._thread.finish(self._stop())
-        if isinstance(error, Exception | None) and error is not self.stopped.exception():
-            self.stopped.result()
+        self._raise_if_failed(error)
 
     async def __aenter__(self) -> Self:
         if self._sync_client is not None:
@@ -191,7 +208,11 @@ class Replica:
             self._block.__exit__(kind, error, trace)
         finally:
             await self._stop()
-        if isinstance(error, Exception | None) and error is not self.stopped.exception():
+        self._raise_if_failed(error)
+
+    def _raise_if_failed(self, block_error: BaseException | None) -> None:
+        """Raises the replica's error, unless the block already does, or ends by an exit or a cancellation."""
+        if isinstance(block_error, Exception | None) and block_error is not self.stopped.exception():
             self.stopped.result()
 
     def refresh(self) -> Completion[None]:
@@ -203,7 +224,7 @@ class Replica:
         self.home.check_not_forked()
         refreshed = Refresh(self.home, self._client._requests.timeout_s)
         if self.stopped.done():  # its event loop may be closed
-            refreshed.fail(self.stopped.exception() or CallFailed(DISCARDED, self._why_stopped()))
+            refreshed.fail(self._error_after_stop())
             return refreshed
 
         async def refresh() -> None:
@@ -222,11 +243,14 @@ class Replica:
         try:
             async with asyncio.timeout_at(self._client._requests.deadline()):
                 revision, timeout_s = await self._log.newest_revision(), WATCH_TIMEOUT_S
-                while (self._revision or 0) < revision:
-                    timeout_s = await self._await_watch(lambda: (self._revision or 0) >= revision, timeout_s)
+                while not self._has_applied(revision):
+                    timeout_s = await self._await_watch(lambda: self._has_applied(revision), timeout_s)
         except TimeoutError:
             detail = f"the objects under {self._log.prefix!r} did not catch up in time"
             raise Unavailable(transient("deadline", detail)) from None
+
+    def _has_applied(self, revision: int) -> bool:
+        return (self._revision or 0) >= revision
 
     def submit(self, encoded: bytes, call: Call, origin: str | None = None) -> None:
         """Queues a call for the sender. The objects call this, on any thread."""
@@ -234,10 +258,7 @@ class Replica:
         self._outbox.add(Outgoing(encoded, call, origin))
 
     async def _read_limits(self) -> None:
-        limits = {limit["name"]: limit["value"] for limit in (await self._client.limits())["limits"]}
-        # Escapes in a transaction's JSON can double the size of an entry.
-        self._value_bytes = min(VALUE_BYTES, limits["value_bytes_max"] // 2, limits["body_bytes_max"] // 4)
-        self._origins_max = max(1, (limits.get("transaction_operations_max", 0) - APPEND_OPERATIONS) // 2)
+        self._limits = _Limits.of(await self._client.limits())
 
     async def _start(self) -> None:
         if self._task is not None:
@@ -258,12 +279,13 @@ class Replica:
         try:
             with suppress(Exception):  # the calls that are left fail, and say why
                 async with asyncio.timeout_at(self._client._requests.deadline()):
-                    await self._until(
-                        lambda: self._outbox.is_empty and not (self._checkpoints or self._dispute)
-                    )
+                    await self._until(self._has_written_everything)
         finally:
             self._task.cancel()
             await asyncio.wait([self._task])
+
+    def _has_written_everything(self) -> bool:
+        return self._outbox.is_empty and not self._checkpoints and self._dispute is None
 
     async def _run(self) -> None:
         try:
@@ -271,21 +293,28 @@ class Replica:
                 self._follower = self._tasks.create_task(self._follow())
                 self._tasks.create_task(self._send())
         except* Exception as errors:  # noqa: BLE001 (the application gets the error from `stopped`)
-            self._connected = False
-            try:
-                if self._dispute is not None:
-                    with suppress(ClientError):  # for example, this process may only read
-                        await self._log.dispute(*self._dispute)
-            finally:
-                if isinstance(errors.exceptions[0], ReplicaError):
-                    log.error("replica_stopped prefix=%r reason=%s", self._log.prefix, errors.exceptions[0])
-                self.stopped.fail(errors.exceptions[0])
+            await self._fail(errors.exceptions[0])
         finally:
             self._connected, self.home.thread = False, None
             self._consumers.detach()
             self.stopped.complete(None)
             self._outbox.close(self._why_stopped())
             self._notify()
+
+    async def _fail(self, error: Exception) -> None:
+        """Writes any dispute before the application gets the error, upon which it may exit."""
+        self._connected = False
+        try:
+            if self._dispute is not None:
+                with suppress(ClientError):  # for example, this process may only read
+                    await self._log.dispute(self._dispute.segment, self._dispute.reason)
+        finally:
+            if isinstance(error, ReplicaError):
+                log.error("replica_stopped prefix=%r reason=%s", self._log.prefix, error)
+            self.stopped.fail(error)
+
+    def _error_after_stop(self) -> BaseException:
+        return self.stopped.exception() or CallFailed(DISCARDED, self._why_stopped())
 
     def _why_stopped(self) -> str:
         error = self.stopped.exception()
@@ -299,7 +328,7 @@ class Replica:
         """Raises if the replica stops first."""
         while not condition():
             if self.stopped.done():
-                raise self.stopped.exception() or CallFailed(DISCARDED, self._why_stopped())
+                raise self._error_after_stop()
             await self._changed.wait()
 
     async def _await_watch(self, condition: Callable[[], object], timeout_s: float) -> float:
@@ -311,11 +340,13 @@ class Replica:
                 await self._until(condition)
         if condition() or self._revision != revision:
             return timeout_s
+        # Another waiter may have replaced the follower already.
         if follower is self._follower and follower.cancel():
             self._follower = self._tasks.create_task(self._follow())
         return 2 * timeout_s
 
     async def _follow(self) -> None:
+        """Applies the log for ever. An outage is an error only until the objects have been loaded."""
         while True:
             try:
                 updates = follow(self._client._requests, self._log.prefix, self._revision)
@@ -331,11 +362,12 @@ class Replica:
                 await asyncio.sleep(RETRY_S)
 
     def _update(self, update: Update) -> None:
+        """Handles the changes of one revision, or a listing of the whole prefix."""
         # This comes first, because the chunks and disputes that a revert brings back mean nothing.
         changes = () if update.is_listing else update.changes
         entry = self._log.appended_by(changes, self._segment, self._fill.entries)
         for segment, reason in self._log.disputes_in(update.changes):
-            self._comparisons.pop(segment, None)
+            self._comparisons.cancel(segment)
             if segment == self._own_checkpoint:
                 raise self._diverged(reason)
         for chunk in self._log.chunks_in(update.changes):
@@ -353,22 +385,30 @@ class Replica:
         """Catches up from the stored log: at the start, and when the watch has missed revisions."""
         contents = self._log.contents_of(listing.changes)
         ids = [entry.id for entry in contents.entries]
-        if self._last_entry in ids:  # continue from there, so that readers never see the objects go back
+        if self._last_entry is not None and self._last_entry in ids:
+            # Continue from there, so that readers never see the objects go back.
             entries = contents.entries[ids.index(self._last_entry) + 1 :]
         else:
             entries = contents.entries
-            # The first entry is that of the checkpoint's writer.
-            keeps_individual = bool(entries) and not entries[0].has_hooks
-            self._consumers.checkpoints.restore(contents.checkpoint, keeps_individual=keeps_individual)
-            self._comparisons.clear()
-            is_disputed = contents.first_segment in dict(self._log.disputes_in(listing.changes))
-            self._own_checkpoint = 0 if is_disputed else contents.first_segment
-            self._segment, self._last_entry, self._log_bytes = 0, "", 0
-            self._outbox.skip_to(contents.first_segment)
+            disputed = {dispute.segment for dispute in self._log.disputes_in(listing.changes)}
+            self._start_over(contents, is_disputed=contents.first_segment in disputed)
         self._checkpoint_bytes = len(contents.checkpoint or b"")
-        # Only the checkpoint of the open segment may still arrive.
         for entry in entries:
-            self._apply(entry, compares=entry.segment == entries[-1].segment > contents.first_segment)
+            # Only the checkpoint of the open segment may still arrive.
+            is_open = entry.segment == entries[-1].segment
+            self._apply(entry, compares=is_open and entry.segment > contents.first_segment)
+
+    def _start_over(self, contents: Contents, *, is_disputed: bool) -> None:
+        """Puts the objects into the state before the first stored entry."""
+        # That entry is from the checkpoint's writer, and so shows which rules the writer followed.
+        keeps_individual = bool(contents.entries) and not contents.entries[0].has_hooks
+        self._consumers.checkpoints.restore(contents.checkpoint, keeps_individual=keeps_individual)
+        self._comparisons.cancel_all()
+        self._own_checkpoint = None if is_disputed else contents.first_segment
+        self._segment = NO_SEGMENT
+        self._last_entry = None
+        self._log_bytes = 0
+        self._outbox.skip_to(contents.first_segment)
 
     def _apply(self, entry: Entry, *, compares: bool = True) -> None:
         self._hook_rule.note_entry(entry)
@@ -376,6 +416,10 @@ class Replica:
             self._begin_checkpoint(entry.segment)
         elif compares and entry.starts_checkpoint:
             self._begin_comparison(entry.segment)
+        self._advance_past(entry)
+        self._run_calls(entry)
+
+    def _advance_past(self, entry: Entry) -> None:
         if entry.segment != self._segment:
             self._segment, self._fill = entry.segment, _Fill()
         size = sum(map(len, entry.calls)) + ENTRY_OVERHEAD_BYTES
@@ -383,6 +427,9 @@ class Replica:
         self._fill.size_bytes += size
         self._log_bytes += size
         self._last_entry = entry.id
+
+    def _run_calls(self, entry: Entry) -> None:
+        """Runs the entry's calls, and passes on the outcomes of those that this process waits for."""
         version, has_hooks = entry.version, entry.has_hooks
         for number, encoded in enumerate(entry.calls):
             origins = Origins(entry.id, number)
@@ -398,25 +445,20 @@ class Replica:
         self._outbox.entry_applied(entry)
 
     def _begin_comparison(self, segment: int) -> None:
+        own: Capture | Exception
         try:
-            self._comparisons[segment] = _Comparison(self._consumers.checkpoints.capture())
+            own = self._consumers.checkpoints.capture()
         except Exception as error:  # noqa: BLE001 (it is a difference only if the writer can save its state)
-            self._comparisons[segment] = _Comparison(error)
-        if len(self._comparisons) > COMPARISONS_MAX:
-            del self._comparisons[min(self._comparisons)]
+            own = error
+        self._comparisons.begin(segment, own)
 
     def _on_chunk(self, chunk: Chunk) -> None:
-        if chunk.number == 1:
+        if chunk.number == 1:  # Only the last chunk may be shorter.
             self._checkpoint_bytes = len(chunk.data) * chunk.count
-        if (comparison := self._comparisons.get(chunk.segment)) is None:
-            return
-        comparison.chunks[chunk.number] = chunk.data
-        if len(comparison.chunks) == chunk.count:
-            del self._comparisons[chunk.segment]
-            checkpoint = b"".join(data for _, data in sorted(comparison.chunks.items()))
-            if reason := self._consumers.checkpoints.difference(comparison.own, checkpoint):
-                self._dispute = _Dispute(chunk.segment, reason)
-                raise self._diverged(reason)
+        dispute = self._comparisons.add(chunk)
+        if dispute is not None:
+            self._dispute = dispute
+            raise self._diverged(dispute.reason)
 
     def _diverged(self, reason: str) -> ReplicaError:
         advice = _ADVICE if self._hook_rule.has_hooks else _ADVICE + _HOOKS_ADVICE
@@ -437,7 +479,7 @@ class Replica:
 
         async def save() -> None:
             try:
-                await self._log.save_checkpoint(segment, state, self._value_bytes)
+                await self._log.save_checkpoint(segment, state, self._limits.value_bytes)
                 await asyncio.sleep(DISPUTE_S)
                 await self._log.truncate(segment)
             except ClientError as error:
@@ -446,12 +488,13 @@ class Replica:
                 self._checkpoints.discard(task)
                 self._notify()
 
-        self._checkpoints.add(task := self._tasks.create_task(save()))
+        task = self._tasks.create_task(save())
+        self._checkpoints.add(task)
 
     async def _send(self) -> None:
         while True:
             await self._until(lambda: not self._outbox.is_empty and self._revision is not None)
-            batch = self._outbox.next_batch(self._value_bytes, self._origins_max)
+            batch = self._outbox.next_batch(self._limits.value_bytes, self._limits.origins_max)
             while batch.calls:
                 await self._append(batch)
             self._notify()
@@ -460,17 +503,15 @@ class Replica:
         """Returns when the batch is finished, or when its entry can no longer appear: the open segment has
         closed without it, or another process has appended one of its calls."""
         open_segment = self._segment
-        is_full = self._fill.is_full
-        batch.segment = open_segment + 1 if is_full or not open_segment else open_segment
-        # Waiting until the log is as large as the state keeps the cost per call constant.
-        ratio = LOG_PER_LARGE_STATE if self._checkpoint_bytes > VALUE_BYTES else 1
-        starts_checkpoint = is_full and self._log_bytes >= ratio * self._checkpoint_bytes
-        entry = self._entry_for(batch, starts_checkpoint)
+        opens_next = self._fill.is_full or open_segment == NO_SEGMENT
+        batch.segment = open_segment + 1 if opens_next else open_segment
+        entry = self._entry_for(batch)
 
         def is_settled() -> bool:
             return len(batch.calls) < len(entry.calls) or self._segment != open_segment
 
-        in_doubt, timeout_s = False, WATCH_TIMEOUT_S
+        in_doubt = False  # whether an attempt may have appended the entry
+        timeout_s = WATCH_TIMEOUT_S
         while not is_settled():
             try:
                 await self._log.append(entry, open_segment)
@@ -483,15 +524,26 @@ class Replica:
                 log.warning("append_retried prefix=%r reason=%s", self._log.prefix, error)
                 await asyncio.sleep(RETRY_S)
 
-    def _entry_for(self, batch: Batch, starts_checkpoint: bool) -> Entry:
-        marks = "" if self._hook_rule.has_hooks else NO_HOOKS
+    def _is_checkpoint_due(self) -> bool:
+        """Waiting until the log is as large as the state keeps the cost per call constant."""
+        ratio = LOG_PER_LARGE_STATE if self._checkpoint_bytes > VALUE_BYTES else 1
+        return self._fill.is_full and self._log_bytes >= ratio * self._checkpoint_bytes
+
+    def _entry_for(self, batch: Batch) -> Entry:
+        starts_checkpoint = self._is_checkpoint_due()
         # Release 0.3.0 takes some local attributes for state, and would dispute a checkpoint without them.
-        if starts_checkpoint and self._consumers.has_undecided_attributes:
-            marks += QUIET_CHECKPOINT
+        is_quiet = starts_checkpoint and self._consumers.has_undecided_attributes
         return Entry(
-            batch.segment,
-            f"{batch.token}{marks}.{self._consumers.version}",
-            [each.encoded for each in batch.calls],
-            starts_checkpoint,
-            {number: each.origin for number, each in enumerate(batch.calls) if each.origin is not None},
+            segment=batch.segment,
+            id=entry_id(
+                batch.token,
+                self._consumers.version,
+                has_hooks=self._hook_rule.has_hooks,
+                is_quiet_checkpoint=is_quiet,
+            ),
+            calls=[each.encoded for each in batch.calls],
+            starts_checkpoint=starts_checkpoint,
+            origins={
+                number: each.origin for number, each in enumerate(batch.calls) if each.origin is not None
+            },
         )
