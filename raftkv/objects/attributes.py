@@ -22,7 +22,7 @@ from functools import lru_cache
 from types import MemberDescriptorType
 from typing import Any, Final
 
-from raftkv.objects.codec import Codec
+from raftkv.objects.codec import Codec, Encoded
 from raftkv.objects.fingerprints import fingerprint, is_cached_property
 from raftkv.objects.pysyncobj_adapter import (
     BOOKKEEPING_ATTRIBUTES,
@@ -103,16 +103,18 @@ class Attributes:
     def may_share(self) -> bool:
         return bool(self._used - self._adopted)
 
-    def adopt_shared(self, is_state: Callable[[object], bool]) -> bool:
-        """Adds the attributes that share an object with the state. Returns whether there were any."""
-        before = len(self._adopted)
+    def adopt_shared(self, is_state: Callable[[object], bool]) -> list[str]:
+        """Adopts the attributes that share a value with the state, and returns them. If they stayed local,
+        a restore would turn the one value into two."""
+        sharing = []
         for name in (self._used - self._adopted) & self._initial_undecided.keys():
             with suppress(TypeError, ValueError):
-                if any(map(is_state, self._codec.encode_numbered(self._get(name))[1])):
-                    self._adopted.add(name)
-        return len(self._adopted) > before
+                if any(map(is_state, self._codec.encode_numbered(self._get(name)).numbered)):
+                    sharing.append(name)
+        self._adopted.update(sharing)
+        return sharing
 
-    def encode(self, state: Any) -> tuple[bytes, list[Any]]:
+    def encode(self, state: Any) -> Encoded:
         """Like `Codec.encode_numbered`, with errors that name the attribute."""
         try:
             return self._codec.encode_numbered(state)

@@ -1,16 +1,10 @@
 """Turns the state of all objects into a checkpoint and back, and compares it with another process's. No I/O.
 
-A checkpoint has a header line, and then one line for each object that the header names, all in the codec's
-format. Objects in their initial state are left out, so that a new object can be deployed before older
-processes know it. The header maps each name to:
+A checkpoint replaces the log, so whatever it misses is lost for good. It is therefore decoded again and
+compared with the objects before it is written. `checkpoint_format.py` has its layout.
 
-    digest      the SHA-256 of the object's line
-    deleted     the attributes that the object has lost
-    defaults    the fingerprints of the initial values of its attributes
-    shared      (number, earlier object, number there) for each value that an earlier line has too
-    positions   the field names of each type in the line that is stored by position; may be absent
-
-Release 0.2.0 wrote a list of names instead. It only iterates over the header, so it can load both forms.
+Each object is encoded separately, but two objects may hold the same list, and must do so again after a
+restore. The first object that has a value is its *owner*, and the later ones refer to it.
 
 Equal digests settle a comparison. Equal states can still have different digests, so those are decoded and
 compared by their fingerprints.
@@ -19,45 +13,38 @@ compared by their fingerprints.
 from __future__ import annotations
 
 import gc
-import hashlib
 import logging
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import lru_cache
 from types import FunctionType
 from typing import Any
 
 from raftkv.objects.attributes import Attributes
-from raftkv.objects.codec import Codec, positional_fields
+from raftkv.objects.checkpoint_format import (
+    Capture,
+    Saved,
+    SharedValue,
+    decode_checkpoint,
+    digest_of,
+    encode_checkpoint,
+)
+from raftkv.objects.codec import Codec, Decoded, positional_fields
 from raftkv.objects.log import ReplicaError
 
 log = logging.getLogger("raftkv.objects")
 
 
-@dataclass(frozen=True, slots=True)
-class Saved:
-    """The encoded state of one object. `digest` is None if release 0.2.0 saved it."""
-
-    line: bytes
-    digest: str | None = None
-    deleted: Sequence[str] = ()
-    defaults: Mapping[str, str] = field(default_factory=dict)
-    shared: Sequence[tuple[int, str, int]] = ()
-    undecided: Sequence[str] = ()
-    positions: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    unsavable: Sequence[str] = ()  # the attributes that a capture has left out; a checkpoint leaves none out
-
-
-Capture = Mapping[str, Saved]
-
-
 class Checkpoints:
+    """Create it while the objects are in their initial state, which it records."""
+
     def __init__(self, objects: Mapping[str, Attributes], codec: Codec) -> None:
         self._objects = objects
         self._codec = codec
+        # The fields of the registered types that are stored by position.
         self._positions = {
             kind.__qualname__: names for kind in codec.types if (names := positional_fields(kind))
         }
@@ -74,36 +61,14 @@ class Checkpoints:
         right for a program of release 0.2.0, which never saved them. A later one may rely on the log for
         them."""
         for name, attributes in self._objects.items():
-            for attribute in attributes.leave_unsavable_local():
-                log.warning("attribute_not_saved attribute=%s.%s", name, attribute)
+            _warn_not_saved(name, attributes.leave_unsavable_local())
 
     def create(self) -> bytes:
         """Returns a checkpoint that has been decoded again and found equal. Raises if there is none."""
-        encoded = self._encode()
-        changed = {
-            name: state
-            for name, state in encoded.items()
-            if state.line != self._initial[name].line or self._objects[name].deleted()
-        }
-        owners = _owners(encoded)
-        for name, state in encoded.items():  # an unchanged object must not lose what it shares with others
-            for value in state.numbered if len(encoded) > 1 else ():
-                if (owner := owners[id(value)][0]) != name and not _is_constant(value):
-                    changed |= {name: state, owner: encoded[owner]}
-        saved = self._save(changed)
-        self._verify(changed, saved)
-        header = {
-            name: {
-                "digest": each.digest,
-                "deleted": each.deleted,
-                "defaults": each.defaults,
-                "shared": each.shared,
-                "undecided": each.undecided,
-                "positions": each.positions,
-            }
-            for name, each in saved.items()
-        }
-        return b"\n".join((self._codec.encode(header), *(each.line for each in saved.values())))
+        needed = self._without_initial(self._encode())
+        saved = self._save(needed)
+        self._verify(needed, saved)
+        return encode_checkpoint(self._codec, saved)
 
     def restore(self, checkpoint: bytes | None, *, keeps_individual: bool = False) -> None:
         """Replaces the state of all objects; None stands for the initial state. Raises ReplicaError.
@@ -111,45 +76,52 @@ class Checkpoints:
         With `keeps_individual`, an attribute that PySyncObj would not save stays as it is if the writer
         started with another value in it. Like `leave_unsavable_local`, that suits programs of release 0.2.0.
         """
-        saved = {} if checkpoint is None else self._parse(checkpoint)[0]
-        for name in saved.keys() - self._objects.keys():
-            raise ReplicaError(f"the log has an object named {name!r}, but this Replica has none")
+        saved = {} if checkpoint is None else decode_checkpoint(self._codec, checkpoint).objects
+        if unknown := saved.keys() - self._objects.keys():
+            raise ReplicaError(f"the log has an object named {min(unknown)!r}, but this Replica has none")
         if moved := self._moved_field(saved):
             raise ReplicaError(f"the checkpoint can't be loaded: {moved}")
         try:
             initial, states = self._decode(self._initial), self._decode(saved)
             for name, attributes in self._objects.items():
                 each = saved.get(name, self._initial[name])
-                state = (states.get(name) or initial[name])[0]
-                for attribute in attributes.leave_individual_local(each.defaults) if keeps_individual else ():
-                    log.warning("attribute_not_saved attribute=%s.%s", name, attribute)
+                state = states.get(name, initial[name]).value
+                if keeps_individual:
+                    _warn_not_saved(name, attributes.leave_individual_local(each.defaults))
                 attributes.learn_defaults(state, {*each.deleted, *each.undecided}, each.defaults)
-                attributes.restore(initial[name][0], state, each.deleted)
+                attributes.restore(initial[name].value, state, each.deleted)
         except Exception as error:  # including whatever an object's `_deserialize` raises
             raise ReplicaError(f"the checkpoint can't be loaded: {error}") from error
 
     def difference(self, own: Capture | Exception, checkpoint: bytes) -> str | None:
         """Says how another process's checkpoint differs from this one's state at the same position, if it
         does. `own` is the error if that state could not be captured."""
-        theirs, has_digests = self._parse(checkpoint)
+        theirs, has_digests = decode_checkpoint(self._codec, checkpoint)
         if not has_digests:
             return None
         if isinstance(own, Exception):
             return f"one of them can't save its state: {own}"
-        for name in theirs.keys() - own.keys():
-            return f"only one of them has the object {name!r}"
+        if unknown := theirs.keys() - own.keys():
+            return f"only one of them has the object {min(unknown)!r}"
         if moved := self._moved_field(theirs):
             return moved
         for name, mine in own.items():
-            other = theirs.get(name, self._initial[name])
-            if (mine.digest, mine.deleted) != (other.digest, other.deleted):
-                try:
-                    for attribute in sorted(self._different_attributes(name, mine, other)):
-                        if attribute not in (*self._objects[name].possibly_local, *mine.unsavable):
-                            return f"they have different values in {name}.{attribute}"
-                        self._warn_of_difference(name, attribute)
-                except (TypeError, ValueError) as error:
-                    return f"their copies of {name} can't be compared: {error}"
+            if reason := self._difference_in(name, mine, theirs.get(name, self._initial[name])):
+                return reason
+        return None
+
+    def _difference_in(self, name: str, mine: Saved, other: Saved) -> str | None:
+        """Compares one object. An attribute that may belong to one process causes only a warning."""
+        if mine.digest == other.digest and mine.deleted == other.deleted:
+            return None
+        try:
+            different = sorted(self._different_attributes(name, mine, other))
+        except (TypeError, ValueError) as error:
+            return f"their copies of {name} can't be compared: {error}"
+        for attribute in different:
+            if attribute not in (*self._objects[name].possibly_local, *mine.unsavable):
+                return f"they have different values in {name}.{attribute}"
+            self._warn_of_difference(name, attribute)
         return None
 
     def _warn_of_difference(self, name: str, attribute: str) -> None:
@@ -171,60 +143,82 @@ class Checkpoints:
                         )
         return None
 
-    def _different_attributes(self, name: str, *both: Saved) -> Iterator[str]:
+    def _different_attributes(self, name: str, mine: Saved, other: Saved) -> Iterator[str]:
         """An attribute that only one side knows is no difference while it has its initial value. That is how
         a new version of a class looks before its new methods are used."""
         attributes = self._objects[name]
-        mine, other = (
-            attributes.fingerprints(self._codec.decode(each.line)) | dict.fromkeys(each.deleted, "deleted")
-            for each in both
-        )
-        defaults = {**both[1].defaults, **attributes.defaults}
-        for attribute in mine.keys() | other.keys():
-            if mine.get(attribute, defaults.get(attribute)) != other.get(attribute, defaults.get(attribute)):
-                yield attribute
+        defaults = {**other.defaults, **attributes.defaults}
+
+        def fingerprints(saved: Saved) -> dict[str, str]:
+            present = attributes.fingerprints(self._codec.decode(saved.line))
+            return defaults | present | dict.fromkeys(saved.deleted, "deleted")
+
+        here, there = fingerprints(mine), fingerprints(other)
+        return (attribute for attribute in here | there if here.get(attribute) != there.get(attribute))
 
     def _encode(self, *, partial: bool = False) -> dict[str, _Encoded]:
+        """Encodes all objects. It starts again whenever that shows more attributes to be state."""
         while True:
-            encoded = {name: _encode(each, partial=partial) for name, each in self._objects.items()}
-            if not any(attributes.may_share for attributes in self._objects.values()):
-                return encoded
-            ids = {id(value) for each in encoded.values() for value in each.numbered}
-
-            def is_state(value: object, ids: set[int] = ids) -> bool:
-                return id(value) in ids and not _is_constant(value)
-
-            if not sum(attributes.adopt_shared(is_state) for attributes in self._objects.values()):
+            encoded = {name: _encode_object(each, partial=partial) for name, each in self._objects.items()}
+            if not self._adopt_shared(encoded):
                 return encoded
 
-    def _save(self, encoded: Mapping[str, _Encoded]) -> dict[str, Saved]:
-        owners, saved = _owners(encoded), {}
-        for position, (name, each) in enumerate(encoded.items()):
-            attributes = self._objects[name]
-            places = enumerate(owners[id(value)] for value in each.numbered) if position else ()
-            shared = [(number, owner, there) for number, (owner, there) in places if owner != name]
-            names = attributes.by_name(each.state)
-            defaults = {
-                attribute: data for attribute, data in attributes.defaults.items() if attribute in names
-            }
-            kinds = {kind.__qualname__ for kind in set(map(type, each.numbered))} if self._positions else ()
-            positions = {kind: fields for kind, fields in self._positions.items() if kind in kinds}
-            saved[name] = Saved(
-                each.line,
-                _digest(each.line),
-                attributes.deleted(),
-                defaults,
-                shared,
-                attributes.undecided(),
-                positions,
-                each.unsavable,
-            )
-        return saved
+    def _adopt_shared(self, encoded: Mapping[str, _Encoded]) -> list[str]:
+        """Adds the undecided attributes that share a mutable value with the state, and returns them."""
+        if not any(attributes.may_share for attributes in self._objects.values()):
+            return []
+        ids = {id(value) for each in encoded.values() for value in each.numbered}
 
-    def _decode(self, saved: Capture) -> dict[str, tuple[Any, list[Any]]]:
-        decoded: dict[str, tuple[Any, list[Any]]] = {}
+        def is_state(value: object) -> bool:
+            return id(value) in ids and not _is_constant(value)
+
+        return [name for attributes in self._objects.values() for name in attributes.adopt_shared(is_state)]
+
+    def _without_initial(self, encoded: Mapping[str, _Encoded]) -> dict[str, _Encoded]:
+        """Leaves out the objects in their initial state, unless they share a mutable value with another."""
+        needed = {
+            name: each
+            for name, each in encoded.items()
+            if each.line != self._initial[name].line or self._objects[name].deleted()
+        }
+        for name, values in _shared_values(encoded).items():
+            for shared in values:
+                if not _is_constant(encoded[name].numbered[shared.number]):
+                    needed |= {name: encoded[name], shared.owner: encoded[shared.owner]}
+        return needed
+
+    def _save(self, encoded: Mapping[str, _Encoded]) -> Capture:
+        shared = _shared_values(encoded)
+        return {
+            name: self._save_object(self._objects[name], each, shared[name]) for name, each in encoded.items()
+        }
+
+    def _save_object(self, attributes: Attributes, encoded: _Encoded, shared: list[SharedValue]) -> Saved:
+        present = attributes.by_name(encoded.state)
+        return Saved(
+            encoded.line,
+            digest=digest_of(encoded.line),
+            deleted=attributes.deleted(),
+            defaults={name: default for name, default in attributes.defaults.items() if name in present},
+            shared=shared,
+            undecided=attributes.undecided(),
+            positions=self._positions_in(encoded),
+            unsavable=encoded.unsavable,
+        )
+
+    def _positions_in(self, encoded: _Encoded) -> dict[str, Sequence[str]]:
+        if not self._positions:  # This saves a pass over the state.
+            return {}
+        kinds = {kind.__qualname__ for kind in set(map(type, encoded.numbered))}
+        return {kind: fields for kind, fields in self._positions.items() if kind in kinds}
+
+    def _decode(self, saved: Capture) -> dict[str, Decoded]:
+        decoded: dict[str, Decoded] = {}
         for name, each in saved.items():
-            existing = {number: decoded[owner][1][there] for number, owner, there in each.shared}
+            existing = {
+                shared.number: decoded[shared.owner].numbered[shared.number_in_owner]
+                for shared in each.shared
+            }
             decoded[name] = self._codec.decode_numbered(each.line, existing)
         return decoded
 
@@ -232,12 +226,15 @@ class Checkpoints:
         with _collector_paused():
             copies = self._decode(saved)
             for name, original in originals.items():
-                self._check_copy(name, original, *copies.pop(name))
+                self._check_copy(name, original, copies.pop(name))
 
-    def _check_copy(self, name: str, original: _Encoded, copy: Any, numbered: list[Any]) -> None:
+    def _check_copy(self, name: str, original: _Encoded, decoded: Decoded) -> None:
+        """Raises ValueError if saving and loading has changed the object's state."""
+        copy, numbered = decoded
         attributes, kinds = self._objects[name], set(map(type, numbered))
         # `==` is much faster than encoding again, but only exact for plain data, and can't follow cycles.
-        if kinds <= {list, dict, set} and b'["ref",' not in original.line and copy == original.state:
+        is_plain_tree = kinds <= {list, dict, set} and b'["ref",' not in original.line
+        if is_plain_tree and copy == original.state:
             return
         if self._codec.encode(copy) != original.line:
             before, after = attributes.fingerprints(original.state), attributes.fingerprints(copy)
@@ -246,59 +243,48 @@ class Checkpoints:
                     raise ValueError(f"{name}.{attribute} has another value after it is saved and loaded")
         # What a class leaves out when it is saved is in neither encoding. Only its own `==` can miss it.
         selective = {kind for kind in kinds if _chooses_what_is_saved(kind)}
-        for value, loaded in zip(original.numbered, numbered, strict=True) if selective else ():
+        if not selective:
+            return
+        for value, loaded in zip(original.numbered, numbered, strict=True):
             with suppress(RecursionError):  # `==` can't follow a cycle
                 if type(value) in selective and (value == loaded) is False:
                     raise ValueError(
                         f"a {type(value).__name__} in {name} differs after it is saved and loaded"
                     )
 
-    def _parse(self, checkpoint: bytes) -> tuple[Capture, bool]:
-        """Returns the objects in the checkpoint, and whether it has digests. Raises ReplicaError."""
-        first, *lines = checkpoint.split(b"\n")
-        saved = {}
-        try:
-            header = self._codec.decode(first)
-            for name, line in zip(header, lines, strict=True):
-                if not isinstance(header, dict):
-                    saved[name] = Saved(line)
-                    continue
-                fields = header[name]
-                if fields["digest"] != _digest(line):
-                    raise ValueError(f"the state of {name!r} does not match its digest")
-                saved[name] = Saved(
-                    line,
-                    fields["digest"],
-                    fields["deleted"],
-                    fields["defaults"],
-                    fields["shared"],
-                    fields.get("undecided", ()),
-                    fields.get("positions", {}),
-                )
-        except (KeyError, TypeError, ValueError) as error:
-            raise ReplicaError(f"the checkpoint is damaged: {error}") from error
-        return saved, isinstance(header, dict)
-
 
 @dataclass(frozen=True, slots=True)
 class _Encoded:
+    """An object's live state, and its encoding. Unlike `Saved`, it is valid only until the next call."""
+
     state: Any
     line: bytes
-    numbered: list[Any]
+    numbered: list[Any]  # see `codec.Encoded`
     unsavable: Sequence[str] = ()
 
 
-def _encode(attributes: Attributes, *, partial: bool) -> _Encoded:
+def _encode_object(attributes: Attributes, *, partial: bool) -> _Encoded:
+    """With `partial`, an attribute that can't be encoded is left out, rather than being an error."""
     state = attributes.state()
+    unsavable: list[str] = []
     try:
-        return _Encoded(state, *attributes.encode(state))
+        line, numbered = attributes.encode(state)
     except (TypeError, ValueError):
-        if not partial or not (unsavable := list(attributes.unsavable(state))):
+        if partial:
+            unsavable = list(attributes.unsavable(state))
+        if not unsavable:
             raise
-    state = {name: value for name, value in state.items() if name not in unsavable}
-    return _Encoded(state, *attributes.encode(state), unsavable)
+        state = {name: value for name, value in state.items() if name not in unsavable}
+        line, numbered = attributes.encode(state)
+    return _Encoded(state, line, numbered, unsavable)
 
 
+def _warn_not_saved(name: str, attributes: Sequence[str]) -> None:
+    for attribute in attributes:
+        log.warning("attribute_not_saved attribute=%s.%s", name, attribute)
+
+
+# One item for each pause in progress. Unlike a counter, a list can be changed by any thread without a lock.
 _pauses: list[None] = []
 
 
@@ -326,14 +312,18 @@ def _resume_collector() -> None:
 os.register_at_fork(after_in_child=_resume_collector)  # another thread may fork during a pause
 
 
-def _owners(encoded: Mapping[str, _Encoded]) -> dict[int, tuple[str, int]]:
-    """Maps the id of each value to the first object that has it, and to its number there. One object alone
-    shares nothing, and gets no entries."""
-    return {
-        id(value): (name, number)
-        for name, each in (reversed(list(encoded.items())) if len(encoded) > 1 else ())
-        for number, value in enumerate(each.numbered)
-    }
+def _shared_values(encoded: Mapping[str, _Encoded]) -> dict[str, list[SharedValue]]:
+    """Returns for each object the values that an earlier one owns."""
+    shared: dict[str, list[SharedValue]] = {name: [] for name in encoded}
+    if len(encoded) == 1:  # This saves a pass over the state.
+        return shared
+    owners: dict[int, tuple[str, int]] = {}  # by the value's id
+    for name, each in encoded.items():
+        for number, value in enumerate(each.numbered):
+            owner, number_in_owner = owners.setdefault(id(value), (name, number))
+            if owner != name:
+                shared[name].append(SharedValue(number, owner, number_in_owner))
+    return shared
 
 
 def _is_constant(value: object) -> bool:
@@ -343,13 +333,11 @@ def _is_constant(value: object) -> bool:
 
 @lru_cache(maxsize=1024)
 def _chooses_what_is_saved(kind: type) -> bool:
+    """Returns whether the class has both an `==` and a way of saving that is not the standard library's."""
+    has_equality = any("__eq__" in vars(base) for base in kind.__mro__ if base is not object)
     methods = (getattr(kind, name, None) for name in ("__getstate__", "__reduce__", "__reduce_ex__"))
-    return any("__eq__" in vars(base) for base in kind.__mro__[:-1]) and any(
+    return has_equality and any(
         isinstance(method, FunctionType)
         and method.__module__.partition(".")[0] not in sys.stdlib_module_names
         for method in methods
     )
-
-
-def _digest(line: bytes) -> str:
-    return hashlib.sha256(line).hexdigest()

@@ -27,11 +27,12 @@ from collections.abc import Iterable, Mapping
 from enum import Enum
 from itertools import chain
 from json.encoder import encode_basestring_ascii
-from typing import Any, Final
+from typing import Any, Final, Literal, NamedTuple
 
 # Far below the recursion limit, so that what one process can encode, every process can decode.
 DEPTH_MAX: Final = 100
 
+_INT_BITS_MAX: Final = 64  # of a JSON number
 _PLAIN: Final = (bool, int, float, str, bytes, list, tuple, dict, set, frozenset)
 _COLLECTIONS: Final = (deque, OrderedDict, defaultdict, Counter)
 _UNTAGGED: Final = frozenset((type(None), bool, int, float, str))
@@ -39,6 +40,26 @@ _CONTAINER_TAGS: Final = ("list", "dict", "tuple", "set", "frozenset")
 _CONSTANTS: Final = {None: "null", True: "true", False: "false"}
 _SORTABLE: Final = ({str}, {int}, {bytes})
 _NEW_OBJECT: Final = copyreg.__newobj__  # type: ignore[attr-defined]  # typeshed omits it
+
+
+class Encoded(NamedTuple):
+    data: bytes
+    numbered: list[Any]  # the objects that a reference could name, by their numbers
+
+
+class Decoded(NamedTuple):
+    value: Any
+    numbered: list[Any]  # as in `Encoded`
+
+
+class Parts(NamedTuple):
+    """How to rebuild an instance, as `object.__reduce__` defines it."""
+
+    tag: Literal["new", "call"]  # whether `__new__` or the class itself gets the arguments
+    arguments: Iterable[Any]
+    state: Any
+    items: Iterable[Any]  # to append
+    pairs: Iterable[Any]  # keys and values to assign
 
 
 class Codec:
@@ -59,12 +80,12 @@ class Codec:
 
     def encode(self, value: object) -> bytes:
         """Raises TypeError for a type that is not registered, and ValueError if nested too deeply."""
-        return _Encoder(self._types).encode(value, 0).encode()
+        return _Encoder(self._types).encode(value, depth=0).encode()
 
-    def encode_numbered(self, value: object) -> tuple[bytes, list[Any]]:
+    def encode_numbered(self, value: object) -> Encoded:
         """Like `encode`, and also returns the objects that a reference could name, by their numbers."""
         encoder = _Encoder(self._types)
-        return encoder.encode(value, 0).encode(), encoder.numbered
+        return Encoded(encoder.encode(value, depth=0).encode(), encoder.numbered)
 
     def copy(self, value: Any) -> Any:
         """Returns a deep copy. Raises whatever encoding and decoding raise."""
@@ -80,31 +101,31 @@ class Codec:
 
     def decode(self, data: bytes) -> Any:
         """Raises ValueError for malformed data, or a type that is not registered."""
-        return self.decode_numbered(data, {})[0]
+        return self.decode_numbered(data, {}).value
 
-    def decode_numbered(self, data: bytes, existing: Mapping[int, object]) -> tuple[Any, list[Any]]:
+    def decode_numbered(self, data: bytes, existing: Mapping[int, object]) -> Decoded:
         """The inverse of `encode_numbered`. The objects in `existing` take the place of those with the same
         numbers, which lets values that were encoded separately share them."""
         decoder = _Decoder(self._types, existing)
         try:
-            return decoder.decode(json.loads(data)), decoder.numbered
+            return Decoded(decoder.decode(json.loads(data)), decoder.numbered)
         except ValueError:
             raise
         except Exception as error:  # including whatever a registered constructor raises
             raise ValueError(f"can't decode a value: {type(error).__name__}: {error}") from error
 
 
-def take_apart(instance: Any) -> tuple[str, Iterable[Any], Any, Iterable[Any], Iterable[Any]]:
-    """Returns an instance's tag, arguments, state, items and pairs. Raises TypeError if it has none."""
+def take_apart(instance: Any) -> Parts:
+    """Raises TypeError if the instance can't be rebuilt from its class alone."""
     kind = type(instance)
     reduced = (kind, (instance.value,)) if isinstance(instance, Enum) else instance.__reduce_ex__(4)
-    factory, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
+    factory, arguments, state, items, pairs = (*reduced, None, None, None)[:5]  # The last three are optional.
     if hasattr(instance, "__dict__") and state is vars(instance):
         state = dict(vars(instance))  # it belongs to the instance, and must not look like a shared dict
     if factory is _NEW_OBJECT:
-        return "new", arguments[1:], state, items or (), pairs or ()
+        return Parts("new", arguments[1:], state, items or (), pairs or ())  # The first is the class.
     if factory is kind:
-        return "call", arguments, state, items or (), pairs or ()
+        return Parts("call", arguments, state, items or (), pairs or ())
     raise TypeError(
         f"{kind.__qualname__} can't be replicated: its __reduce__ names a function, not the class"
     )
@@ -138,7 +159,7 @@ class _Encoder:
         if kind is float and math.isfinite(value):
             return repr(value)
         if kind is int:
-            return str(value) if value.bit_length() <= 64 else f'["int","{value:x}"]'
+            return str(value) if value.bit_length() <= _INT_BITS_MAX else f'["int","{value:x}"]'
         if kind in _UNTAGGED:
             return _CONSTANTS[value] if value is None or kind is bool else json.dumps(value)
         if id(value) in self._numbers:
@@ -174,7 +195,7 @@ class _Encoder:
         for item in values:  # the most common items need no call of `encode`
             if type(item) is str:
                 texts.append(encode_basestring_ascii(item))
-            elif type(item) is int and item.bit_length() <= 64:
+            elif type(item) is int and item.bit_length() <= _INT_BITS_MAX:
                 texts.append(str(item))
             else:
                 texts.append(self.encode(item, depth + 1))
@@ -191,6 +212,8 @@ class _Encoder:
 
 
 class _Decoder:
+    """Numbers objects in the encoder's order: each before its content, which may refer back to it."""
+
     def __init__(self, types: dict[str, type], existing: Mapping[int, object]) -> None:
         self._types = types
         self._existing = existing
@@ -230,7 +253,8 @@ class _Decoder:
                 return self.numbered[number]
             case ["new" | "call" as tag, str(name), list(arguments), state, list(items), list(pairs)]:
                 kind, values = self._type(name), self._decode_all(arguments)
-                kept = self._remember(result := _NEW_OBJECT(kind, *values) if tag == "new" else kind(*values))
+                result = _NEW_OBJECT(kind, *values) if tag == "new" else kind(*values)
+                kept = self._remember(result)
                 _set_state(result, self.decode(state))
                 for item in self._decode_all(items):
                     result.append(item)
@@ -253,7 +277,8 @@ class _Decoder:
     def _remember(self, value: Any) -> Any:
         """Returns the object that stands for `value`. If that is an existing one, `value` is still filled, to
         number the objects inside it."""
-        self.numbered.append(kept := self._existing.get(len(self.numbered), value))
+        kept = self._existing.get(len(self.numbered), value)
+        self.numbered.append(kept)
         return kept
 
     def _type(self, name: str) -> type:

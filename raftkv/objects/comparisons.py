@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftkv.objects.checkpoints import Capture, Checkpoints
+from raftkv.objects.checkpoint_format import Capture
+from raftkv.objects.checkpoints import Checkpoints
 from raftkv.objects.log import Chunk, Dispute, join_chunks
 
 COMPARISONS_MAX: Final = 4  # that wait for their checkpoints, which never come if the writer has died

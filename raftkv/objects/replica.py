@@ -27,7 +27,7 @@ from raftkv.client.compat import Compat
 from raftkv.client.errors import Unavailable, transient
 from raftkv.client.watching import Update, follow
 from raftkv.objects.calls import Call
-from raftkv.objects.checkpoints import Capture
+from raftkv.objects.checkpoint_format import Capture
 from raftkv.objects.codec import Codec
 from raftkv.objects.comparisons import Comparisons
 from raftkv.objects.consumers import Consumers
