@@ -23,8 +23,8 @@ methods are the application's code, so copies can diverge; that must never go un
     origins.py         names a hook's call, so that it takes effect once, however many processes make it
     outbox.py          this process's calls, until they have their results
     results.py         futures that raise where waiting could only hang
-    attributes.py      which attributes of an object are its state
-    checkpoints.py     saves, verifies, loads and compares the state of all objects; also `checkpoint_format.py`
+    attributes.py      which attributes of an object are its state; `descriptors.py` watches their use
+    checkpoints.py     saves, loads and compares the state of all objects; also `checkpoint_format.py`
     comparisons.py     holds the state until the checkpoint to compare it with has arrived
     fingerprints.py    a hash of a value that is the same in every process
     codec.py           arguments and state as JSON, restricted to plain data and registered types
