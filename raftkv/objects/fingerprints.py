@@ -57,6 +57,7 @@ def is_cached_property(kind: type, name: object) -> bool:
 
 
 def _containers_in(root: object, is_foreign: Callable[[object], bool]) -> list[_Container]:
+    """Returns the containers that can be reached from `root`, by number. The root is the first."""
     found, numbers = [root], {id(root): 0}
 
     def part_for(value: Any) -> str | int:
@@ -82,13 +83,14 @@ def _containers_in(root: object, is_foreign: Callable[[object], bool]) -> list[_
 
 
 def _rows_of(value: Any) -> tuple[Iterable[Iterable[Any]], bool]:
+    """Returns a container's content, and whether the order of the rows matters."""
     kind = type(value)
     if kind in (list, tuple):
         return [value], True
     if kind is dict:
         return value.items(), False
     if kind in (set, frozenset):
-        return zip(value), False
+        return ([member] for member in value), False
     try:
         _, arguments, state, items, pairs = take_apart(value)
     except Exception as error:  # a class may refuse with any error
@@ -97,7 +99,8 @@ def _rows_of(value: Any) -> tuple[Iterable[Iterable[Any]], bool]:
         arguments = [set(value)]
     if type(state) is dict:
         state = {name: item for name, item in state.items() if not is_cached_property(kind, name)} or None
-    return [arguments, [state], items, [list(pairs) if isinstance(value, OrderedDict) else dict(pairs)]], True
+    mapping = list(pairs) if isinstance(value, OrderedDict) else dict(pairs)
+    return [arguments, [state], items, [mapping]], True
 
 
 def _hash(lines: list[str]) -> str:

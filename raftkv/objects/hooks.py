@@ -39,7 +39,8 @@ class HookRule:
 
     def note_entry(self, entry: Entry) -> None:
         self._log_has_calls_of_hooks |= bool(entry.origins)
-        if entry.version is not None or not self._log_has_calls_of_hooks:
+        is_from_0_2_0 = entry.version is None
+        if not is_from_0_2_0 or not self._log_has_calls_of_hooks:
             self._log_has_hooks = entry.has_hooks
         # Following 0.2.0 now would not undo what it has applied twice, and would make real hooks diverge.
         elif self._is_first("hooks_unsupported"):

@@ -3,6 +3,10 @@
 A method's own code is that of the replicated and registered classes, and whatever such code names in its
 source. Only the stack shows which code makes a call.
 
+    self.credit(10)      own code: a method of the class
+    bonus(self)          own code: a global or a closure's variable that has the function's own name
+    RULES[kind](self)    a hook, and so is everything that it calls
+
 This rule has been part of the log's format since release 0.3.0, whose entries record the calls of hooks but
 not the nested ones. With a wider rule, a replay would apply a call twice, and with a narrower one not at all.
 """
@@ -55,22 +59,25 @@ class OwnCode:
     def running_hook(self, outermost: CodeType) -> list[FrameType]:
         """Looks for a hook between the frame that runs `outermost` and the current one. Returns the stack
         from that hook on, or an empty list."""
-        frames = []
-        frame: FrameType | None = sys._getframe(1)
-        while frame is not None and frame.f_code is not outermost:
-            if _module_of(frame).partition(".")[0] not in _TRANSPARENT:
-                frames.append(frame)
-            frame = frame.f_back
-        frames.reverse()
-        for depth, frame in enumerate(frames):
-            callers = frames[:depth]
-            if (
-                callers
-                and not self.is_in_class(frame)
-                and not any(_names(caller, frame) for caller in callers)
-            ):
+        frames = _application_frames(outermost)
+        for depth in range(1, len(frames)):  # The first frame is that of the method itself.
+            frame, callers = frames[depth], frames[:depth]
+            is_own = self.is_in_class(frame) or any(_names(caller, frame) for caller in callers)
+            if not is_own:
                 return frames[depth:]
         return []
+
+
+def _application_frames(outermost: CodeType) -> list[FrameType]:
+    """Returns the application's frames that the one running `outermost` has led to, callers first."""
+    frames = []
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_code is not outermost:
+        package, _, _ = _module_of(frame).partition(".")
+        if package not in _TRANSPARENT:
+            frames.append(frame)
+        frame = frame.f_back
+    return frames[::-1]
 
 
 def _names(caller: FrameType, callee: FrameType) -> bool:
@@ -81,6 +88,7 @@ def _names(caller: FrameType, callee: FrameType) -> bool:
     named = {name: caller.f_globals.get(name) for name in _globals_of(code)}
     named |= {name: caller.f_locals.get(name) for name in code.co_freevars}
     modules = [value for value in named.values() if isinstance(value, ModuleType)]
+    # These cover calls such as `rules.bonus(self)`.
     members = [(name, vars(module).get(name)) for module in modules for name in code.co_names]
     for name, value in (*named.items(), *members):
         if isinstance(value, type) and _name_of(value) in _scopes_of(callee):

@@ -1,4 +1,8 @@
-"""The futures that a replica returns. Waiting for one raises where it could only hang."""
+"""The futures that a replica returns. Waiting for one raises where it could only hang.
+
+Only the replica's event loop completes them. So a wait would never end on that loop's own thread, or in a
+forked child, which lacks the thread.
+"""
 
 from __future__ import annotations
 
@@ -57,14 +61,14 @@ class Result(Completion[T]):
         return super().result()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        if not self.done() and (timeout is None or timeout > 0):
+        may_wait = timeout is None or timeout > 0
+        if may_wait and not self.done():
             self._home.check_may_block()
-            if threads_are_greenlets():
-                wakeup = Wakeup()
-                super().add_done_callback(lambda _: wakeup.set())
-                wakeup.wait(timeout)
-            else:
+            if not threads_are_greenlets():
                 return super().exception(timeout)
+            wakeup = Wakeup()  # Waiting for the real lock would block every greenlet of this thread.
+            super().add_done_callback(lambda _: wakeup.set())
+            wakeup.wait(timeout)
         if not self.done():
             raise TimeoutError
         return super().exception()
@@ -84,7 +88,8 @@ class Result(Completion[T]):
 
 
 class Refresh(Result[None]):
-    """The event loop fails it after `timeout_s`. If a callback blocks the loop, a waiting thread does."""
+    """The result of `Replica.refresh`, which the event loop fails after `timeout_s`. If a callback blocks the
+    loop, the waiting thread fails it instead, a little later."""
 
     def __init__(self, home: Home, timeout_s: float) -> None:
         super().__init__(home)
