@@ -29,15 +29,17 @@ def release_descriptors(config: Config) -> None:
         for descriptor in map(int, os.listdir("/dev/fd")):
             with suppress(OSError):  # such as the descriptor of the listing itself
                 status = os.fstat(descriptor)
-                is_socket = stat.S_ISSOCK(status.st_mode)
-                if (status.st_dev, status.st_ino) in files or (is_socket and _is_at(descriptor, addresses)):
+                is_own_file = (status.st_dev, status.st_ino) in files
+                is_own_socket = stat.S_ISSOCK(status.st_mode) and _is_at(descriptor, addresses)
+                if is_own_file or is_own_socket:
                     os.dup2(null, descriptor, inheritable=False)
     finally:
         os.close(null)
 
 
 def _files_of(data_dir: Path) -> set[tuple[int, int]]:
-    """Includes the files in the directories, whose space a child would keep after they are deleted."""
+    """Returns the device and inode of the node's directories, and of the files in them. A child that kept
+    such a file open would keep its space in use after the node has deleted it."""
     files = set()
     for directory in (data_dir / name for name in DATA_DIRECTORIES):
         for path in (directory, *directory.glob("*")):
@@ -63,6 +65,7 @@ def _is_at(descriptor: int, addresses: list[tuple[str, int]]) -> bool:
 
 
 def _may_be(host: str, own_host: str) -> bool:
+    """Returns whether a socket at `own_host` may belong to a listener that was configured with `host`."""
     if not is_numeric(host):  # a name can't be resolved here
         return True
     address = ipaddress.ip_address(host)

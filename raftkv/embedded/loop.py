@@ -21,7 +21,8 @@ THREADS_MAX: Final = 8  # for the short jobs that a node takes off its event loo
 @contextmanager
 def runner_for(config: Config) -> Iterator[asyncio.Runner]:
     """Gives the block a runner that also works once the main thread has returned."""
-    # libuv installs a SIGCHLD handler with its first child process, a drill. asyncio's loop needs none.
+    # uvloop is built on libuv, which would leave traces in two cases. A backup drill is a child process, for
+    # which it installs a SIGCHLD handler. And it looks up host names on a thread pool (see `_Loop`).
     suits_libuv = not config.drill_interval and all(is_numeric(host) for host, _ in listeners_of(config))
     runner = asyncio.Runner(loop_factory=_Loop if suits_libuv else asyncio.SelectorEventLoop)
     executor = _DefaultExecutor(THREADS_MAX, "raftkv-job")
@@ -29,7 +30,7 @@ def runner_for(config: Config) -> Iterator[asyncio.Runner]:
         runner.get_loop().set_default_executor(executor)
         yield runner
     finally:
-        # It starts a thread to wait for the executor, which Python 3.12 refuses in an `atexit` handler.
+        # Closing starts a thread to wait for the executor, which Python 3.12 refuses in an `atexit` handler.
         with suppress(RuntimeError):
             runner.close()
         executor.shutdown()

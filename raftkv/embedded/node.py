@@ -75,13 +75,13 @@ class Node(Generic[ClientT]):
         self._environment = environment or {}
         self._client_options = client_options or {}
         self._settings = settings
-        self._run: _Run | None = None
+        self._run: _Run | None = None  # the latest, which may have ended
         self._client: Any = None
 
     @property
     def client(self) -> ClientT:
         """A client of this node: a `Client` under `async with`, a `SyncClient` under `with`."""
-        self._current()
+        self._current()  # raises before the start
         client: ClientT = self._client
         return client
 
@@ -180,7 +180,11 @@ class Node(Generic[ClientT]):
 
 
 class _Run:
-    """One run of a node, on a thread that starts at once. Any thread may call its methods."""
+    """One run of a node, on a thread that starts at once. Any thread may call its methods.
+
+    `started` completes when the application may enter its block: once the node listens, or in a cluster of
+    one, once it is ready. `ready` and `stopped` are those of `Node`. A fatal error fails all that are left.
+    """
 
     def __init__(self, config: Config, reservations: ExitStack) -> None:
         self.config = config
@@ -191,7 +195,7 @@ class _Run:
         self.stopped: Completion[None] = Completion()
         self._stop_requested: Completion[None] = Completion()
         self.is_forked = False
-        self._reservations = reservations
+        self._reservations = reservations  # keeps the chosen ports until the node listens on them
         _running.add(self)
         # A daemon, so that a program that never leaves the block can still exit, as if it had crashed.
         self._thread = threading.Thread(target=self._main, name=f"raftkv-node-{config.name}", daemon=True)
@@ -241,9 +245,8 @@ class _Run:
         server = NodeServer(
             self.config, open_files=open_files(), on_listening=self._on_listening, on_ready=self._on_ready
         )
-        if any(
-            host not in LOOPBACK for host, _ in (self.config.api, *self.config.extra_api, self.config.raft)
-        ):
+        addresses = (self.config.api, *self.config.extra_api, self.config.raft)
+        if any(host not in LOOPBACK for host, _ in addresses):
             server.warn_if_insecure()
         asyncio.wrap_future(self._stop_requested).add_done_callback(lambda _: server.stop())
         await server.run()
@@ -251,7 +254,8 @@ class _Run:
     def _on_listening(self, server: NodeServer) -> None:
         self._reservations.close()
         self.tls = None if server.security.api is None else server.security.api.client
-        if len(server.raft.status().peers) > 1 or self.config.join:
+        needs_other_members = len(server.raft.status().peers) > 1 or self.config.join
+        if needs_other_members:
             self.started.complete(None)
 
     def _on_ready(self, server: NodeServer) -> None:
@@ -259,7 +263,7 @@ class _Run:
         self.started.complete(None)
 
 
-_running: set[_Run] = set()
+_running: set[_Run] = set()  # what a forked child must let go of
 
 
 def _after_fork() -> None:

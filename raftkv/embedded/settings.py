@@ -21,6 +21,7 @@ from raftkv.config.settings import SECRETS, SETTING_BY_NAME
 from raftkv.errors import ConfigError, Fatal
 from raftkv.peers import identity
 
+_ANY_PORT: Final = 0  # The kernel chooses a free one.
 _SETTINGS: Final = {**SETTING_BY_NAME, **{setting.name: setting for setting in DEPRECATED}}
 
 
@@ -106,13 +107,15 @@ def _as_cluster_of_one(given: _Given, reservations: ExitStack) -> _Given:
 
 
 def _founding_ports(data_dir: Path, name: str) -> tuple[int, int]:
-    """Returns the API and Raft ports that the stored member list advertises, or zeros."""
+    """Returns the API and Raft ports that the stored member list advertises, or else `_ANY_PORT`."""
     with suppress(Fatal, OSError):  # the node reports an unusable directory when it starts
         if (data_dir / identity.FILE).exists():
             founding = identity.load_or_create(data_dir, name).founding
             if founding is not None and (member := founding.member(name)) is not None:
-                return urlsplit(member.client_url).port or 0, urlsplit(f"//{member.peer}").port or 0
-    return 0, 0
+                return urlsplit(member.client_url).port or _ANY_PORT, urlsplit(
+                    f"//{member.peer}"
+                ).port or _ANY_PORT
+    return _ANY_PORT, _ANY_PORT
 
 
 def _reserve_port(preferred: int, reservations: ExitStack) -> str:
@@ -126,8 +129,8 @@ def _reserve_port(preferred: int, reservations: ExitStack) -> str:
     try:
         reserving.bind(("127.0.0.1", preferred))
     except OSError:
-        reserving.bind(("127.0.0.1", 0))
-    port = reserving.getsockname()[1]
+        reserving.bind(("127.0.0.1", _ANY_PORT))
+    _, port = reserving.getsockname()
     if sys.platform != "linux":
         reserving.close()
     return f"127.0.0.1:{port}"
