@@ -37,7 +37,8 @@ def runner_for(config: Config) -> Iterator[asyncio.Runner]:
 
 
 def listeners_of(config: Config) -> list[tuple[str, int]]:
-    return [address for address in (config.api, config.raft, config.ops_listen) if address is not None]
+    addresses = (config.api, *config.extra_api, config.raft, config.ops_listen)
+    return [address for address in addresses if address is not None]
 
 
 def is_numeric(host: str) -> bool:
