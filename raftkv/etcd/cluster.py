@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing
-from itertools import chain
+from collections.abc import Iterator
 from typing import Final
 from zlib import crc32
 
@@ -14,6 +13,8 @@ from raftkv.etcd.alarms import local_alarms
 from raftkv.etcd.conversions import check_readable, compacted, header, member_id
 from raftkv.etcd.errors import NO_LEADER, NO_SERVICE, Refused
 from raftkv.kv.operations.operation import ALL_KEYS
+from raftkv.kv.record import Key, Record
+from raftkv.kv.table import Table
 from raftkv.service.past import table_at
 from raftkv.system.clock import deadline_in
 from raftkv.values.resolver import BATCH_BYTES
@@ -22,7 +23,8 @@ from raftkv.values.resolver import BATCH_BYTES
 VERSION: Final = "3.6.5"
 SERIES: Final = "3.6.0"  # etcd's versions of the cluster and the storage have no patch level
 EMPTY_HASH: Final = 1  # etcd's clients take 0 for a missing hash
-KEYS_PER_HASH_STEP: Final = 1_000
+NEVER_COMPACTED: Final = -1  # as a `compact_revision`
+KEYS_PER_FETCH: Final = 1_000  # whose cold values a hash requests together
 
 
 async def status(request: Request, message: pb.StatusRequest) -> pb.StatusResponse:
@@ -75,7 +77,10 @@ async def hash_keys(request: Request, message: pb.HashKVRequest) -> pb.HashKVRes
     oldest = compacted(service.machine)
     revision, checksum = await _hash(request, message.revision)
     return pb.HashKVResponse(
-        header=header(service, revision), hash=checksum, compact_revision=oldest or -1, hash_revision=revision
+        header=header(service, revision),
+        hash=checksum,
+        compact_revision=oldest or NEVER_COMPACTED,
+        hash_revision=revision,
     )
 
 
@@ -88,12 +93,34 @@ async def _hash(request: Request, revision: int) -> tuple[int, int]:
     else:
         revision = service.machine.revision
     checksum = 0
-    with service.holds.reading(), closing(items.view()) as view:
-        while not view.is_over:
-            keys, records = view.read(KEYS_PER_HASH_STEP, BATCH_BYTES)
+    with service.holds.reading():
+        for keys, records in _batches(items):
             if items.extra_bytes is not None:  # The hash must not change when a value becomes cold.
                 deadline = deadline_in(request.timeout_s)  # for each batch, since there may be many
                 records = await service.resolver.records(records, deadline, keep=False)
-            checksum = crc32(b"".join(chain.from_iterable(zip(keys, records, strict=True))), checksum)
+            checksum = crc32(_interleaved(keys, records), checksum)
             await asyncio.sleep(0)
     return revision, checksum or EMPTY_HASH
+
+
+def _batches(items: Table) -> Iterator[tuple[list[Key], list[Record]]]:
+    """Yields all items in key order, as they are when the first batch is read.
+
+    A batch ends where a block of the table does, so that no block is sorted twice. A single block is hashed
+    fastest. But if values may be cold, a batch takes further blocks, since each batch waits for the store."""
+    copy = Table()
+    copy.copy_from(items)
+    further_keys = 0 if items.extra_bytes is None else KEYS_PER_FETCH
+    start: Key | None = b""
+    while start is not None:
+        end = copy.end_of(start, None, further_keys)
+        keys, records, following = copy.read(start, end, ALL_KEYS, BATCH_BYTES)
+        yield keys, records
+        start = end if following is None else following
+
+
+def _interleaved(keys: list[Key], records: list[Record]) -> bytes:
+    """Returns each key followed by its record. Assigning slices is faster than `zip`."""
+    pieces = [b""] * (2 * len(keys))
+    pieces[::2], pieces[1::2] = keys, records
+    return b"".join(pieces)
