@@ -7,13 +7,12 @@ followed by bytes. `messages.proto` has the field numbers.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from operator import add
 from typing import Final
 
 from raftkv.etcd.conversions import not_inline
 from raftkv.kv import record
-from raftkv.kv.columns import FIELDS, Heads
 from raftkv.kv.history import Change, is_gone
 from raftkv.kv.record import Key, Record
 
@@ -21,14 +20,23 @@ _KVS: Final = b"\x12"  # RangeResponse.kvs, and Event.kv
 _EVENTS: Final = b"\x5a"  # WatchResponse.events
 _DELETE: Final = b"\x08\x01"  # Event.type
 _PREV_KV: Final = b"\x1a"  # Event.prev_kv
+_CREATE_REVISION: Final = b"\x10"  # this and the next two are fields of a KeyValue
+_MOD_REVISION: Final = b"\x18"
+_LEASE: Final = b"\x30"
 _COPIED_BYTES_MAX: Final = 3 << 10  # a copy of a longer value costs more than a view
+
+# Compiled code would look up an attribute of another module again for each key.
+_HEAD_BYTES: Final = record.HEAD_BYTES
+_unpack_head: Final[Callable[[Record], tuple[int, int, int, int]]] = record.unpack_head
 
 Piece = bytes | memoryview
 
-# Varints are looked up 14 bits at a time: the last group of a number, and a group that more follow.
+# A varint has 7 bits of its number in each byte, the lowest first, and sets the top bit if more bytes follow.
+# These tables encode 14 bits at a time: `_LAST` the highest bits of a number, and `_MORE` any others.
 _LAST: Final = [bytes((n,)) if n < 0x80 else bytes((n & 0x7F | 0x80, n >> 7)) for n in range(1 << 14)]
 _MORE: Final = [bytes((n & 0x7F | 0x80, n >> 7 | 0x80)) for n in range(1 << 14)]
-_FIELD_SIZES: Final = bytes([1 + max(1, (bits + 6) // 7) for bits in range(256)])  # by a number's bits
+# The size of a tag and a varint, by the bit length of the number.
+_FIELD_SIZES: Final = bytes([1 + max(1, (bits + 6) // 7) for bits in range(256)])
 
 
 def varint(number: int) -> bytes:
@@ -64,10 +72,10 @@ _KVS_SIZE: Final = _Prefixes(_KVS)
 _PREV_KV_SIZE: Final = _Prefixes(_PREV_KV)
 
 
-def key_values(keys: Iterable[Key], records: Iterable[Record], *, keys_only: bool = False) -> list[Piece]:
+def key_values(keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool = False) -> list[Piece]:
     """Returns the pieces of `RangeResponse.kvs`. Concatenated messages merge into one."""
     pieces: list[Piece] = []
-    for key, stored in zip(keys, records, strict=True):
+    for key, stored in zip(keys, records):  # noqa: B905  # mypyc has a native loop only without `strict`
         add_key_value(pieces, key, stored, keys_only=keys_only)
     return pieces
 
@@ -76,44 +84,45 @@ def messages(keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool 
     """Returns each `KeyValue` by itself, without the tag and the length of a field."""
     pieces = key_values(keys, records, keys_only=keys_only)
     # Each has three pieces: the tag with the length, the other fields, and the value.
-    return list(map(b"".join, zip(pieces[1::3], pieces[2::3], strict=True)))
+    return list(map(add, pieces[1::3], pieces[2::3]))
 
 
 def message_sizes(keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool = False) -> list[int]:
-    """Returns the lengths of `messages`. Unless a record has extras, it doesn't encode them."""
-    heads = Heads(records)
-    if not heads.are_plain:
-        return list(map(len, messages(keys, records, keys_only=keys_only)))
-    key_lengths = list(map(len, keys))
-    sizes: Iterable[int] = map(add, key_lengths, _field_sizes(key_lengths))
-    for name in FIELDS:
-        sizes = map(add, sizes, _field_sizes(heads.column(name)))
-    if not keys_only:
-        lengths = [len(stored) - record.HEAD_BYTES for stored in records]
-        sizes = map(add, sizes, [len(_VALUE[length]) + length for length in lengths])
-    return list(sizes)
+    """Returns the lengths of `messages`. It only has to encode those with a content type or a lease."""
+    sizes: list[int] = []
+    for key, stored in zip(keys, records):  # noqa: B905  # as in `key_values`
+        created, modified, version, extras = _unpack_head(stored)
+        if extras:
+            pieces: list[Piece] = []
+            add_key_value(pieces, key, stored, keys_only=keys_only)
+            _, head, value = pieces
+            sizes.append(len(head) + len(value))
+            continue
+        size = _FIELD_SIZES[len(key).bit_length()] + len(key)
+        size += _FIELD_SIZES[created.bit_length()] + _FIELD_SIZES[modified.bit_length()]
+        size += _FIELD_SIZES[version.bit_length()]
+        value_bytes = 0 if keys_only else len(stored) - _HEAD_BYTES
+        if value_bytes:
+            size += _FIELD_SIZES[value_bytes.bit_length()] + value_bytes
+        sizes.append(size)
+    return sizes
 
 
 def key_values_size(keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool = False) -> int:
     """Returns the total length of `key_values`."""
     sizes = message_sizes(keys, records, keys_only=keys_only)
-    return sum(sizes) + sum(_field_sizes(sizes))
-
-
-def _field_sizes(numbers: Iterable[int]) -> bytes:
-    """Returns the size of a tag and a varint for each number."""
-    return bytes(map(int.bit_length, numbers)).translate(_FIELD_SIZES)
+    return sum(_FIELD_SIZES[size.bit_length()] + size for size in sizes)
 
 
 def add_key_value(
     pieces: list[Piece], key: Key, stored: Record, *, keys_only: bool = False, prefix: _Prefixes = _KVS_SIZE
 ) -> None:
     """Appends one `KeyValue` field in three pieces. Its value is the last, so a join copies it once."""
-    numbers: tuple[int, int, int, int] = record.unpack_head(stored)
-    created, modified, version, extras = numbers
-    lease, value_at = 0, record.HEAD_BYTES
+    created, modified, version, extras = _unpack_head(stored)
+    lease, value_at = 0, _HEAD_BYTES
     if keys_only:
-        lease, value_at = record.lease(stored) if extras else 0, len(stored)
+        lease = record.lease(stored) if extras else 0
+        value_at = len(stored)
     elif extras:
         if record.is_reference(stored):
             raise not_inline(record.item(key, stored))
@@ -124,17 +133,25 @@ def add_key_value(
         (
             _KEY[len(key)],
             key,
-            b"\x10",  # create_revision
+            _CREATE_REVISION,
             revision,
-            b"\x18",  # mod_revision
+            _MOD_REVISION,
             revision if modified == created else varint(modified),
-            _VERSION[version] + b"\x30" + varint(lease) if lease else _VERSION[version],  # and lease
+            _VERSION[version] + _LEASE + varint(lease) if lease else _VERSION[version],
             _VALUE[size],
         )
     )
     pieces.append(prefix[len(head) + size])
     pieces.append(head)
     pieces.append(stored[value_at:] if size <= _COPIED_BYTES_MAX else memoryview(stored)[value_at:])
+
+
+def keep_alive_response(header: bytes, lease: int, ttl_s: int) -> bytes:
+    """Returns a `LeaseKeepAliveResponse` with this encoded header. Our unsigned `lease` has the same varint
+    as etcd's signed ID."""
+    id_field = b"\x10" + varint(lease) if lease else b""
+    ttl_field = b"\x18" + varint(ttl_s) if ttl_s else b""
+    return header + id_field + ttl_field
 
 
 def range_stream_response(range_response: bytes) -> bytes:
@@ -147,7 +164,7 @@ def watch_event(change: Change, *, previous: bool) -> bytes:
     pieces: list[Piece] = []
     if is_gone(new):
         # The KeyValue of a deletion has only the key and mod_revision.
-        pieces.append(_DELETE + field(_KVS, b"%b\x18%b" % (field(b"\x0a", key), varint(revision))))
+        pieces.append(_DELETE + field(_KVS, _KEY[len(key)] + key + _MOD_REVISION + varint(revision)))
     else:
         add_key_value(pieces, key, new)
     if previous and old is not None:
@@ -159,14 +176,19 @@ def split_events(events: Piece, bytes_max: int) -> Iterator[Piece]:
     """Cuts concatenated events into runs of at most `bytes_max`. A larger event is a run of its own."""
     begin = at = 0
     while at < len(events):
-        end, length, shift = at + len(_EVENTS), 0, 0
-        while True:  # decodes the event's length, a varint
-            byte = events[end]
-            end, length, shift = end + 1, length | (byte & 0x7F) << shift, shift + 7
-            if byte < 0x80:
-                break
-        if at > begin and end + length - begin > bytes_max:
+        length, body_at = _read_varint(events, at + len(_EVENTS))
+        end = body_at + length
+        if at > begin and end - begin > bytes_max:
             yield memoryview(events)[begin:at]
             begin = at
-        at = end + length
+        at = end
     yield memoryview(events)[begin:]
+
+
+def _read_varint(data: Piece, at: int) -> tuple[int, int]:
+    """Returns the number that begins at this offset, and the offset after it."""
+    number = shift = 0
+    while data[at] & 0x80:
+        number |= (data[at] & 0x7F) << shift
+        at, shift = at + 1, shift + 7
+    return number | data[at] << shift, at + 1

@@ -12,6 +12,7 @@ from raftkv.api.request import Renewal, Request
 from raftkv.api.writes import permit_renewal
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header, signed, unsigned
+from raftkv.etcd.encoding import keep_alive_response
 from raftkv.etcd.errors import TTL_TOO_LARGE, Refused
 from raftkv.etcd.responses import MESSAGE, header_field
 from raftkv.kv.leases import LEASES_MAX
@@ -41,8 +42,8 @@ def plan_keep_alive(request: Request, message: pb.LeaseKeepAliveRequest) -> Rene
 
 def _encode_keep_alive(request: Request, lease: int, ttl_ms: int) -> Response:
     service = request.service
-    fields = pb.LeaseKeepAliveResponse(ID=signed(lease), TTL=ttl_ms // 1000).SerializeToString()
-    return Response(200, header_field(service, service.machine.revision) + fields, MESSAGE)
+    encoded_header = header_field(service, service.machine.revision)
+    return Response(200, keep_alive_response(encoded_header, lease, ttl_ms // 1000), MESSAGE)
 
 
 async def keep_alive_batch(
