@@ -17,7 +17,8 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     transactions.py  transactions, with `duplicate_keys.py` and `transaction_responses.py`
     watching.py      all watches of one stream; `leader_wait.py`: streams that open between two leaders
     leases.py        leases; `locks.py`: locks and elections
-    members.py       membership; `snapshots.py`: snapshots in etcd's format (`snapshot_file.py`, `bbolt.py`)
+    members.py       membership
+    snapshots.py     snapshots in etcd's format, with `snapshot_file.py`, `revision_order.py` and `bbolt.py`
     cluster.py       status and hashes; `alarms.py`: alarms
     auth.py          users, roles, sign-in and `auth enable`; `stored_auth.py`: the same in snapshots
     probes.py        health probes; `metrics.py`: metrics under etcd's names

@@ -25,18 +25,20 @@ from typing import Final, NamedTuple
 PAGE_BYTES: Final = 4096
 _PAGE_SIZES: Final = tuple(1 << bits for bits in range(10, 17))  # bbolt uses that of the operating system
 _MAGIC, _VERSION = 0xED0CDAED, 2
-_BRANCH, _LEAF, _META, _FREELIST = 0x01, 0x02, 0x04, 0x10
-_IS_BUCKET: Final = 0x01
+_BRANCH, _LEAF, _META, _FREELIST = 0x01, 0x02, 0x04, 0x10  # the flags of a page
+_IS_BUCKET: Final = 0x01  # the flag of a leaf's element whose value is a bucket
 _FREELIST_PAGE, _FIRST_DATA_PAGE = 2, 3
 
-_HEADER = struct.Struct("<QHHI")
-_META_FIELDS = struct.Struct("<IIIIQQQQQ")
-_CHECKSUM = struct.Struct("<Q")
-_BRANCH_ELEMENT = struct.Struct("<IIQ")
-_LEAF_ELEMENT = struct.Struct("<IIII")
-_BUCKET = struct.Struct("<QQ")
+_HEADER: Final = struct.Struct("<QHHI")
+_META_FIELDS: Final = struct.Struct("<IIIIQQQQQ")
+_CHECKSUM: Final = struct.Struct("<Q")
+_BRANCH_ELEMENT: Final = struct.Struct("<IIQ")
+_LEAF_ELEMENT: Final = struct.Struct("<IIII")
+_BUCKET: Final = struct.Struct("<QQ")
 _HEADER_BYTES: Final = _HEADER.size
 _ELEMENT_BYTES: Final = 16
+_BODY_BYTES_MAX: Final = PAGE_BYTES - _HEADER_BYTES  # without overflow
+_PAIRS_PER_PAGE_MIN: Final = 2
 _PAIRS_PER_STEP: Final = 1_000
 
 Pair = tuple[bytes, bytes]
@@ -67,6 +69,7 @@ class Reader:
 
     def __init__(self, data: bytes | mmap.mmap) -> None:
         self._data = data
+        # The second meta page begins one page into the file, and only a meta page says how long that is.
         metas = [meta for offset in (0, *_PAGE_SIZES) if (meta := self._meta_at(offset))]
         if not metas:
             raise ValueError("it is not a bbolt database")
@@ -100,6 +103,7 @@ class Reader:
         return meta if valid and offset in (0, meta.page_bytes) else None
 
     def _pairs(self, root_offset: int, data: bytes | mmap.mmap) -> Iterator[Pair]:
+        """Walks a tree depth first. The file may be damaged, so every offset is checked before it is used."""
         pending, visited = [root_offset], set[int]()
         while pending:
             page = pending.pop()
@@ -112,8 +116,9 @@ class Reader:
             if flags not in (_BRANCH, _LEAF) or offsets.stop > len(data):
                 raise ValueError(f"the page at byte {page} is damaged")
             if flags == _BRANCH:
-                children = (_BRANCH_ELEMENT.unpack_from(data, at)[2] for at in reversed(offsets))
-                pending += (child * self._meta.page_bytes for child in children)
+                for at in reversed(offsets):
+                    _, _, child = _BRANCH_ELEMENT.unpack_from(data, at)
+                    pending.append(child * self._meta.page_bytes)
                 continue
             for at in offsets:
                 _, offset, key_bytes, value_bytes = _LEAF_ELEMENT.unpack_from(data, at)
@@ -146,7 +151,17 @@ class Writer:
         pages = []
         for page in (0, 1):
             # Both describe the same tree. The page's id serves as its transaction.
-            meta = Meta(_MAGIC, _VERSION, PAGE_BYTES, 0, self._root, 0, _FREELIST_PAGE, self._next_page, page)
+            meta = Meta(
+                magic=_MAGIC,
+                version=_VERSION,
+                page_bytes=PAGE_BYTES,
+                flags=0,
+                root=self._root,
+                sequence=0,
+                freelist=_FREELIST_PAGE,
+                pages=self._next_page,
+                transaction=page,
+            )
             fields = _META_FIELDS.pack(*meta)
             pages.append(_page(page, _META, 0, fields + _CHECKSUM.pack(_fnv1a(fields))))
         return b"".join((*pages, _page(_FREELIST_PAGE, _FREELIST, 0, b"")))
@@ -211,7 +226,7 @@ class Writer:
             begin, body_bytes = end, 0
             while end < count:
                 grown = body_bytes + _ELEMENT_BYTES + len(keys[end]) + value_sizes[end]
-                if grown > PAGE_BYTES - _HEADER_BYTES and begin + 2 <= end < count - 1:
+                if grown > _BODY_BYTES_MAX and min(end - begin, count - end) >= _PAIRS_PER_PAGE_MIN:
                     break
                 end, body_bytes = end + 1, grown
             pages.append((self._next_page, begin, end))
@@ -229,6 +244,7 @@ def _branch_body(children: list[_Child]) -> bytes:
 
 
 def _overflow(body_bytes: int) -> int:
+    """Returns how many further pages a body of this size takes."""
     return (_HEADER_BYTES + body_bytes - 1) // PAGE_BYTES
 
 

@@ -19,12 +19,11 @@ import hashlib
 import math
 import mmap
 import struct
-from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncIterator, Container, Generator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, compress
-from typing import Final, NamedTuple
+from itertools import compress
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -33,19 +32,19 @@ from raftkv.etcd import bbolt, stored_auth
 from raftkv.etcd.conversions import signed, unsigned
 from raftkv.etcd.encoding import message_sizes, messages
 from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
+from raftkv.etcd.revision_order import POSITION, Batch, deal, positions, sorted_batches
 from raftkv.kv import record
-from raftkv.kv.collector import release, untracked
-from raftkv.kv.columns import Heads
+from raftkv.kv.collector import release
 from raftkv.kv.history import Window, is_gone
 from raftkv.kv.image import PAGE_RECORDS, MachineState, Page, Section
 from raftkv.kv.leases import LeaseTable
 from raftkv.kv.machine import Machine
 from raftkv.kv.state_hash import HASH_BYTES
-from raftkv.kv.table import TableView
+from raftkv.kv.table import Table
 from raftkv.kv.tokens import RECORDS_MAX, TokenTable
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import DEFAULT_CONTENT_TYPE
-from raftkv.values.resolver import BATCH_BYTES, Resolver, blank, stream_deadline
+from raftkv.values.resolver import Resolver, blank, stream_deadline
 from raftkv.wire.parsing import quoted
 
 CHUNK_BYTES: Final = 128 << 10
@@ -54,17 +53,13 @@ SOURCE: Final = "etcd"  # stands in for the old cluster's id in a restored state
 _RESTORED_INDEX: Final = 2
 _DIGEST_BYTES: Final = 32
 _SECTOR_BYTES: Final = 512
-_REVISION = struct.Struct(">QcQ")
-_ANY_POSITION: Final = bytes(_REVISION.size)
-_SAMPLE_STEP, _SAMPLES_PER_PILE = 101, 30  # A pile has about 3,000 keys, unless one revision has more.
+_ANY_POSITION: Final = bytes(POSITION.size)
 _TOMBSTONE: Final = b"t"
 _ACCESS_BUCKET: Final = b"raftkvAccess"
 _LEVEL_KEY: Final = b"raftkvLevel"
 _COMPACTION_KEYS: Final = (b"finishedCompactRev", b"scheduledCompactRev")
 # etcd expects these to exist, and `etcdutl snapshot restore` fills them.
 _EMPTY_BUCKETS: Final = (b"alarm", b"cluster", b"members", b"members_removed")
-
-_Pile = list[bytes]  # keys and their records in turn, which needs no object for each pair
 
 
 class SnapshotFile:
@@ -77,17 +72,18 @@ class SnapshotFile:
 
     def __init__(self, machine: Machine, *, tokens_required: bool = False, level: int = 1) -> None:
         self.revision = max(machine.revision, 1)
-        self._items = machine.view(b"", None)
+        self._items = Table()  # a copy, until `prepare` has read it
+        self._items.copy_from(machine.items)
         self._lease_view = machine.leases.leases.view()
         history = machine.history
         self._last_changes = history.after(self.revision - 1) if history.has(self.revision - 1) else iter(())
-        self._batches: deque[_Batch] = deque()  # the keys that are yet to be sent, by revision
+        self._batches: deque[Batch] = deque()  # the keys that are yet to be sent, by revision
         self._last_position = _ANY_POSITION  # of the newest key
         self._leases = LeaseTable()
         self._deleted: list[bytes] = []  # in the last revision
         access = stored_auth.buckets(machine.tokens, protected=tokens_required or machine.tokens.enabled)
         access[_ACCESS_BUCKET] = _token_records(machine.tokens)
-        compaction = _REVISION.pack(self.revision, b"_", 0)
+        compaction = POSITION.pack(self.revision, b"_", 0)
         meta = dict.fromkeys(_COMPACTION_KEYS, compaction) | {_LEVEL_KEY: b"%d" % level}
         self._small_buckets: dict[bytes, Iterable[bbolt.Pair]] = {
             **dict.fromkeys(_EMPTY_BUCKETS, ()),
@@ -105,21 +101,22 @@ class SnapshotFile:
 
     def prepare(self) -> Iterator[None]:
         """Sorts the keys by revision, as etcd stores them, and computes the layout. Yields between steps."""
-        piles = yield from _piles(self._items)
-        while (page := self._lease_view.read(PAGE_RECORDS))[0]:
-            self._leases.leases.extend(*page)
+        piles = yield from deal(self._items)
+        self._items = Table()
+        while not self._lease_view.is_over:
+            self._leases.leases.extend(*self._lease_view.read(PAGE_RECORDS))
             yield
         for segment in self._last_changes:
             self._deleted += compress(segment.keys, map(is_gone, segment.news))
             yield
         while piles:
-            for batch in _sorted_batches(piles.popleft()):
+            for batch in sorted_batches(piles.popleft()):
                 self._batches.append(batch)
                 records = _measurable(batch) if batch.has_references else batch.records
                 self._dry_run.skip([_ANY_POSITION] * len(records), message_sizes(batch.keys, records))
                 yield
         if self._batches:
-            self._last_position = self._batches[-1].positions()[-1]
+            self._last_position = positions(self._batches[-1])[-1]
         for _ in self._rest(self._dry_run):
             yield
 
@@ -136,7 +133,7 @@ class SnapshotFile:
         yield digest.digest()
 
     def close(self) -> None:
-        self._items.close()
+        self._items = Table()
         self._lease_view.close()
         unsent = list(self._batches)
         self._batches.clear()
@@ -150,7 +147,7 @@ class SnapshotFile:
             records: Sequence[record.Record] = batch.records
             if batch.has_references:
                 records = await resolver.records(list(records), stream_deadline(), keep=False)
-            yield writer.add(batch.positions(), messages(batch.keys, records))
+            yield writer.add(positions(batch), messages(batch.keys, records))
         for pages in self._rest(writer):
             yield pages
 
@@ -164,10 +161,10 @@ class SnapshotFile:
 
     def _tombstones(self) -> Iterator[bbolt.Pair]:
         """As in etcd, the last revision's deletions stay: `etcdutl` reports the last key's revision."""
-        revision, _, sub = _REVISION.unpack(self._last_position)
+        revision, _, sub = POSITION.unpack(self._last_position)
         first = sub + 1 if revision == self.revision else 0
         for sub, key in enumerate(self._deleted, first):
-            yield _REVISION.pack(self.revision, b"_", sub) + _TOMBSTONE, KeyValue(key=key).SerializeToString()
+            yield POSITION.pack(self.revision, b"_", sub) + _TOMBSTONE, KeyValue(key=key).SerializeToString()
 
     def _lease_bucket(self) -> Iterator[bbolt.Pair]:
         for lease in self._leases:
@@ -180,79 +177,7 @@ def _token_records(tokens: TokenTable) -> list[bbolt.Pair]:
     return list(zip(keys, records, strict=True))
 
 
-class _Batch(NamedTuple):
-    """The keys that are encoded in one step, by revision. `first_sub` is the first one's sub-revision."""
-
-    keys: tuple[record.Key, ...]
-    records: tuple[record.Record, ...]
-    first_sub: int
-    has_references: bool
-
-    def positions(self) -> list[bytes]:
-        """Returns their keys in the bucket."""
-        revisions = Heads(self.records).column("mod_revision")
-        positions = []
-        previous = revisions[0]
-        sub = self.first_sub - 1
-        for revision in revisions:
-            sub = sub + 1 if revision == previous else 0
-            previous = revision
-            positions.append(_REVISION.pack(revision, b"_", sub))
-        return positions
-
-
-class _Unsorted(NamedTuple):
-    """A page of items in key order."""
-
-    keys: tuple[record.Key, ...]
-    records: tuple[record.Record, ...]
-    revisions: Sequence[int]
-
-
-def _piles(items: TableView) -> Generator[None, None, deque[_Pile]]:
-    """Deals the items into piles of ascending revisions, each small enough to be sorted in one step.
-
-    This is a sample sort. One call of `sorted` would block the loop, and merging sorted pages costs several
-    times as much."""
-    pages: deque[_Unsorted] = deque()
-    sample: list[int] = []
-    while (page := items.read(PAGE_RECORDS))[0]:
-        keys, records = (untracked(tuple(column)) for column in page)
-        revisions: Sequence[int] = Heads(records).column("mod_revision")
-        pages.append(_Unsorted(keys, records, revisions))
-        sample += revisions[len(pages) % _SAMPLE_STEP :: _SAMPLE_STEP]
-        yield
-    bounds = sorted(sample)[::_SAMPLES_PER_PILE]
-    piles: list[_Pile] = [untracked([]) for _ in range(len(bounds) + 1)]
-    while pages:
-        keys, records, revisions = pages.popleft()
-        for key, data, revision in zip(keys, records, revisions, strict=True):
-            piles[bisect_left(bounds, revision)] += key, data
-        yield
-    return deque(piles)
-
-
-def _sorted_batches(pile: _Pile) -> Iterator[_Batch]:
-    """Sorts a pile by revision, and cuts it into batches. A revision may span batches, but never piles."""
-    keys, records = pile[::2], pile[1::2]
-    heads = Heads(records)
-    revisions = heads.column("mod_revision").tolist()
-    order = sorted(range(len(keys)), key=revisions.__getitem__)
-    revisions.sort()
-    keys, records = [keys[at] for at in order], [records[at] for at in order]
-    has_references = not heads.are_plain and any(map(record.is_reference, records))
-    starts = list(accumulate(map(record.value_length if has_references else len, records), initial=0))
-    begin = 0
-    while begin < len(keys):
-        end = min(bisect_left(starts, starts[begin] + BATCH_BYTES), begin + PAGE_RECORDS)
-        first_sub = begin - bisect_left(revisions, revisions[begin])
-        yield _Batch(
-            untracked(tuple(keys[begin:end])), untracked(tuple(records[begin:end])), first_sub, has_references
-        )
-        begin = end
-
-
-def _measurable(batch: _Batch) -> list[record.Record]:
+def _measurable(batch: Batch) -> list[record.Record]:
     """Returns the records with zeros in place of cold values. Raises ValueNotInline for a large one."""
     records = list(map(blank, batch.records))
     for key, data in zip(batch.keys, records, strict=True):
@@ -328,7 +253,7 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
 
 def _revision_of(position: bytes) -> int:
     revision: int
-    revision, _separator, _sub = _REVISION.unpack_from(position)
+    revision, _separator, _sub = POSITION.unpack_from(position)
     return revision
 
 
@@ -344,7 +269,7 @@ def _newest_records(
     for position, value in database.items(b"key"):
         revision = max(revision, _revision_of(position))
         item = KeyValue.FromString(value)
-        if position[_REVISION.size :] == _TOMBSTONE:
+        if position[POSITION.size :] == _TOMBSTONE:
             records.pop(item.key, None)
         elif item.key:  # `etcdutl snapshot restore --bump-revision` leaves an empty record
             lease = unsigned(item.lease) if unsigned(item.lease) in leases else 0

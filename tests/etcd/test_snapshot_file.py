@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.errors import ConfigError
-from raftkv.etcd import bbolt, encoding, snapshot_file
+from raftkv.etcd import bbolt, encoding, revision_order, snapshot_file
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import key_value
 from raftkv.etcd.snapshot_file import SnapshotFile
@@ -94,10 +94,11 @@ def test_database_round_trips(buckets):
         assert list(reader.items(name)) == sorted(pairs.items())
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("seed", range(5))
 def test_keys_are_numbered_by_revision_across_piles_and_batches(seed, monkeypatch):
     for name, size in {"PAGE_RECORDS": 7, "_SAMPLE_STEP": 3, "_SAMPLES_PER_PILE": 4}.items():
-        monkeypatch.setattr(snapshot_file, name, size)
+        monkeypatch.setattr(revision_order, name, size)
     rng = random.Random(seed)
 
     def puts():
@@ -117,6 +118,17 @@ def test_keys_are_numbered_by_revision_across_piles_and_batches(seed, monkeypatc
     expected = [(position(item.mod_revision), key_value(item).SerializeToString()) for item in items]
     expected.append((position(machine.revision) + b"t", pb.KeyValue(key=b"gone").SerializeToString()))
     assert list(bbolt.Reader(saved(machine)).items(b"key")) == expected
+
+
+def test_equal_states_give_equal_files_whatever_the_layout_of_their_blocks():
+    machine = machine_of(Put(b"%d" % number, b"") for number in random.Random(1).sample(range(5000), 5000))
+    keys, records, _ = machine.items.read(b"", None, 5000)
+    before = saved(machine)
+
+    machine.items.clear()
+    machine.items.extend(keys, records)
+
+    assert saved(machine) == before
 
 
 numbers = st.integers(0, 62).flatmap(lambda bits: st.sampled_from([1 << bits, (2 << bits) - 1]))
