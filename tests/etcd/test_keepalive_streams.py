@@ -10,6 +10,7 @@ from h2.events import DataReceived, TrailersReceived
 from raftkv.config.limits import Limits
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.api import etcd_api
+from raftkv.etcd.encoding import keep_alive_response
 from raftkv.etcd.methods import KEEP_ALIVE
 from raftkv.kv.operations import GrantLease
 from raftkv.levels import WITH_LOGGED_LEASES
@@ -108,3 +109,10 @@ async def test_a_malformed_request_ends_the_stream_after_the_earlier_responses(c
     assert renewed((await client.event(DataReceived, stream)).data) == [(1, 100)]
     await client.send(stream, grpc.framed(b"\xff"))
     assert dict((await client.event(TrailersReceived, stream)).headers)["grpc-status"] == "3"
+
+
+@pytest.mark.parametrize("lease", [0, 1, (1 << 63) - 1, -1, -(1 << 63)])
+@pytest.mark.parametrize("ttl_s", [0, 9_000_000_000])
+def test_a_response_is_encoded_as_protobuf_would(lease, ttl_s):
+    expected = pb.LeaseKeepAliveResponse(ID=lease, TTL=ttl_s).SerializeToString()
+    assert keep_alive_response(b"", lease % (1 << 64), ttl_s) == expected
