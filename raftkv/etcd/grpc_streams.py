@@ -49,6 +49,8 @@ RENEWALS_MAX: Final = 4_000  # of one stream at once; decoding and encoding them
 
 
 class StreamingCalls:
+    """Serves each stream in a task. The coroutine of a method returns the status that ends its stream."""
+
     def __init__(self, calls: UnaryCalls, pipeline: Pipeline) -> None:
         self._calls = calls
         self._metrics = calls.metrics
@@ -61,7 +63,7 @@ class StreamingCalls:
             return
         self._metrics.start(stream.path, stream.headers)
         serve = {WATCH: self._watch, OBSERVE: self._observe}.get(stream.path, self._keep_alive)
-        status = CANCELLED
+        status = CANCELLED  # is counted if the client leaves, or the task is cancelled
         try:
             status = await serve(stream)
         except RaftkvError as error:
@@ -72,7 +74,7 @@ class StreamingCalls:
             self._metrics.handled[stream.path, status.code] += 1
         send_status(stream, status)
 
-    async def _read_while_led(self, stream: Stream) -> bytes:
+    async def _read_requiring_leader(self, stream: Stream) -> bytes:
         """Like `Stream.read`, but raises NoLeader when the leader is lost, even if the client is silent."""
         while True:
             self._calls.check_leader()
@@ -94,7 +96,7 @@ class StreamingCalls:
         """Renews the leases that arrive together in one batch. One request of each batch goes through the
         pipeline, which authenticates the caller and measures the call."""
         needs_leader = wants_leader(stream.headers.get("hasleader"))
-        read = partial(self._read_while_led, stream) if needs_leader else stream.read
+        read = partial(self._read_requiring_leader, stream) if needs_leader else stream.read
         async for batch in _message_batches(stream, read):
             while batch:
                 request, response = await self._exchange(stream, batch.pop(0))
@@ -116,7 +118,7 @@ class StreamingCalls:
         return request, OK
 
     async def _watch(self, stream: Stream) -> Status:
-        """Requests are read while responses are sent, so a task reads them."""
+        """Sends the responses of a watch stream, while a second task reads its requests."""
         request, status = await self._open(stream)
         if status is not OK:
             return status
@@ -141,19 +143,7 @@ class StreamingCalls:
             reserve_slots=reserve_slots,
             wants_leader=needs_leader,
         )
-
-        async def listen() -> None:
-            """Reads requests. A client that half-closes the stream still gets events until it disconnects."""
-            try:
-                async for message in _messages(stream):
-                    watching.handle(_decode(WatchRequest, message))
-                    await watching.wait_for_room()
-            except RaftkvError as error:
-                watching.end(error)
-            except StreamEnded:
-                return  # the responding task is cancelled
-
-        listening = self._pipeline.spawn(listen())
+        listening = self._pipeline.spawn(_read_requests(watching, stream))
         try:
             await _send_responses(watching, stream)
         finally:
@@ -161,6 +151,7 @@ class StreamingCalls:
         return OK
 
     async def _observe(self, stream: Stream) -> Status:
+        """Only its responses are a stream. They begin once the client has finished its one request."""
         payload = b""
         async for message in _messages(stream):
             payload = message
@@ -173,6 +164,18 @@ class StreamingCalls:
         async for response in leaders:
             await stream.write(grpc.framed(response.SerializeToString()))
         return OK
+
+
+async def _read_requests(watching: WatchStream, stream: Stream) -> None:
+    """A client that half-closes the stream still gets events until it disconnects."""
+    try:
+        async for message in _messages(stream):
+            watching.handle(_decode(WatchRequest, message))
+            await watching.wait_for_room()
+    except RaftkvError as error:
+        watching.end(error)
+    except StreamEnded:
+        return  # the responding task is cancelled
 
 
 async def _send_responses(watching: WatchStream, stream: Stream) -> None:

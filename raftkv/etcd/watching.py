@@ -3,6 +3,12 @@
 Requests create and cancel watches. Each watch is a watcher of `service/watches.py`, which decides when it
 takes events and when it reports progress. All responses pass through one queue, so progress never overtakes
 an event. While that queue is full, the watches take nothing and keep only their positions.
+
+A watch's **position** is the revision up to which all of its events are queued or sent.
+
+etcd's clients treat two kinds of failure differently. A watch that is cancelled is over for good. If the
+whole stream ends with UNAVAILABLE, they open another and resume their watches. So a watch is cancelled only
+if trying again can't help, or if it is rejected when it is created.
 """
 
 from __future__ import annotations
@@ -10,12 +16,12 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import islice
 from typing import Final
 
+from raftkv.access.caller import Caller
 from raftkv.access.guard import Superseded
 from raftkv.errors import (
     Compacted,
@@ -60,12 +66,13 @@ _IS_FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """Which events a watch wants. Events of the revision `compacted` have no `prev_kv`, because etcd has
-    dropped the previous values by then."""
+    """Which events a watch wants, and how they are encoded. It implements `service.feeds.Form`."""
 
-    previous: bool
+    previous: bool  # Events include the previous value, as `prev_kv`.
     puts: bool
     deletes: bool
+    # The compacted revision if the watch starts there, or else 0. Its events have no `prev_kv`, because
+    # etcd has dropped the previous values by then.
     compacted: int = 0
 
     def encode(self, changes: Sequence[Change]) -> bytes:
@@ -97,15 +104,15 @@ class Watch:
         "start_revision",
     )
 
-    feed: Feed
+    feed: Feed  # set when the watch starts: see `_State`
 
     def __init__(self, stream: WatchStream, id: int, position: int, message: WatchCreateRequest) -> None:
         self.id = id
-        self.id_field = WatchResponse(watch_id=id).SerializeToString()
+        self.id_field = WatchResponse(watch_id=id).SerializeToString()  # encoded once, for all its responses
         self.position = position
         self.start_revision = message.start_revision
-        self.progress_notify = message.progress_notify
-        self.fragment = message.fragment
+        self.progress_notify = message.progress_notify  # It is told the revision while it has no events.
+        self.fragment = message.fragment  # A large response may be split into several messages.
         self._stream = stream
 
     def take(self, *, last: bool) -> Taken:
@@ -127,6 +134,24 @@ class _State(Enum):
     NEW = auto()  # Its watches don't start yet, because only `responses` would end them.
     RESPONDING = auto()  # `responses` runs, and each watch has a feed.
     CLOSED = auto()  # `responses` has ended, and with it all watches.
+
+
+class _Ticker:
+    """Sets an event every `RECHECK_S`. A timeout for each wait would cost more than sending a response."""
+
+    def __init__(self, event: asyncio.Event) -> None:
+        self._event = event
+        self._schedule()
+
+    def stop(self) -> None:
+        self._timer.cancel()
+
+    def _schedule(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(RECHECK_S, self._tick)
+
+    def _tick(self) -> None:
+        self._schedule()
+        self._event.set()
 
 
 class WatchStream:
@@ -157,7 +182,7 @@ class WatchStream:
         # Encoded responses, and their events. They are joined only when sent, since watches share events.
         self._queue: deque[tuple[bytes, Piece]] = deque()
         self._queued_bytes = 0  # of the events in the queue
-        self._blocked: dict[Watch, None] = {}  # by the full queue
+        self._blocked: dict[Watch, None] = {}  # the watches that found the queue full, in that order
         self._drained = asyncio.Event()  # wakes `wait_for_room`
         self._woken = asyncio.Event()  # wakes `responses`
         self._progress_requested = False  # until all watches have caught up
@@ -170,7 +195,7 @@ class WatchStream:
             case "create_request":
                 self._create(message.create_request)
             case "cancel_request":
-                self._cancel(message.cancel_request.watch_id)
+                self._cancel_on_request(message.cancel_request.watch_id)
             case "progress_request":
                 self._progress_requested = True
                 self._woken.set()
@@ -189,31 +214,27 @@ class WatchStream:
 
     def _create(self, message: WatchCreateRequest) -> None:
         service = self._service
-        created = WatchResponse(header=header(service), created=True)
         try:
             keys = self._admit(message)
         except Superseded as error:  # cancelling the watch would be final
             self.end(error)
             return
         except RaftkvError as error:
-            created.canceled = True
-            created.cancel_reason = grpc_status(error.code, str(error)).message
-            created.watch_id = ALL_WATCHES
-            self._send(created)
+            self._send_rejection(error)
             return
         service.make_history_last()
-        created.watch_id = message.watch_id or self._free_id()
-        self._send(created)
         machine = service.machine
         start = message.start_revision
-        watch = Watch(self, created.watch_id, self._first_position(start), message)
+        watch = Watch(self, message.watch_id or self._free_id(), self._first_position(start), message)
+        self._send(WatchResponse(header=header(service), watch_id=watch.id, created=True))
         if not machine.history.has(watch.position):
             self._send_compacted(watch)
             return
+        filters = message.filters[:]  # A list is faster to search than protobuf's container.
         form = Form(
             previous=message.prev_kv,
-            puts=WatchCreateRequest.NOPUT not in message.filters,
-            deletes=WatchCreateRequest.NODELETE not in message.filters,
+            puts=WatchCreateRequest.NOPUT not in filters,
+            deletes=WatchCreateRequest.NODELETE not in filters,
             compacted=start if start == compacted(machine) else 0,
         )
         self._watches[watch.id] = watch
@@ -257,7 +278,7 @@ class WatchStream:
         self._next_id += 1
         return self._next_id - 1
 
-    def _cancel(self, watch_id: int) -> None:
+    def _cancel_on_request(self, watch_id: int) -> None:
         watch = self._watches.get(watch_id)
         if watch is not None:
             self._leave(watch)
@@ -294,6 +315,7 @@ class WatchStream:
         return Taken.CAUGHT_UP if watch.feed.is_caught_up(batch.position) else Taken.MORE
 
     def cancel(self, watch: Watch, error: RaftkvError) -> None:
+        """Ends one watch for good, and tells the client why."""
         self._leave(watch)
         at = header(self._service)
         self._send(WatchResponse(header=at, watch_id=watch.id, canceled=True, cancel_reason=str(error)))
@@ -303,7 +325,8 @@ class WatchStream:
             self._send(WatchResponse(header=header(self._service, revision), watch_id=watch_id))
 
     def fail(self, error: RaftkvError) -> None:
-        # etcd's Go client gives up on "no leader", and resumes the watch after any other UNAVAILABLE.
+        """Ends the stream because this node can't keep its watches up to date. etcd's Go client gives up on
+        "no leader", so only a client that has asked for a leader gets the error itself."""
         self.end(error if self._wants_leader else Refused(STALE_MEMBER))
 
     async def responses(self) -> AsyncGenerator[bytes, None]:
@@ -314,16 +337,7 @@ class WatchStream:
         longer valid."""
         self._state = _State.RESPONDING
         unstarted, self._unstarted = self._unstarted, {}
-        loop = asyncio.get_running_loop()
-        timer: asyncio.TimerHandle
-
-        def recheck() -> None:
-            """A timeout for each wait would cost more than sending a response."""
-            nonlocal timer
-            timer = loop.call_later(RECHECK_S, recheck)
-            self._woken.set()
-
-        timer = loop.call_later(RECHECK_S, recheck)
+        ticker = _Ticker(self._woken)
         try:
             for watch, (keys, form) in unstarted.items():
                 self._start(watch, keys, form)
@@ -331,7 +345,7 @@ class WatchStream:
                 self._woken.clear()
                 self._recheck_token()
                 while self._queue:
-                    response, events = self._queue[0]
+                    response, events = self._queue[0]  # It counts as queued until it is sent.
                     yield response + events
                     self._recheck_token()
                     self._queue.popleft()
@@ -349,20 +363,18 @@ class WatchStream:
                 await self._woken.wait()
         except Superseded as error:
             # After UNAVAILABLE, clients sign in again and resume. After UNAUTHENTICATED, they give up.
-            with suppress(Forbidden):
-                for watch in self._watches.values():
-                    error.successor.check_between("read", *watch.feed.ranges[0])
+            if self._may_watch_all(error.successor):
                 raise Refused(CREDENTIALS_CHANGED) from error
             raise
         finally:
-            timer.cancel()
+            ticker.stop()
             self._state = _State.CLOSED
             for watch in list(self._watches.values()):
                 self._leave(watch)
 
     @property
     def has_more(self) -> bool:
-        """Whether another response follows at once the one that `responses` has just yielded."""
+        """Whether `responses` has another response ready, after the one that it has just yielded."""
         return len(self._queue) > 1
 
     def _send(self, response: WatchResponse) -> None:
@@ -381,6 +393,18 @@ class WatchStream:
         self._queue.append((response, events))
         self._queued_bytes += len(events)
         self._woken.set()
+
+    def _send_rejection(self, error: RaftkvError) -> None:
+        """etcd reports a rejected watch as one that was created and cancelled at once."""
+        self._send(
+            WatchResponse(
+                header=header(self._service),
+                watch_id=ALL_WATCHES,
+                created=True,
+                canceled=True,
+                cancel_reason=grpc_status(error.code, str(error)).message,
+            )
+        )
 
     def _send_compacted(self, watch: Watch) -> None:
         """`compact_revision` is the first revision that a watch can start from. For a watch inside the gap
@@ -416,6 +440,15 @@ class WatchStream:
             self._progress_requested = False
             if all(revision >= each.start_revision for each in watches):
                 self.send_progress(ALL_WATCHES, revision)
+
+    def _may_watch_all(self, caller: Caller) -> bool:
+        try:
+            for watch in self._watches.values():
+                for start, end in watch.feed.ranges:
+                    caller.check_between("read", start, end)
+        except Forbidden:
+            return False
+        return True
 
     def _has_caught_up(self) -> bool:
         return all(watch in watch.feed.waiting for watch in self._watches.values())
