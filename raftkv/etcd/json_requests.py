@@ -88,8 +88,8 @@ def _fields(message: Any, members: Any, depth: int) -> dict[str, Any]:
     if depth > DEPTH_MAX:
         raise RecursionError(f"messages are nested more than {DEPTH_MAX} deep")
     known = _fields_by_name(message)
-    groups: dict[str, tuple[str, Any]] = {}
-    names: set[str] = set()
+    groups: dict[str, tuple[str, Any]] = {}  # the name and the value of the field that each group has
+    names: set[str] = set()  # as the client has spelled them so far
     for name, value in members:
         field = known.get(name)
         if field is None or value is None:
@@ -99,8 +99,10 @@ def _fields(message: Any, members: Any, depth: int) -> dict[str, Any]:
         except ValueError as error:
             raise ValueError(f"{name}: {error}") from None
         earlier = groups.get(field.group, argument)
-        # Of a field's two spellings, such as `prevKv` and `prev_kv`, the later one counts.
-        if earlier != argument and (name in names or field.group != field.name):
+        is_in_oneof = field.group != field.name
+        # Two different values are accepted only under a field's two spellings, such as `prevKv` and
+        # `prev_kv`. Then the later one counts.
+        if earlier != argument and (name in names or is_in_oneof):
             raise ValueError(f"{name}: contradicts an earlier member of the object")
         groups[field.group] = argument
         names.add(name)
@@ -155,25 +157,31 @@ def _base64(value: Any) -> bytes:
     """Takes either alphabet, with any padding. The error doesn't quote the value, which may be a secret."""
     text = _string(value).replace("\r", "").replace("\n", "")
     text = text.rstrip("\0") or text  # C programs may send a string's terminator.
-    # A shell turns the line breaks of `base64` into spaces. Between shorter words, spaces mean plain text.
-    lines = text.split()
-    digits = "".join(lines).rstrip("=")
-    if "+" not in digits and "/" not in digits:
-        digits = digits.replace("-", "+").replace("_", "/")
-    if (digits or not text) and all(len(line) >= WRAPPED_LINE_MIN for line in lines[:-1]):
+    for decode_text in (_tidy_base64, _untidy_base64):
         with suppress(ValueError):
-            return binascii.a2b_base64(digits + "=" * (-len(digits) % 4), strict_mode=True)
-    with suppress(ValueError):
-        return _untidy_base64(text)
+            return decode_text(text)
     raise ValueError("must be encoded in base64")
+
+
+def _tidy_base64(text: str) -> bytes:
+    """Decodes base64 in one alphabet. It may have spaces where a shell has replaced the line breaks of the
+    `base64` command."""
+    lines = text.split()
+    if any(len(line) < WRAPPED_LINE_MIN for line in lines[:-1]):
+        raise ValueError("these are words, and not wrapped lines")
+    digits = "".join(lines).rstrip("=")
+    if text and not digits:
+        raise ValueError("this is only blanks and padding")
+    if "+" not in digits and "/" not in digits:
+        digits = _standard_alphabet(digits)
+    return binascii.a2b_base64(_padded(digits), strict_mode=True)
 
 
 def _untidy_base64(text: str) -> bytes:
     """Decodes base64 that has quotes, blanks or both alphabets. Plain text such as `some text` has that form
     too, so this takes evidence of an encoder: exact padding, or a result that is itself text."""
-    tidy = "".join(text.split()).strip(_SURROUNDINGS).replace("-", "+").replace("_", "/")
-    digits = tidy.rstrip("=")
-    padded = digits + "=" * (-len(digits) % 4)
+    tidy = _standard_alphabet("".join(text.split()).strip(_SURROUNDINGS))
+    padded = _padded(tidy.rstrip("="))
     decoded = binascii.a2b_base64(padded, strict_mode=True)
     if not decoded or binascii.b2a_base64(decoded, newline=False).decode() != padded:
         raise ValueError("no encoder writes this")
@@ -181,6 +189,15 @@ def _untidy_base64(text: str) -> bytes:
     if not has_exact_padding and not _is_text(decoded):
         raise ValueError("this may be plain text")
     return decoded
+
+
+def _standard_alphabet(text: str) -> str:
+    """Replaces the two characters in which the URL-safe alphabet differs."""
+    return text.replace("-", "+").replace("_", "/")
+
+
+def _padded(digits: str) -> str:
+    return digits + "=" * (-len(digits) % 4)
 
 
 def _is_text(decoded: bytes) -> bool:
