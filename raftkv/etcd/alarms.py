@@ -35,7 +35,7 @@ class Alarms:
     """The leader keeps the alarms that clients raise in memory, and lists them with its own."""
 
     def __init__(self) -> None:
-        self._raised: dict[Alarm, None] = {}
+        self._raised: dict[Alarm, None] = {}  # by clients, in the order in which they were raised
 
     async def alarm(self, request: Request, message: pb.AlarmRequest) -> pb.AlarmResponse:
         """Any caller may list alarms, which `etcdctl endpoint health` does. Changes need an operator."""
@@ -45,13 +45,13 @@ class Alarms:
         await leader_read(request)
         if message.action == pb.AlarmRequest.GET:
             reported = [alarm for alarm in self._all(service) if message.alarm in (pb.NONE, alarm.kind)]
+        elif message.action == pb.AlarmRequest.ACTIVATE:
+            _audit(request)
+            self._raised[named] = None
+            reported = [named]
         else:
             _audit(request)
-            if message.action == pb.AlarmRequest.ACTIVATE:
-                self._raised[named] = None
-                reported = [named]
-            else:
-                reported = self._clear(service, named)
+            reported = self._clear(service, named)
         alarms = [pb.AlarmMember(memberID=member, alarm=kind) for member, kind in reported]
         return pb.AlarmResponse(header=header(service), alarms=alarms)
 
@@ -68,7 +68,7 @@ class Alarms:
 
 
 def _audit(request: Request) -> None:
-    """The pipeline does not, because the method is open to every caller."""
+    """Audits a change of alarms. The pipeline does not audit this method, since every caller may use it."""
     audit, revision = request.admission.audit, request.service.machine.revision
     audit.check()
     audit.done(request.caller.who, request.what, status=200, revision=revision, request_id=request.request_id)

@@ -25,6 +25,7 @@ from raftkv.etcd import errors
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header
 from raftkv.etcd.errors import Refused
+from raftkv.etcd.ranges import NO_END, is_empty
 from raftkv.etcd.stored_auth import PERMISSION_TYPES, role_permissions
 from raftkv.kv.operations import users
 from raftkv.kv.tokens import PERMISSIONS_MAX, ROLES_MAX, ROOT, TOKENS_MAX, Permission, User
@@ -61,8 +62,8 @@ async def authenticate(request: Request, message: pb.AuthenticateRequest) -> pb.
 
 
 async def _sign_in_as_token(request: Request, message: pb.AuthenticateRequest) -> str | None:
-    """Needs no leader if this node knows the token."""
-    if request.admission.guard is None:
+    """Returns the token whose id and secret were sent, or None. Needs no leader if this node knows it."""
+    if request.admission.guard is None:  # This node may not have applied `auth enable` yet.
         await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
     guard = request.admission.guard
     if guard is None:
@@ -76,6 +77,7 @@ async def _sign_in_as_token(request: Request, message: pb.AuthenticateRequest) -
 
 
 async def _sign_in_as_user(request: Request, message: pb.AuthenticateRequest) -> str | None:
+    """Returns a token for the user, or None if the name or the password is wrong."""
     await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
     guard = request.admission.guard
     if guard is None:
@@ -94,7 +96,10 @@ async def _sign_in_as_user(request: Request, message: pb.AuthenticateRequest) ->
         command = users.CompletePassword(anonymous=False, source=source)
         await request.service.write(command, deadline=request.deadline, owner=NODE_OWNER, forward=True)
         user = guard.user(message.name)
-    if user is None or (lasting := await guard.hasher.sign_in(user, message.password, caller)) is None:
+        if user is None:  # deleted meanwhile
+            return None
+    lasting = await guard.hasher.sign_in(user, message.password, caller)
+    if lasting is None:
         return None
     if request.service.leadership.level < WITH_EXPIRING_SIGN_INS:  # older members would reject the token
         return lasting
@@ -212,7 +217,7 @@ async def grant_permission(
     if not message.HasField("perm"):
         raise Refused(errors.PERMISSION_NOT_GIVEN)
     key, range_end, kind = message.perm.key, message.perm.range_end, message.perm.permType
-    if not key or kind not in PERMISSION_TYPES or (range_end not in (b"", b"\0") and range_end <= key):
+    if not key or kind not in PERMISSION_TYPES or is_empty(key, range_end):
         raise Refused(errors.INVALID_AUTH_MANAGEMENT)
     check_key(key, "perm.key", request.limits)
     check_key(range_end or key, "perm.range_end", request.limits)
@@ -237,7 +242,7 @@ async def get_role(request: Request, message: pb.AuthRoleGetRequest) -> pb.AuthR
         request.caller.check_cluster()
     if role is None:
         raise Refused(errors.ROLE_NOT_FOUND)
-    all_keys = pb.Permission(permType=pb.Permission.READWRITE, range_end=b"\0")
+    all_keys = pb.Permission(permType=pb.Permission.READWRITE, range_end=NO_END)
     permissions = [all_keys] if role.name == ROOT else role_permissions(role)
     return pb.AuthRoleGetResponse(header=header(request.service), perm=permissions)
 

@@ -17,7 +17,7 @@ from raftkv.model import Item
 from raftkv.service.kv_service import KVService
 from raftkv.wire.parsing import quoted
 
-Placeholders = tuple[tuple[str, str], ...]
+Placeholders = tuple[tuple[str, str], ...]  # pairs of a member's name and that of its former placeholder
 
 
 def header(service: KVService, revision: int | None = None) -> ResponseHeader:
@@ -44,7 +44,8 @@ def member_id(service: KVService, name: str) -> int:
 
 @lru_cache
 def _member_id(cluster: str, name: str, placeholders: Placeholders) -> int:
-    """A member keeps the id that it had as a placeholder."""
+    """etcd's API adds a member by its address, and returns its ID before its name is known. Until then the
+    member has a placeholder for a name, and its ID is always derived from that."""
     return _number(f"{cluster}/{dict(placeholders).get(name, name)}")
 
 
@@ -101,9 +102,11 @@ def check_readable(machine: Machine, revision: int) -> None:
 
 
 def compacted(machine: Machine) -> int:
-    """Returns the revision of the last compaction, or 0 if there was none. Its own changes can still be
-    watched, but nothing before it can be read, so it is the one after our floor. The current revision can
-    always be read, even if its changes did not fit into the history."""
+    """Returns what etcd calls the compacted revision, or 0 if the history is complete.
+
+    In etcd, the changes of that revision can still be watched. Our history has only the changes after its
+    floor, so the compacted revision is the one after the floor. It never exceeds the current revision, which
+    can be read even if its changes did not fit into the history."""
     history = machine.history
     return 0 if history.is_whole else min(history.floor + 1, machine.revision)
 

@@ -13,9 +13,10 @@ from raftkv.kv.record import Key
 
 
 def refuse_duplicates(branch: Sequence[RequestOp], steps: tuple[Step, ...]) -> None:
-    """Raises Refused if the branch breaks the rule. `steps` are its translation, which is much faster to
-    read. They settle the most common long branch, which only puts different keys."""
-    if len({step.key for step in steps if isinstance(step, Put)}) < len(steps):
+    """Raises Refused if the branch breaks the rule. `steps` are the branch as our operations."""
+    # Most long branches only put different keys. That is much faster to see in `steps` than in the message.
+    put_keys = {step.key for step in steps if isinstance(step, Put)}
+    if len(put_keys) < len(steps):
         _branch_writes(branch)
 
 
@@ -34,7 +35,9 @@ class _Written:
         if end is not None and start < end:
             first, last = bisect_left(self.deleted, start), bisect_right(self.deleted, end)
             # The bounds in between are covered now. One that falls into an existing range merges with it.
-            self.deleted[first:last] = ([] if first % 2 else [start]) + ([] if last % 2 else [end])
+            opening = [] if first % 2 else [start]
+            closing = [] if last % 2 else [end]
+            self.deleted[first:last] = opening + closing
 
     def add_put(self, key: Key) -> None:
         if key in self.puts or bisect_right(self.deleted, key) % 2:

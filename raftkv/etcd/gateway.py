@@ -1,5 +1,9 @@
-"""The endpoints of etcd's methods: JSON below `/v3`, as in etcd's gateway, and protobuf under gRPC's paths.
-`grpc.py` calls the latter, and a follower can relay such a call to the leader over HTTP/1.1.
+"""The HTTP endpoints of etcd's methods. A method has up to two kinds:
+
+- JSON below `/v3`, as in etcd's gateway. The request is converted to a protobuf message, served like any
+  other call, and its response is converted back. A stream of responses has one JSON object on each line.
+- Protobuf under the method's gRPC path. `grpc.py` sends its calls there, and so does a follower that relays a
+  call to the leader over HTTP/1.1.
 
 In JSON, 64-bit integers are strings, bytes are base64, and fields with default values are omitted.
 """
@@ -40,7 +44,8 @@ from raftkv.wire.responses import JSON, Response, encode_json, json_response
 
 VERSIONS: Final = ("/v3", "/v3beta", "/v3alpha")
 ANONYMOUS_BODY_BYTES_MAX: Final = 4 << 10  # the body limit without a token
-# Braces and commas per operation of a transaction; a `RangeRequest` has the most.
+# The cost of parsing JSON depends on its number of parts, which are counted as opening braces, opening
+# brackets and commas. Among the operations of a transaction, a `RangeRequest` has the most.
 PARTS_PER_OPERATION: Final = 16
 SECONDS_PER_PART: Final = 3e-6  # to parse it
 INLINE_PARTS_MAX: Final = 4_000  # a body with more is parsed in a thread
@@ -86,7 +91,7 @@ def _route(path: str, produces: str, method: Method | None = None) -> Route:
         effect="read" if method is None else method.effect,
         responses={},
         parameters=(TIMEOUT,),
-        headers=("Idempotency-Key",) if method is not None and method.takes_key else (),
+        headers=("Idempotency-Key",) if method is not None and method.takes_idempotency_key else (),
         produces=(produces,),
         access="operations" if method is None else method.access,
     )
@@ -149,7 +154,7 @@ async def _read_json(request: Request, kind: type[Message], count_max: int = 1) 
     """Returns the first requests in the body. Its Content-Type is ignored, since clients send all kinds."""
     body = await request_body(request)
     decode = partial(json_requests.decode, body, kind, count_max)
-    # Parsing costs by the part, not by the byte. This is an upper bound that needs no parsing.
+    # This also counts the characters inside of strings, so it is an upper bound.
     parts = sum(map(body.count, (b"{", b"[", b",")))
     if parts <= INLINE_PARTS_MAX:
         return decode()

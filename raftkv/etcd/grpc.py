@@ -42,7 +42,7 @@ STREAMED_BYTES_MAX: Final = 16 << 10  # of a message in a stream of requests: tw
 TIMEOUT_S_MIN: Final = 0.001  # A relayed call has its timeout in whole milliseconds.
 OK: Final = Status(Code.OK, "")
 CANCELLED: Final = Status(Code.CANCELLED, "")
-CONTENT: Final = GRPC_HEADERS[1:]
+CONTENT: Final = GRPC_HEADERS[1:]  # a response's headers without its HTTP status
 _CODE_OK: Final = Code.OK  # looking up a member of an enum is slow
 
 
@@ -196,7 +196,7 @@ class UnaryCalls:
         self.end(stream, status)
 
     def request(self, endpoint: Endpoint, call: Call, message: bytes, began: float) -> Request:
-        """Raises BadRequest if the token is malformed."""
+        """Returns the pipeline's request for one message. Raises BadRequest if the token is malformed."""
         pipeline, received = self._pipeline, call.stream.received
         limits, target = pipeline.limits, received.path
         timeout_s = float(limits.timeout_seconds)
@@ -204,7 +204,7 @@ class UnaryCalls:
             due = monotonic() + timeout_s
         else:  # The client's own deadline includes the transfer of its message.
             timeout_s = grpc.timeout_s(received.timeout)
-            if timeout_s < TIMEOUT_S_MIN:
+            if timeout_s < TIMEOUT_S_MIN:  # Interpreted, `min` and `max` would cost two calls.
                 timeout_s = TIMEOUT_S_MIN
             elif timeout_s > limits.timeout_seconds_max:
                 timeout_s = float(limits.timeout_seconds_max)
@@ -225,26 +225,32 @@ class UnaryCalls:
         )
 
     def _head(self, metadata: Mapping[str, str]) -> Head:
-        """Returns the metadata that the pipeline reads. etcd's clients send their token as `token`."""
+        """Returns the metadata that the pipeline reads. etcd's clients send their token as `token`.
+
+        Calls with the same token share a cached head, unless they are traced: each trace has its own ids."""
         token = metadata.get("token") or metadata.get("authorization")
         authorization = None if token is None else as_bearer(token)
         traced = "traceparent" in metadata
         head = None if traced else self._heads.get(authorization)
         if head is not None:
             return head
-        if authorization is not None and not authorization.isprintable():
-            raise BadRequest("the token must not contain control characters")
-        fields = {name: metadata.get(name) for name in ("traceparent", "tracestate") if traced}
-        fields |= {"content-type": MESSAGE, "authorization": authorization}
-        headers = collect_headers(
-            (name.encode(), value.encode("latin-1")) for name, value in fields.items() if value is not None
-        )
-        head = Head(headers, 0, PERSISTENT, None, self._pipeline.limits)
+        head = self._new_head(authorization, metadata)
         if not traced and len(authorization or "") <= TOKEN_BYTES_MAX:
             if len(self._heads) >= HEADS_MAX:
                 self._heads.clear()
             self._heads[authorization] = head
         return head
+
+    def _new_head(self, authorization: str | None, metadata: Mapping[str, str]) -> Head:
+        if authorization is not None and not authorization.isprintable():
+            raise BadRequest("the token must not contain control characters")
+        fields = {"content-type": MESSAGE, "authorization": authorization}
+        if "traceparent" in metadata:
+            fields |= {name: metadata.get(name) for name in ("traceparent", "tracestate")}
+        headers = collect_headers(
+            (name.encode(), value.encode("latin-1")) for name, value in fields.items() if value is not None
+        )
+        return Head(headers, 0, PERSISTENT, None, self._pipeline.limits)
 
 
 def encoding_of(stream: Stream) -> str:

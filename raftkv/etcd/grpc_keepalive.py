@@ -32,6 +32,7 @@ class _KeepAliveCall(Call):
         self._is_renewing = False  # Further requests stay unread meanwhile, so responses keep their order.
 
     def advance(self) -> None:
+        """Takes the next step. It runs whenever something arrives on the stream, and after a response."""
         stream = self._lazy
         if stream.lost:
             self._end(CANCELLED)

@@ -1,4 +1,11 @@
-"""Gets, puts and deletes, and compaction."""
+"""Gets, puts and deletes, and compaction.
+
+Each `plan_` function serves the common form of its request without a task (`api/pipeline.py`). For any other
+form it returns None, and the method's coroutine takes over: see `methods.Method`.
+
+With `ignore_value` or `ignore_lease`, etcd's put **keeps** the key's value or lease. The log has no such
+command. So the node reads the key, and writes a copy on the condition that the key has not changed since.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +78,9 @@ def single_key(message: pb.RangeRequest) -> Key | None:
     key = message.key
     # The key's field is a tag of one byte, a length and the key. A boolean field has two bytes.
     other_bytes = message.ByteSize() - 1 - len(varint(len(key))) - len(key)
-    return key if key and (not other_bytes or (other_bytes == 2 and message.serializable)) else None
+    if other_bytes == 2 and message.serializable:
+        other_bytes = 0
+    return key if key and other_bytes == 0 else None
 
 
 def _encode_get(request: Request, key: Key, stored: Record | None) -> Response:
@@ -104,8 +113,8 @@ async def put_keeping(request: Request, message: pb.PutRequest) -> bytes:
 
 
 async def write_keeping(request: Request, make: Callable[[Find], Command], *, size_bytes: int) -> Result:
-    """Writes the command that `make` returns. It copies the value or the lease of a key, on the condition
-    that the key has not changed since. If it has, the command is made again."""
+    """Writes a command with puts that keep a value or a lease. `make` builds it from the keys' current items,
+    and is called again whenever one of them has changed before the write."""
     service = request.service
     for attempt in range(ATTEMPTS_MAX):
         request.check_writable()
@@ -134,7 +143,8 @@ async def _make_with_values(request: Request, make: Callable[[Find], Command]) -
 
 
 def find_nothing(key: Key, with_value: bool) -> None:
-    """Gives a command that does not depend on the state, which is how a repeated request is recognized."""
+    """A `Find` for building a command that does not depend on the state. An idempotency key's fingerprint is
+    taken from that command, so that it is the same for a retry."""
 
 
 def put_command(message: pb.PutRequest, limits: Limits, find: Find) -> Put:
@@ -226,6 +236,7 @@ def delete_response(header: pb.ResponseHeader, result: Result) -> pb.DeleteRange
 
 
 def items_in(result: Result) -> int:
+    """Returns how many items the result's ranges have read, which is what encoding it costs."""
     if isinstance(result, TransactionDone):
         return sum(map(items_in, result.responses))
     return len(result.items) if isinstance(result, GotRange) else 0
@@ -240,11 +251,10 @@ async def compact(request: Request, message: pb.CompactionRequest) -> pb.Compact
     if message.revision == 0 and service.machine.history.is_whole:  # Nothing lies before it.
         return pb.CompactionResponse(header=header(service))
     if message.revision <= compacted(service.machine):
-        if (
-            service.machine.level >= WITH_LASTING_HISTORY
-            and 0 < message.revision <= service.machine.history.floor
-        ):
-            with suppress(Compacted):  # the log notes the attempt, for the alarm `history_cut`
+        is_below_floor = 0 < message.revision <= service.machine.history.floor
+        if is_below_floor and service.machine.level >= WITH_LASTING_HISTORY:
+            # The command will fail, but the state machine notes the attempt for the alarm `history_cut`.
+            with suppress(Compacted):
                 await write(request, Compact(message.revision - 1))
         raise Compacted(message.revision, oldest_revision=compacted(service.machine))
     await write(request, Compact(max(message.revision - 1, service.machine.history.floor)))

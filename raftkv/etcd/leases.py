@@ -19,7 +19,7 @@ from raftkv.kv.leases import LEASES_MAX
 from raftkv.wire.responses import Response
 
 TTL_NOT_FOUND: Final = -1  # the TTL of a lease that does not exist
-TTL_S_MAX: Final = 9_000_000_000
+TTL_S_MAX: Final = 9_000_000_000  # etcd's limit
 
 
 async def grant(request: Request, message: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
@@ -85,6 +85,7 @@ async def list_leases(request: Request, message: pb.LeaseLeasesRequest) -> pb.Le
     for at in range(0, len(visible), leases.PER_STEP):
         if at:
             await request.next_turn()
+        # Time passes between the steps, so only absolute times can be compared.
         now_ms = asyncio.get_running_loop().time() * 1000
         by_expiry += (
             (now_ms + (left_ms(lease.id) or 0), lease.id) for lease in visible[at : at + leases.PER_STEP]

@@ -1,6 +1,8 @@
 """etcd's `Lock` and `Election` services. `service/locks.py` does the waiting.
 
-The keys use the layout of etcd's own clients, so their locks, these and those of our API exclude each other.
+Each contender writes a key `NAME/LEASE`, with its lease ID in hex, and the oldest such key holds the lock. An
+election is a lock whose holder publishes a value. etcd's client libraries and raftkv's own API use the same
+keys, so a lock excludes its contenders however they ask for it.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ RELAYED_WAIT_S: Final = 86_400.0  # the request has no time limit, but a relayed
 
 
 async def lock(request: Request, message: pb.LockRequest) -> pb.LockResponse:
-    acquired = await _acquire(request, message.name, message.lease, None)
+    acquired = await _acquire(request, message.name, message.lease, value=None)
     return pb.LockResponse(header=header(request.service), key=acquired.item.key)
 
 
@@ -58,9 +60,10 @@ async def unlock(request: Request, message: pb.UnlockRequest) -> pb.UnlockRespon
 async def campaign(request: Request, message: pb.CampaignRequest) -> pb.CampaignResponse:
     if len(message.value) > request.limits.etcd_value_bytes_max:
         raise value_too_large(request.limits, len(message.value))
-    item, claimed, _ = await _acquire(request, message.name, message.lease, message.value)
+    acquired = await _acquire(request, message.name, message.lease, message.value)
+    item = acquired.item
     leader = pb.LeaderKey(name=message.name, key=item.key, rev=item.create_revision, lease=signed(item.lease))
-    return pb.CampaignResponse(header=header(request.service, claimed), leader=leader)
+    return pb.CampaignResponse(header=header(request.service, acquired.claimed), leader=leader)
 
 
 async def _acquire(request: Request, name: bytes, lease: int, value: bytes | None) -> locks.Acquired:
@@ -87,7 +90,7 @@ async def _acquire(request: Request, name: bytes, lease: int, value: bytes | Non
             check_history_and_leases(request, claim)
         await lock_turn(request, prefix)
         return await locks.acquire(request.service, lock_request, lock_client(request))
-    except NotLeader:
+    except NotLeader:  # The request will be relayed to the leader.
         request.restart_deadline(RELAYED_WAIT_S)
         raise
 

@@ -49,10 +49,12 @@ async def update(request: Request, message: pb.MemberUpdateRequest) -> pb.Member
     peer = _free_address(service, message.peerURLs, owner=member.name)
     if peer != member.peer:
         change = Redirect(member.name, peer)
-        voters = sum(entry.role != "learner" for entry in service.consensus.status().peers)
-        if member.name == service.name and voters > 1:
+        voters = [entry for entry in service.consensus.status().peers if entry.role != "learner"]
+        if member.name == service.name and len(voters) > 1:
+            # Followers could not respond to a leader at its new address, so another member must take over.
+            # The dry run keeps a change that would be refused from moving the leadership.
             await _change(request, change, dry_run=True)
-            await service.transfer_leadership(None)  # followers could not respond at its new address
+            await service.transfer_leadership(None)
         await _change(request, change)
     return pb.MemberUpdateResponse(header=header(service), members=_members(service))
 
@@ -90,8 +92,8 @@ async def _change(request: Request, change: Change, *, dry_run: bool = False) ->
 
 
 async def _change_in_turn(request: Request, change: Change, *, dry_run: bool) -> None:
-    """Waits for an earlier change. etcd's clients can't know of it if it is a promotion that they never asked
-    for, and they don't retry."""
+    """Makes the change once no other is in flight. The other may be the automatic promotion of a new voter.
+    etcd's clients don't expect that one, and would not retry after an error."""
     while True:
         try:
             await request.service.change_membership(change, dry_run=dry_run, deadline=request.deadline)

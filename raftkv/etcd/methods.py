@@ -34,6 +34,7 @@ KEEP_ALIVE: Final = f"/{LEASE}/LeaseKeepAlive"
 # These two stream their responses: see `watching.py` and `locks.observe`.
 WATCH: Final = "/etcdserverpb.Watch/Watch"
 OBSERVE: Final = f"/{ELECTION}/Observe"
+# Calls of these may wait for any length of time.
 BLOCKING: Final = frozenset({WATCH, OBSERVE, f"/{LOCK}/Lock", f"/{ELECTION}/Campaign"})
 
 UnaryHandler = Callable[[Request, Any], Awaitable[Message | bytes | LargeMessage]]
@@ -43,21 +44,21 @@ Responses = Callable[[Request, Any], AsyncGenerator[Message | bytes, None]]
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """`json` has the method's paths in the gateway, below `/v3`. `effect` and `access` are as for a `Route`.
+    """One of etcd's methods, and the functions that serve it.
 
-    `plan` decodes at least the requests that need no task. If it returns None, they go to
-    `handler`, or to `responses` if the method has a stream of at least one response. With `streams`, the gRPC
-    method takes a stream of requests, and responds to each.
+    A call goes to `plan` first, which takes at least the requests that need no task. If there is no `plan`,
+    or it returns None, the call goes to `handler`. A method that streams its responses has `responses`
+    instead, which must yield at least one.
     """
 
     service: str
     name: str
-    json: tuple[str, ...]
+    json: tuple[str, ...]  # its paths in the gateway, below `/v3`
     request: type[Message]
     handler: UnaryHandler | None
-    effect: Effect = "read"
+    effect: Effect = "read"  # this and `access` are as for a `Route`
     access: Access = "nobody"
-    streams: bool = False
+    streams: bool = False  # Over gRPC it takes a stream of requests, and responds to each.
     plan: Planner | None = None
     responses: Responses | None = None
     keeps_history: bool = False  # Its callers expect the history to last until they compact it.
@@ -68,7 +69,7 @@ class Method:
         return kind
 
     @property
-    def takes_key(self) -> bool:
+    def takes_idempotency_key(self) -> bool:
         """Whether it is a write that can be retried under an idempotency key."""
         return self.effect == "write" and self.service not in (AUTH, CLUSTER, MAINTENANCE)
 

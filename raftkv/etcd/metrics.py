@@ -53,7 +53,7 @@ class EtcdMetrics:
     """Counts gRPC calls by path, and derives everything else at scrape time. `routes` are both APIs'."""
 
     def __init__(self, routes: Iterable[Route]) -> None:
-        # Every call is counted twice, and a `Counter` takes several times as long for that.
+        # Each call increments both of these, and a `Counter` would take several times as long for that.
         self._started: defaultdict[tuple[str, str], int] = defaultdict(int)  # by path and client's version
         self.handled: defaultdict[tuple[str, Code], int] = defaultdict(int)
         self._api_versions: set[str] = {"unknown"}
@@ -75,6 +75,7 @@ class EtcdMetrics:
         self._started[path, version] += 1
 
     def derive(self, families: Families) -> Iterator[Metric]:
+        """Yields etcd's metrics. `families` has raftkv's own, by name."""
         for alias, name in _ALIASES.items():
             for family in families.get(name, ()):
                 yield _renamed(family, alias, f"The same as {name}.", family.samples)
@@ -87,20 +88,26 @@ class EtcdMetrics:
         )
         yield CounterMetricFamily("etcd_server_proposals_failed", "Writes that the cluster failed.", failed)
         yield from _health_families(families)
-        yield from self._grpc_families(families)
+        yield self._client_family()
+        yield from self._call_families()
+        yield from self._duration_families(families)
 
-    def _grpc_families(self, families: Families) -> Iterator[Metric]:
-        by_path = Counter({path: 0 for path, kind in self._grpc_types.items() if kind == "bidi_stream"})
+    def _client_family(self) -> Metric:
         by_client: Counter[tuple[str, str]] = Counter()
         for (path, version), count in self._started.items():
-            by_path[path] += count
             by_client["unary" if self._grpc_types[path] == "unary" else "stream", version] += count
         requests = CounterMetricFamily(
             "etcd_server_client_requests", "gRPC calls started.", labels=("type", "client_api_version")
         )
         for labels, count in by_client.items():
             requests.add_metric(labels, count)
-        yield requests
+        return requests
+
+    def _call_families(self) -> Iterator[Metric]:
+        """Covers the methods that were called, and always the watch and keepalive streams."""
+        by_path = Counter({path: 0 for path, kind in self._grpc_types.items() if kind == "bidi_stream"})
+        for (path, _), count in self._started.items():
+            by_path[path] += count
         started = CounterMetricFamily("grpc_server_started", "gRPC calls started.", labels=_GRPC_LABELS)
         for path, count in by_path.items():
             started.add_metric(self._labels(path), count)
@@ -112,7 +119,6 @@ class EtcdMetrics:
             for code in Code:  # Zeros too, because `rate` misses the first value of a new series.
                 handled.add_metric((*self._labels(path), _code_name(code)), self.handled[path, code])
             yield handled
-        yield from self._duration_families(families)
 
     def _duration_families(self, families: Families) -> Iterator[Metric]:
         ranges = []
@@ -169,6 +175,7 @@ def _samples(families: Families, name: str) -> Iterator[Sample]:
 
 
 def _relabelled(histogram: Metric, labels: dict[str, str]) -> list[Sample]:
+    """Returns the samples with these labels instead of their own. Each bucket keeps its bound, `le`."""
     return [
         sample._replace(labels=labels | ({"le": sample.labels["le"]} if "le" in sample.labels else {}))
         for sample in histogram.samples

@@ -25,7 +25,8 @@ Check = Callable[[Request], Awaitable[None]]  # raises the reason if it fails
 def handlers() -> Iterator[tuple[Route, Handler]]:
     yield open_route("etcd/health", "/health", SERIALIZABLE, EXCLUDE), health
     for path, check in _CHECKS.items():
-        yield open_route(f"etcd{path}", path, VERBOSE, EXCLUDE), partial(_run, path.rpartition("/")[2], check)
+        _, _, name = path.rpartition("/")
+        yield open_route(f"etcd{path}", path, VERBOSE, EXCLUDE), partial(_run, name, check)
 
 
 async def health(request: Request) -> Response:

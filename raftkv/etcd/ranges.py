@@ -1,4 +1,10 @@
-"""`Range` and `RangeStream`: decodes the request for `service/scans.py`, and encodes the result."""
+"""`Range` and `RangeStream`: decodes the request for `service/scans.py`, and encodes the result.
+
+The scan returns a selection, which only points to the stored keys and records. The selection is cut into
+**parts** that take one step of the event loop to encode. Protobuf merges concatenated messages, so a response
+is a summary (the header, `more` and `count`) followed by the encoded parts. A large one is sent part by part,
+and is never in memory as a whole.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +31,7 @@ from raftkv.system.clock import Deadline
 from raftkv.values.resolver import blank, stream_deadline
 from raftkv.wire.problems import NotImplementedHere
 
+NO_END: Final = b"\0"  # as a `range_end`
 FIRST_STREAMED_KEYS: Final = 10  # as in etcd, so that a client of `RangeStream` can begin early
 PART_BYTES: Final = 512 << 10  # of a response, encoded in one step
 BUFFERED_PARTS_MAX: Final = 4  # a response with more is streamed
@@ -45,7 +52,12 @@ def bounds(key: bytes, range_end: bytes) -> tuple[Key, Key | None]:
         raise Refused(NO_KEY)
     if not range_end:
         return key, key + b"\0"
-    return key, None if range_end == b"\0" else range_end
+    return key, None if range_end == NO_END else range_end
+
+
+def is_empty(key: bytes, range_end: bytes) -> bool:
+    """Whether a range in etcd's notation has an end, and that end is not above its start."""
+    return range_end not in (b"", NO_END) and range_end <= key
 
 
 def get_range(message: RangeRequest) -> GetRange:
@@ -115,13 +127,12 @@ async def range_stream(request: Request, message: RangeRequest) -> AsyncGenerato
     query = get_range(message)
     if query.descending or (query.order != "key" and message.sort_order != RangeRequest.NONE):
         raise NotImplementedHere("RangeStream does not support custom sort orders")
-    if any((*query.create_revisions, *query.mod_revisions)):
+    if query.has_filters:
         raise NotImplementedHere("RangeStream does not support revision filters")
     with request.service.holds.reading():
         summary, parts, _ = await _read(request, message)
-        if parts and (rows := parts[0].rows).stop > FIRST_STREAMED_KEYS:
-            halves = slice(0, FIRST_STREAMED_KEYS), slice(FIRST_STREAMED_KEYS, rows.stop)
-            parts[:1] = [parts[0]._replace(rows=half) for half in halves]
+        if parts:
+            parts[:1] = parts[0].split(FIRST_STREAMED_KEYS)
         deadline = request.deadline  # for the first message
         for part in parts[:-1]:
             yield range_stream_response(b"".join(await part.encode(deadline)))
@@ -140,7 +151,17 @@ class _Part(NamedTuple):
     rows: slice
     keys_only: bool
 
+    def split(self, row: int) -> list[_Part]:
+        """Cuts the part before this row of the selection, if it reaches that far."""
+        if row >= self.rows.stop:
+            return [self]
+        return [
+            self._replace(rows=slice(self.rows.start, row)),
+            self._replace(rows=slice(row, self.rows.stop)),
+        ]
+
     def size_bytes(self) -> int:
+        """Returns the size of its encoding. Zeros stand in for cold values, so nothing is fetched."""
         records = self.selection.records[self.rows]
         if self._has_references:
             records = list(map(blank, records))
@@ -150,7 +171,7 @@ class _Part(NamedTuple):
         """Call it only once, because it releases the rows of a long selection."""
         keys = self.selection.keys[self.rows]
         records = self.selection.records[self.rows]
-        is_short = len(records) == len(self.selection.records)
+        is_short = len(records) == len(self.selection.records)  # A long list's values are not cached.
         if len(self.selection.records) > scans.KEYS_PER_STEP:
             self.selection.release(self.rows)
         if self._has_references:

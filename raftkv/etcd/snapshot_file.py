@@ -42,7 +42,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.state_hash import HASH_BYTES
 from raftkv.kv.table import Table
 from raftkv.kv.tokens import RECORDS_MAX, TokenTable
-from raftkv.levels import WITH_LOGGED_LEASES
+from raftkv.levels import FIRST_LEVEL, WITH_LOGGED_LEASES
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.values.resolver import Resolver, blank, stream_deadline
 from raftkv.wire.parsing import quoted
@@ -70,7 +70,7 @@ class SnapshotFile:
     `tokens_required` means that the node runs with `--auth tokens`. `level` is the protocol level.
     """
 
-    def __init__(self, machine: Machine, *, tokens_required: bool = False, level: int = 1) -> None:
+    def __init__(self, machine: Machine, *, tokens_required: bool = False, level: int = FIRST_LEVEL) -> None:
         self.revision = max(machine.revision, 1)
         self._items = Table()  # a copy, until `prepare` has read it
         self._items.copy_from(machine.items)
@@ -81,15 +81,9 @@ class SnapshotFile:
         self._last_position = _ANY_POSITION  # of the newest key
         self._leases = LeaseTable()
         self._deleted: list[bytes] = []  # in the last revision
-        access = stored_auth.buckets(machine.tokens, protected=tokens_required or machine.tokens.enabled)
-        access[_ACCESS_BUCKET] = _token_records(machine.tokens)
-        compaction = POSITION.pack(self.revision, b"_", 0)
-        meta = dict.fromkeys(_COMPACTION_KEYS, compaction) | {_LEVEL_KEY: b"%d" % level}
-        self._small_buckets: dict[bytes, Iterable[bbolt.Pair]] = {
-            **dict.fromkeys(_EMPTY_BUCKETS, ()),
-            **access,
-            b"meta": sorted(meta.items()),
-        }
+        self._small_buckets = _small_buckets(
+            machine.tokens, self.revision, level, tokens_required=tokens_required
+        )
         # The file begins with its size and the place of its root, which are known only at its end. So
         # `prepare` lays it out once without the values, and `chunks` then streams the same layout.
         self._dry_run = bbolt.Writer()
@@ -172,6 +166,20 @@ class SnapshotFile:
             yield lease.id.to_bytes(8, "big"), message.SerializeToString()
 
 
+def _small_buckets(
+    tokens: TokenTable, revision: int, level: int, *, tokens_required: bool
+) -> dict[bytes, Iterable[bbolt.Pair]]:
+    """Returns all buckets except those of the keys and the leases."""
+    compaction = POSITION.pack(revision, b"_", 0)
+    meta = dict.fromkeys(_COMPACTION_KEYS, compaction) | {_LEVEL_KEY: b"%d" % level}
+    return {
+        **dict.fromkeys(_EMPTY_BUCKETS, ()),
+        **stored_auth.buckets(tokens, protected=tokens_required or tokens.enabled),
+        _ACCESS_BUCKET: _token_records(tokens),
+        b"meta": sorted(meta.items()),
+    }
+
+
 def _token_records(tokens: TokenTable) -> list[bbolt.Pair]:
     keys, records, _ = tokens.table.read(b"", None, RECORDS_MAX)
     return list(zip(keys, records, strict=True))
@@ -217,18 +225,23 @@ def load(data: bytes | mmap.mmap) -> Loaded:
     return Loaded(machine, bool(trailer_bytes), stored_auth.is_enabled(database), _level(database))
 
 
+def _was_saved_by_etcd(database: bbolt.Reader) -> bool:
+    """Only etcd fills `members`. Its file may still have raftkv's level and tokens, because an etcd that was
+    restored from a raftkv file keeps them forever."""
+    return any(database.items(b"members"))
+
+
 def _level(database: bbolt.Reader) -> int | None:
-    """Only etcd fills `members`. A level in its file is left over from an earlier move."""
-    if any(database.items(b"members")):
+    if _was_saved_by_etcd(database):
         return None
-    return int(dict(database.items(b"meta")).get(_LEVEL_KEY, 1))
+    return int(dict(database.items(b"meta")).get(_LEVEL_KEY, FIRST_LEVEL))
 
 
 def _access_pages(database: bbolt.Reader) -> list[Page]:
-    """Returns the pages of tokens. An etcd that was restored from a raftkv file keeps the bucket forever, and
-    fills `members`. Such tokens may have been revoked long ago, so etcd's own users count instead."""
+    """Returns the pages of tokens. In a file from etcd its own users count, because any tokens that are left
+    over from raftkv may have been revoked long ago."""
     access = dict(database.items(_ACCESS_BUCKET))
-    if not access or any(database.items(b"members")):
+    if not access or _was_saved_by_etcd(database):
         access = dict(_token_records(stored_auth.load(database)))
     return [Page(Section.TOKENS, list(access), list(access.values()))] if access else []
 
@@ -238,7 +251,7 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
     ttls_s = {unsigned(lease.ID): lease.TTL for lease in leases if lease.ID}
     records, revision = _newest_records(database, ttls_s)
     keys = sorted(records)
-    state = MachineState(_RESTORED_INDEX, revision, 0, 0, state_hash)
+    state = MachineState(_RESTORED_INDEX, revision, log_time_ms=0, sequence=0, hash=state_hash)
     items = Page(Section.ITEMS, keys, [records[key] for key in keys])
     machine = Machine.load(state, [items, *_access_pages(database)])
     for lease, ttl_s in ttls_s.items():

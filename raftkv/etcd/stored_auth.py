@@ -15,6 +15,7 @@ import msgspec
 from raftkv.access.secret import with_bcrypt, without_password
 from raftkv.etcd import bbolt
 from raftkv.etcd import messages_pb2 as pb
+from raftkv.etcd.ranges import is_empty
 from raftkv.kv.operations.users import as_permission, new_role
 from raftkv.kv.tokens import (
     PERMISSIONS_MAX,
@@ -101,7 +102,7 @@ def load(database: bbolt.Reader) -> TokenTable:
 
 def _user(record: bytes) -> User:
     stored = pb.StoredUser.FromString(record)
-    token_id = hashlib.sha256(record).hexdigest()[:16]
+    token_id = hashlib.sha256(record).hexdigest()[:16]  # not random, since each member loads the file itself
     no_password = stored.options.no_password
     user = without_password(token_id, stored.name, created_ms=0)
     user = msgspec.structs.replace(user, roles=tuple(sorted(stored.roles)), no_password=no_password)
@@ -117,8 +118,7 @@ def _role(record: bytes) -> Role:
     permissions = [
         Permission(permission.key, permission.range_end, *PERMISSION_TYPES[permission.permType])
         for permission in stored.permissions
-        if permission.permType in PERMISSION_TYPES
-        and (permission.range_end in (b"", b"\0") or permission.key < permission.range_end)
+        if permission.permType in PERMISSION_TYPES and not is_empty(permission.key, permission.range_end)
     ]
     _check_count(f"the role {stored.name!r} has", len(permissions), "permissions", PERMISSIONS_MAX)
     return new_role(stored.name, tuple(sorted(permissions, key=lambda permission: permission.key)))

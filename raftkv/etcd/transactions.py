@@ -1,4 +1,13 @@
-"""`Txn`: translates the request into one of our transactions, and runs it."""
+"""`Txn`: translates the request into one of our transactions, and runs it.
+
+Most transactions, such as the compare-and-put of Kubernetes, become a plain `Write`, which the pipeline
+serves without a task. The others need work before or after the log, and run in `_transact`:
+
+- A put that keeps a key's value or lease must read that key first (`keys.write_keeping`).
+- A range at a past revision is read from the history, outside of the transaction.
+- A response with many keys is encoded in a thread.
+- A transaction of serializable reads is answered from this node's state, without a leader.
+"""
 
 from __future__ import annotations
 
@@ -67,9 +76,8 @@ def plan(request: Request, message: TxnRequest) -> Plan:
         or (only_reads and _is_serializable(message))
     ):
         return partial(_transact, request, message, translation)
-    return Write(
-        command, partial(_encode, message), len(request.value), not (only_reads or translation.ranges)
-    )
+    is_short = not (only_reads or translation.ranges)
+    return Write(command, partial(_encode, message), len(request.value), is_short=is_short)
 
 
 def _encode(message: TxnRequest, request: Request, result: TransactionDone) -> Response:
@@ -79,14 +87,14 @@ def _encode(message: TxnRequest, request: Request, result: TransactionDone) -> R
 
 async def _transact(request: Request, message: TxnRequest, translation: _Translation) -> Response:
     stale = _is_serializable(message)
-    errors: dict[bool, RaftkvError] = {}
+    errors: dict[bool, RaftkvError] = {}  # of each branch that can't run, by the value of `succeeded`
     if translation.past_reads:
         request.permit(translation.command)
         if not stale:
             request.check_writable()
             await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
         errors = _empty_unreadable_branches(request, message)
-        if errors:
+        if errors:  # The message has changed.
             translation = _Translation(request, message, keys.find_nothing)
     past = await _read_past(request, translation.past_reads)
     size_bytes = message.ByteSize()
@@ -148,8 +156,8 @@ async def _read_past(request: Request, reads: Sequence[RangeRequest]) -> Past:
 
 
 class _Translation:
-    """A request as a command, with those of its operations that a plain write can't serve. All are found in
-    a single pass, since each access to a protobuf field is slow."""
+    """Translates a request into `command`, and counts the operations that decide how it can be served. One
+    pass does both, since each access to a protobuf field is slow. Nothing changes after the constructor."""
 
     __slots__ = (
         "_by_key",
@@ -183,8 +191,8 @@ class _Translation:
             refuse_duplicates(message.failure, self.command.failure)
 
     def _transaction(self, message: TxnRequest, length_max: int) -> RangeTransaction:
-        """`length_max` is the length that each list may have. Nested transactions get what the longest
-        leaves."""
+        """`length_max` limits each of the three lists. As in etcd, the limit for a nested transaction is
+        lower by the length of the longest list here."""
         compare, success, failure = message.compare, message.success, message.failure
         compares, successes, failures = len(compare), len(success), len(failure)
         length_max -= max(compares, successes, failures)
@@ -204,6 +212,7 @@ class _Translation:
     def _compare(
         self, message: Compare, by_key: list[operations.Compare], by_range: list[RangeCompare]
     ) -> None:
+        """Appends the translation to one or both lists. Only a `RangeCompare` can test a lease."""
         range_end = message.range_end
         start, end = bounds(message.key, range_end)
         target, operator = TARGETS.get(message.target), OPERATORS.get(message.result)
@@ -232,7 +241,7 @@ class _Translation:
                 delete = keys.delete_of(message.request_delete_range)
                 if type(delete) is not operations.Delete:
                     self.ranges += 1
-                if type(delete) is RangeTransaction:
+                if type(delete) is RangeTransaction:  # It returns the deleted items.
                     self.long_ranges += 1
                 return delete
             case "request_txn":
@@ -241,8 +250,8 @@ class _Translation:
                 raise Refused(KEY_NOT_FOUND)
 
     def _range(self, message: RangeRequest) -> Step:
-        """etcd always counts the whole range, while a `GetRange` counts only what passes its filters."""
-        if self._by_key and (key := keys.single_key(message)) is not None:
+        key = keys.single_key(message) if self._by_key else None
+        if key is not None:
             return Get(key)
         self.ranges += 1
         read = get_range(message)
@@ -251,9 +260,10 @@ class _Translation:
             self.long_ranges += 1
         if message.revision > 0:
             self.past_reads.append(message)
-            return count
+            return count  # keeps the step's place, and needs the same permission
         if message.count_only:
             return count
-        if read.create_revisions == read.mod_revisions == (0, 0):
+        if not read.has_filters:
             return read
+        # etcd always counts the whole range, while a `GetRange` counts only what passes its filters.
         return RangeTransaction((), (read, count), ())
