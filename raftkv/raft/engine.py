@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 
 from raftkv.errors import Draining, Fatal, NoLeader, NotLeader, NotReady, RaftkvError
 from raftkv.kv.machine import Machine
-from raftkv.levels import WITH_FORWARDING, WITH_LOGGED_LEASES
+from raftkv.levels import WITH_ANNOUNCEMENTS, WITH_FORWARDING
 from raftkv.model import Membership, StoreList
 from raftkv.raft.agreement import Agreement
 from raftkv.raft.applier import Applier
@@ -415,7 +415,7 @@ class Engine:
             if self._role_changed:
                 self._handle_role_change()
             if core.last_applied < core.commit_index and not self.applier.suspended:
-                if self.machine.level >= WITH_LOGGED_LEASES and not core.is_leader:
+                if self.machine.level >= WITH_ANNOUNCEMENTS and not core.is_leader:
                     self.syncs.start()  # Appends often bring a commit, so apply while the disk works.
                 self._apply_batch()
             leading = core.leading
@@ -427,11 +427,9 @@ class Engine:
                 self._handle_membership_change()
             self.forwarder.advance()
             if self.transfer.to is not None:
-                while leading and self.proposals.flush():  # The successor commits what was accepted here.
-                    core.replication.broadcast_due = True
-                self.transfer.send_timeout_now()
-            elif leading and not self._sync_timer.running:
-                core.replication.broadcast_due |= self.proposals.flush()
+                self._continue_transfer(leading)
+            elif leading and not self._sync_timer.running and self.proposals.flush():
+                core.replication.broadcast_due = True
             self.reads.advance()
             if leading:
                 self.agreement.send_hash()
@@ -442,6 +440,12 @@ class Engine:
             self.syncs.start()
         except Exception as error:  # noqa: BLE001 (as in `handle`)
             self.fail(error)
+
+    def _continue_transfer(self, leading: bool) -> None:
+        """Appends all accepted writes without waiting for a sync, so that the successor inherits them."""
+        while leading and self.proposals.flush():
+            self.core.replication.broadcast_due = True
+        self.transfer.send_timeout_now()
 
     def _on_tick(self) -> None:
         self.core.tick()
