@@ -1,4 +1,14 @@
-"""A node's data directory: its identity, the journal, the local snapshots, and the reserve of space."""
+"""A node's data directory. Its parts are opened together, and must belong to the same node.
+
+    identity.json   the node's name, the ID of its disk, and its cluster (`peers/identity.py`)
+    journal/        the log, the term and the vote; its lock keeps out a second process
+    snapshots/      the state at an earlier index, from which the log continues (`startup.py`)
+    reserve/        empty files that hold space for the two above (`journal/reserve.py`)
+    witness         how far each member's log is known to have reached (`witness.py`)
+
+A node that has lost entries or votes could break Raft's guarantees. So it does not start if the parts
+contradict each other, and it stops if its journal or its identity disappears while it runs.
+"""
 
 from __future__ import annotations
 

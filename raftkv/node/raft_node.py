@@ -67,7 +67,8 @@ _STOPPED = _Phase.STOPPED  # Every request checks this, and Python 3.11 looks up
 
 
 class RaftNode:
-    """Implements `service.consensus.Consensus`. Only `halt` and `stop` may be called before `start`."""
+    """Implements `service.consensus.Consensus`, which documents the methods that have no docstring here.
+    Only `halt` and `stop` may be called before `start`."""
 
     def __init__(
         self,
@@ -325,8 +326,6 @@ class RaftNode:
         yield from measures.membership_samples(self.status())
         yield from measures.disk_samples(self._settings.data_dir)
         yield from measures.link_samples(self._links.transport.links())
-
-    # `Consensus` documents the methods below.
 
     def check_formed(self) -> None:
         self._running()

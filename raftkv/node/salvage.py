@@ -86,10 +86,10 @@ def _final_state(
             membership = decode_membership(payload)
         term = entry_term
     recovered = Recovered(
-        machine,
-        max(term, journal_term),
-        _cluster_of(manifest, entries, directory),
-        manifest,
+        machine=machine,
+        term=max(term, journal_term),
+        cluster=_cluster_of(manifest, entries, directory),
+        snapshot=manifest,
         entries=len(later),
         ranges=0,
         time_ms=0,
@@ -98,7 +98,11 @@ def _final_state(
     )
     store_url = "" if membership is None or membership.store is None else membership.store.url
     return Salvaged(
-        directory, LogEnd(term, machine.applied_index), max(committed, start), recovered, store_url
+        directory,
+        last=LogEnd(term, machine.applied_index),
+        committed=max(committed, start),
+        recovered=recovered,
+        store_url=store_url,
     )
 
 

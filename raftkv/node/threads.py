@@ -87,10 +87,12 @@ class Executors:
     async def leave_store(self) -> bool:
         """Stops the store's threads. Returns False if some are still blocked; only process exit ends them."""
         threads = [thread for name, thread in self._threads.items() if name not in DISK_THREADS]
-        deadline, ended = time.monotonic() + STOP_STORE_S, True
+        deadline = time.monotonic() + STOP_STORE_S
+        ended = []
         for thread in threads:
-            ended &= await asyncio.to_thread(thread.close, max(STOP_IDLE_S, deadline - time.monotonic()))
-        return ended and not self._store_calls
+            wait_s = max(STOP_IDLE_S, deadline - time.monotonic())
+            ended.append(await asyncio.to_thread(thread.close, wait_s))
+        return all(ended) and self._store_calls == 0
 
     async def close(self) -> None:
         """Waits for all disk jobs to finish."""
@@ -103,7 +105,7 @@ class ExecutorThread:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # None ends it.
         self._thread: threading.Thread | None = None
 
     def submit(self, job: Callable[[], None]) -> None:
