@@ -71,7 +71,7 @@ def _in_block(node: ast.AST, names: dict[str, ast.expr]) -> Iterator[Metric]:
             names[name] = value
         case ast.For(target=ast.Tuple(elts=targets), iter=table, body=body) if rows := _rows(table, names):
             for row in rows:
-                names.update(zip(map(ast.unparse, targets), row.elts, strict=True))
+                names.update(zip(map(ast.unparse, targets), row, strict=True))
                 for statement in body:
                     yield from _in_block(statement, names)
             return
@@ -81,10 +81,15 @@ def _in_block(node: ast.AST, names: dict[str, ast.expr]) -> Iterator[Metric]:
         yield from _in_block(child, names)
 
 
-def _rows(table: ast.expr, names: Names) -> list[ast.Tuple]:
+def _rows(table: ast.expr, names: Names) -> list[list[ast.expr]]:
+    """Returns the fields of each row, which is a plain tuple or a named one."""
     match _resolve(table, names):
         case ast.List(elts=rows) | ast.Tuple(elts=rows):
-            return [row for row in rows if isinstance(row, ast.Tuple)]
+            return [
+                row.args if isinstance(row, ast.Call) else row.elts
+                for row in rows
+                if isinstance(row, ast.Tuple | ast.Call)
+            ]
     return []
 
 
