@@ -20,8 +20,7 @@ simulation replays any failure from its seed.
     messages.py           the messages between members
     durability_gate.py    holds votes and acknowledgements back until they are on disk
     membership.py         who is a member, and the effect of each change
-    read_index.py         linearizable reads without a log entry
-    read_lease.py         linearizable reads without a message, if clocks can be trusted
+    read_index.py         linearizable reads without a log entry; `read_lease.py` without any message
     fitness.py            whether a node that is alive is fit to lead; `fitness_monitor.py` acts on it
     lease_deadlines.py    the timers that end leases
     applier.py            applies committed entries; `long_entries.py` those with very many keys
