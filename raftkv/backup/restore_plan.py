@@ -105,7 +105,8 @@ def read_plan(records: Records, membership: Membership, target: Target) -> Plan 
     plans = records.read(f"{membership.cluster}.restore", Plan)
     if not plans:
         return None
-    if (plan := plans[0]) != plans[-1]:
+    plan, *others = plans
+    if any(other != plan for other in others):
         raise BadRequest(
             f"two machines have begun to restore cluster {membership.cluster} differently: restore all "
             "members anew, with another --new-cluster-id"

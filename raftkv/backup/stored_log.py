@@ -123,23 +123,26 @@ class StoredLog(LogReader):
         try:
             self._bucket.create(name, data)
         except FileExistsError:
-            try:
-                existing = ranges.read_range(self._bucket, self.cluster, head.first)
-            except SnapshotDamaged:
-                self._bucket.write([(name, data)])
-                return sealed
-            overlap = min(len(existing.entries), len(entries))
-            same = list(existing.entries[:overlap]) == list(entries[:overlap])
-            if same and existing.head.previous == head.previous:
+            existing = self._existing(head, entries)
+            if existing is not None:
                 return existing
-            if not same or not self._continues_at(head):
-                raise other_history(
-                    self.url, f"has different entries in {name} than this cluster's log"
-                ) from None
-            # The existing range was sealed just after the store was rolled back, and follows one that is
-            # gone.
             self._bucket.write([(name, data)])
         return sealed
+
+    def _existing(self, head: Head, entries: Sequence[Entry]) -> Range | None:
+        """Returns the range that is already sealed where `head` begins, or None if it must be overwritten."""
+        try:
+            existing = ranges.read_range(self._bucket, self.cluster, head.first)
+        except SnapshotDamaged:
+            return None
+        agrees = all(theirs == ours for theirs, ours in zip(existing.entries, entries, strict=False))
+        if agrees and existing.head.previous == head.previous:
+            return existing
+        if agrees and self._continues_at(head):
+            # It was sealed just after the store was rolled back, and follows a range that is gone.
+            return None
+        name = object_name(self.cluster, head.first)
+        raise other_history(self.url, f"has different entries in {name} than this cluster's log") from None
 
     def _continues_at(self, head: Head) -> bool:
         """Whether the register's range begins like `head`, so that no sealed range there is in use yet."""

@@ -68,8 +68,7 @@ class Move:
         # nowhere. Recording such an alias needs no vote.
         self._is_alias = False
         self._needed: tuple[StoreIdentity, ...] = ()  # during step 4, the stores that the cluster has left
-        # During step 4, by the new store: uploads of objects with lower numbers may still write to an old
-        # one.
+        # During step 4, by the new store: objects with lower numbers may still be written to an old store.
         self._reserved_below: dict[StoreIdentity, int] = {}
         self._loss = Loss()  # kept between rounds, because finding its keys takes a search of all keys
         # The term and the store for which step 4 has ended, so that each leader checks only once.
@@ -184,16 +183,12 @@ class Move:
         if backup is None or backup.store is not self._stores.of(recorded) or backup.successor is not None:
             return  # The switch is under way.
         spare = await self._spare(cluster)
-        if self._member.machine.objects.live_bytes:
-            if old is None and spare is None:  # Nothing can be copied, so a mistyped URL creates nothing.
-                await job.call(partial(target.check_has_values, cluster, recorded))
-            if membership.level < NominateStore.since:  # There was no vote.
-                await job.call(partial(_refuse_superseded, target, cluster))
+        await self._check_target(membership, can_copy=old is not None or spare is not None)
         origin = old if old is backup.store and await self._takes_backups(cluster, backup) else None
         identity = await job.call(partial(target.identify, cluster, None))
         if identity == recorded:  # This node's own route to it was down for a moment.
             return
-        if identity != self._target:  # It was emptied while the move waited, so it lacks what was copied.
+        if identity != self._target:  # A store that was emptied while the move waited lacks what was copied.
             self._target, self._replica = identity, None
         await self._wait_until_found(membership, recorded, identity)
         start = partial(record_start, continues_history=backup.divergence is None, check_leads=job.step)
@@ -208,12 +203,23 @@ class Move:
         except BaseException:
             backup.resume()
             raise
-        copies = tuple(each for each in membership.copies if each.id != identity.id)
-        if backup.divergence is not None:  # They are copies of the old store, with its other history.
-            copies = ()
+        # If the old store has another history, so do its copies.
+        kept = membership.copies if backup.divergence is None else ()
+        copies = tuple(each for each in kept if each.id != identity.id)
         leaving = membership.leaving if record is None else record.previous
         backup.switch_to(StoreList(identity, copies, leaving))
         log.info("store_adopted store=%s previous=%s", identity.url, recorded.url)
+
+    async def _check_target(self, membership: Membership, *, can_copy: bool) -> None:
+        """Raises StoreUnavailable if the cluster has values, and this node's store looks like a mistake. This
+        comes before the store is created, so that a mistyped URL leaves nothing behind."""
+        if not self._member.machine.objects.live_bytes:
+            return
+        target, cluster = self._stores.own, membership.cluster
+        if not can_copy:
+            await self._job.call(partial(target.check_has_values, cluster, membership.store))
+        if membership.level < NominateStore.since:  # There was no vote, so this node's flags may be outdated.
+            await self._job.call(partial(_refuse_superseded, target, cluster))
 
     async def _wait_until_found(
         self, membership: Membership, recorded: StoreIdentity, store: StoreIdentity
