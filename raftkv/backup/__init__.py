@@ -13,10 +13,9 @@ requested point, or it fails and names the points that it can restore.** Absence
     store.py         the store's identity, and a catalogue for each cluster in it; also `rebuild.py`
     catalogue.py     what a store has of a cluster; `publishing.py`, `retention.py` and `stretches.py` decide
     snapshots.py     uploads snapshots and removes old ones; `snapshot_reader.py` reads and verifies them
-    stored_log.py    appends to the committed log between snapshots; `ranges.py` has its format
-    log_reader.py    reads that log, and `log_pruning.py` removes its beginning
+    stored_log.py    the log between snapshots, made of `ranges.py`; also `log_reader.py`, `log_pruning.py`
     older/           the first release's format, which clusters at level 1 still write
-    backup.py        runs all of this on the leader, through `snapshot_shipper.py` and `log_shipper.py`
+    backup.py        runs all of this on the leader, with `snapshot_shipper.py` and `snapshot_job.py`
     log_shipper.py   sends the log; also `position.py`, `leader_clocks.py` and `history_check.py`
     timeline.py      which moments a store has; `moments.py` finds the log entry of a time
     recovery.py      restores one, through `replayer.py`, `replay.py`, `stored_tokens.py` and `download.py`
@@ -30,13 +29,11 @@ requested point, or it fails and names the points that it can restore.** Absence
 - An **object** is immutable. A **register** changes only by compare-and-swap, so a delayed write or a deposed
   leader does no harm.
 - The cluster records the **identity** of its store, and writes nothing to a location that lacks it.
-- A **range** is a segment of the log. It has the hash of the previous range, which reveals gaps and divergent
-  histories.
+- A **range** is a segment of the log. It has the previous one's hash, which reveals gaps and divergence.
 - **Log time** advances only with the leaders' monotonic clocks, and decides what is old enough to delete, so
   a wrong wall clock can't delete a backup. If a wall clock was set back, some times are ambiguous, and a
   restore asks which one you mean.
-- Snapshots **share** unchanged chunks, but never with their immediate predecessor. `publishing.py` decides
-  when a chunk can be removed.
+- Snapshots **share** unchanged chunks, but never with their immediate predecessor (`publishing.py`).
 - Large snapshots are **rare**, because the log after the last one has the same changes and costs less.
 - A snapshot is deleted only after its replacement has been read back completely.
 
