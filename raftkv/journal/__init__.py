@@ -18,7 +18,7 @@ leaves nothing in doubt, so then the journal waits.
     writer.py       writes, syncs and deletes segments in a crash-safe order
     kernel_sync.py  syncs without a thread, where the kernel can
     record.py       the format on disk, with `frame.py` and `segment_header.py`
-    recovery.py     the decisions at startup, as a table of every case
+    recovery.py     reads the log back at startup: `scan.py` checks frames, `replay.py` applies records
     in_place.py     the startup on a disk that is full
     reader.py       reads entries that have left memory, for a follower that is behind
     reserve.py      disk space that the node holds, so that it can recover from a full disk

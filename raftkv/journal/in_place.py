@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from raftkv.encryption import DiskKeys, key_id
 from raftkv.journal.record import Entry, Reset, Truncate
-from raftkv.journal.recovery import FrameFound, Recovered
+from raftkv.journal.recovery import Recovered
+from raftkv.journal.scan import FrameFound
 from raftkv.journal.segment_header import UNFINISHED_SUFFIX, SegmentHeader, segment_name
 from raftkv.journal.writer import Segment, Writer
 

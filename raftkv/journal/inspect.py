@@ -13,7 +13,8 @@ from typing import Literal
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import JournalDamaged
 from raftkv.journal.record import INDEX, Carry, CommitHint, Compact, Entry, HardState, Record, Reset, Truncate
-from raftkv.journal.recovery import FrameFound, Recovered, recover
+from raftkv.journal.recovery import Recovered, recover
+from raftkv.journal.scan import FrameFound
 from raftkv.journal.segment_header import SegmentHeader, parse_name
 
 Verdict = Literal["whole", "torn", "damaged", "absent"]

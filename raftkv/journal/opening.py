@@ -4,7 +4,7 @@ Startup can't trust what it reads: after a failed sync, the page cache may diffe
 startup copies the log into a new segment and syncs it. A clean-shutdown marker could avoid the copy, but it
 would add a second recovery path.
 
-Only the end of a long log is copied, and the rest becomes a snapshot (`recovery.Overflow`). If the disk has
+Only the end of a long log is copied, and the rest becomes a snapshot (`replay.Overflow`). If the disk has
 no room for that, the last segment is rewritten in place (`in_place.py`).
 """
 
@@ -26,7 +26,9 @@ from raftkv.journal.record import (
     encode_hard_state,
     payload_head,
 )
-from raftkv.journal.recovery import Overflow, Recovered, TornTail, recover
+from raftkv.journal.recovery import Recovered, recover
+from raftkv.journal.replay import Overflow
+from raftkv.journal.scan import TornTail
 from raftkv.journal.segment_header import JOURNAL_ID_BYTES, UNFINISHED_SUFFIX
 from raftkv.journal.writer import Group, Writer, journal_failure
 

@@ -16,7 +16,7 @@ from raftkv.encryption import DiskKeys
 from raftkv.journal.disk import Disk
 from raftkv.journal.frame import FRAME_HEAD_BYTES, body_of, decode_frame_head, is_whole
 from raftkv.journal.record import TERM, Entry, LogEntry, Unreadable, decode_body
-from raftkv.journal.recovery import cipher_of
+from raftkv.journal.scan import cipher_of
 from raftkv.journal.segment_header import HEADER_BYTES_MAX, SegmentHeader, decode_header, segment_name
 
 READ_BYTES = 1 << 20

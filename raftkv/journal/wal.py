@@ -54,7 +54,8 @@ from raftkv.journal.record import (
     encode_truncate,
     payload_head,
 )
-from raftkv.journal.recovery import Overflow, Recovered
+from raftkv.journal.recovery import Recovered
+from raftkv.journal.replay import Overflow
 from raftkv.journal.writer import Group, Writer
 
 SEGMENT_BYTES_MAX = 16 * 1024 * 1024

@@ -23,7 +23,7 @@ from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import READMIT, JournalDamaged
 from raftkv.journal.disk import Volume
 from raftkv.journal.record import INDEX
-from raftkv.journal.recovery import Overflow
+from raftkv.journal.replay import Overflow
 from raftkv.journal.wal import Wal
 from raftkv.model import Membership
 from raftkv.node.checkpoint import Checkpoint

@@ -23,7 +23,7 @@ from unittest import mock
 
 from pysyncobj import SyncObj
 
-from raftkv.journal import recovery, wal, writer
+from raftkv.journal import scan, wal, writer
 from raftkv.kv import machine
 from raftkv.node import startup
 from raftkv.peers import admission, forming, known_members
@@ -294,7 +294,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "torn-tail-refused",
         "a torn tail is reported as corruption instead of being truncated",
         (
-            recovery._Scan,
+            scan.Scan,
             "frames",
             "case Action.CUT:",
             "case Action.CUT:\n                raise damaged(self.name, at, reason)",

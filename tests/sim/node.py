@@ -28,7 +28,7 @@ from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import Fatal, JournalFailed, NotLeader, RaftkvError
 from raftkv.journal.batch import Batch
 from raftkv.journal.disk import Disk
-from raftkv.journal.recovery import Overflow
+from raftkv.journal.replay import Overflow
 from raftkv.journal.wal import Wal
 from raftkv.kv import command, operations
 from raftkv.kv.machine import Machine

@@ -23,7 +23,7 @@ from raftkv.config.load import Config
 from raftkv.encryption import DiskKeys
 from raftkv.errors import Fatal
 from raftkv.journal.disk import Disk
-from raftkv.journal.recovery import Overflow
+from raftkv.journal.replay import Overflow
 from raftkv.journal.wal import Wal
 from raftkv.model import Member
 from raftkv.node import raft_node, startup

@@ -32,7 +32,8 @@ from raftkv.journal.record import (
     Truncate,
     encode,
 )
-from raftkv.journal.recovery import DECISIONS, Found, FrameFound, Recovered, Region, recover
+from raftkv.journal.recovery import Recovered, recover
+from raftkv.journal.scan import DECISIONS, Found, FrameFound, Region
 from raftkv.journal.segment_header import (
     HEADER_BYTES,
     SegmentHeader,

@@ -13,7 +13,8 @@ from raftkv.errors import JournalDamaged
 from raftkv.journal import record
 from raftkv.journal.frame import SECTOR_BYTES, encode_frame, encode_frame_at
 from raftkv.journal.record import Carry, CommitHint, Compact, Entry, HardState, Reset, Truncate, Unreadable
-from raftkv.journal.recovery import Replay, recover
+from raftkv.journal.recovery import recover
+from raftkv.journal.replay import Replay
 from raftkv.journal.segment_header import Encryption, SegmentHeader, decode_header, encode_header
 from raftkv.journal.wal import Wal
 from raftkv.node.startup import sync
