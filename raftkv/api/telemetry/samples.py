@@ -2,6 +2,8 @@
 
 `node/measures.py` has those of consensus and of the disk. Labels are fixed words and member names, never
 keys. Values are read at scrape time.
+
+The manual's list of metrics is generated from this source, so names and help texts must be literals.
 """
 
 from __future__ import annotations

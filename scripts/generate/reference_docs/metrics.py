@@ -57,7 +57,7 @@ def _built_in() -> Iterator[Metric]:
 
 
 def _in_block(node: ast.AST, names: dict[str, ast.expr]) -> Iterator[Metric]:
-    """Follows assignments, and loops over literal tables, to each `Sample(...)` and `Distribution(...)`."""
+    """Follows assignments, and loops over literal tables, to each call that makes a metric."""
     match node:
         case ast.Module(body=body):
             for statement in sorted(body, key=lambda each: not isinstance(each, ast.Assign | ast.AnnAssign)):
@@ -77,6 +77,8 @@ def _in_block(node: ast.AST, names: dict[str, ast.expr]) -> Iterator[Metric]:
             return
         case ast.Call(func=ast.Name(id="Sample" | "Distribution")):
             yield from _in_call(node, names)
+        case ast.Call(func=ast.Name(id="_gauge" | "_counter" as shorthand)):
+            yield _of_shorthand(shorthand.removeprefix("_"), node, names)
     for child in ast.iter_child_nodes(node):
         yield from _in_block(child, names)
 
@@ -106,6 +108,14 @@ def _in_call(call: ast.Call, names: Names) -> Iterator[Metric]:
                 yield Metric(f"raftkv_{name}", "gauge", labels, help)
         case [ast.Constant(value=str(name)), *_]:
             raise ValueError(f"the help text and the label names of the metric {name} must be literals")
+
+
+def _of_shorthand(kind: str, call: ast.Call, names: Names) -> Metric:
+    """Reads `_gauge(name, help, value, **labels)`, or the same call of `_counter`."""
+    name, help = (ast.literal_eval(_resolve(argument, names)) for argument in call.args[:2])
+    labels = tuple(keyword.arg for keyword in call.keywords if keyword.arg is not None)
+    suffix = "_total" if kind == "counter" else ""
+    return Metric(f"raftkv_{name}{suffix}", kind, labels, help)
 
 
 def _resolve(expression: ast.expr, names: Names) -> ast.expr:
