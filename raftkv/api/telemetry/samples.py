@@ -75,13 +75,15 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
         yield from _scrub_samples(status.scrub)
     if status.mirror is not None and status.mirror.lag_s is not None:
         yield _gauge("mirror_lag_seconds", "How far the mirror is behind the store.", status.mirror.lag_s)
-    labels = {
-        "node": status.name,
-        "cluster_id": status.cluster_id,
-        "version": version,
-        "python": platform.python_version(),
-    }
-    yield _gauge("info", "Always 1. The labels identify the node and its release.", 1.0, **labels)
+    yield _gauge(
+        "info",
+        "Always 1. The labels identify the node and its release.",
+        1.0,
+        node=status.name,
+        cluster_id=status.cluster_id,
+        version=version,
+        python=platform.python_version(),
+    )
     for kind in ("tls", "peer_tls", "auth"):
         help = "1 if tls, peer_tls or auth is on."
         yield _gauge("security_on", help, kind not in security.off, what=kind)
