@@ -63,8 +63,9 @@ ask_for_members() (
     raftkv member list --endpoints "$endpoints" --ca-file "$here/ca.pem" --token-file "$here/../admin-token"
 )
 voters=$listed
-if [ -f "$here/../cluster.json" ]; then
+if [ -f "$here/../cluster.json" ]; then # otherwise the folder was copied out of the cluster's directory
     [ ! -w "$here/.." ] || take_turn
+    # Only --restore leaves arguments, and then there is no cluster to ask.
     if [ $# -eq 0 ] && table=$(ask_for_members 2>/dev/null); then
         echo "$table" | cut -f 1 | grep -qxF "$name" ||
             fail "$name is not a member of the cluster. Use raftkv init --add, or --remove to forget it"
@@ -78,6 +79,7 @@ if [ -z "$destination" ]; then
     exit
 fi
 
+# ssh passes one string to the remote shell, so each argument is quoted for that shell.
 arguments=
 for argument in "$@"; do
     arguments="$arguments '$(printf %s "$argument" | sed "s/'/'\\\\''/g")'"

@@ -3,6 +3,9 @@
 #
 #   on-host.sh LISTED_MEMBERS VOTERS FORCE [--restore NEW_CLUSTER_ID [OPTIONS]]
 #
+# LISTED_MEMBERS are those in raftkv.toml, and VOTERS those that vote now. Both are NAME=CLIENT_URL, separated
+# by spaces. FORCE is yes or no, like every flag in this script.
+#
 # Nothing that the node uses changes until the new files have passed their check, and the cluster can do
 # without the node. If a running node then fails with them, the former files come back.
 #
@@ -17,9 +20,9 @@ listed=$1 voters=$2 force=$3
 shift 3
 
 etc=/etc/raftkv
-staged=/etc/raftkv.staged
-former=/etc/raftkv.former
-releases=/opt/raftkv
+staged=/etc/raftkv.staged # the new files, while they are checked
+former=/etc/raftkv.former # the replaced files, for put_back
+releases=/opt/raftkv      # a virtual environment for each wheel
 start_seconds=600 # a large journal takes minutes to read, and a new member has to fetch all the data
 
 PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin # where systemd looks for raftkv
@@ -31,9 +34,11 @@ warn() { echo "install.sh: warning: $*" >&2; }
 refuse() { echo "install.sh: $* Nothing was changed." >&2; exit 2; }
 fail() { echo "install.sh: $*" >&2; exit 1; }
 
+# Sets three variables for all other functions: $data is the node's data directory, $own_url its client URL
+# (empty if raftkv.toml doesn't list it), and $running says whether it ran before this install.
 main() {
     [ -d /run/systemd/system ] || refuse "$(uname -n) does not run systemd."
-    exec 9</run/systemd/system
+    exec 9</run/systemd/system # locking a directory that exists anyway leaves no file behind
     flock --nonblock 9 || refuse "Another install.sh is at work on $name."
     trap 'remove_task; rm -rf $staged $former ${unfinished:-}' EXIT
     trap 'exit 1' HUP INT TERM
@@ -45,7 +50,9 @@ main() {
     stage
 
     own_url=
-    for member in $listed; do [ "${member%%=*}" != "$name" ] || own_url=${member#*=}; done
+    for member in $listed; do
+        if [ "${member%%=*}" = "$name" ]; then own_url=${member#*=}; fi
+    done
     running=no
     if systemctl --quiet is-active raftkv || probe livez "$own_url"; then running=yes; fi
 
@@ -53,8 +60,7 @@ main() {
         shift
         check_host
         restore "$@"
-        [ $running = no ] || return 0
-        restart
+        if [ $running = no ]; then restart; fi
     elif [ $running = yes ] && needs_no_restart; then
         # Only the files are checked, as for a single member. The full check connects to every member, which
         # fails while their certificates are expired.
@@ -80,23 +86,40 @@ create_user() {
 # that is down, must not hold up an upgrade or a renewal.
 storage_fault() {
     for setting_name in data_dir snapshots mirror audit_file; do
-        [ "$(setting $setting_name "$here/raftkv.toml")" = "$(setting $setting_name $etc/raftkv.toml 2>/dev/null)" ] ||
-            [ "$force" = yes ] || refuse "$* To go on anyway, add --force."
+        if setting_changes $setting_name && [ "$force" != yes ]; then
+            refuse "$* To go on anyway, add --force."
+        fi
     done
     warn "$@"
 }
 
-# The node would accept both of these mistakes, and a single member would then run without its data.
+setting_changes() { [ "$(setting "$1" "$here/raftkv.toml")" != "$(setting "$1" $etc/raftkv.toml 2>/dev/null)" ]; }
+
+# Looks for two mistakes: storage in a /tmp that systemd erases, and a new data_dir without the old one's
+# data.
+# The node would accept both, and a single member would then run without its data.
 check_directories() {
-    if print_service | grep '^PrivateTmp=' | tail -n 1 | grep -q yes && ! print_service | grep -q '^BindPaths=' &&
-        path=$(writable_directories | grep -E -m 1 '^(/var)?/tmp(/|$)'); then
+    if has_private_tmp && path=$(writable_directories | grep -E -m 1 '^(/var)?/tmp(/|$)'); then
         storage_fault "The service has a /tmp of its own, so each stop would erase $path. Use /mnt or /srv."
     fi
-    [ -f $etc/raftkv.toml ] && [ "${1:-}" != --restore ] || return 0
-    case " $voters" in *" $name="*) ;; *) return 0 ;; esac # a learner gets the data from the other members
+    if [ ! -f $etc/raftkv.toml ] || [ "${1:-}" = --restore ]; then return 0; fi
+    is_voter || return 0 # a learner gets the data from the other members
     path=$(data_directory $etc/raftkv.toml)
-    [ ! -f "$path/identity.json" ] || [ -f "$data/identity.json" ] ||
+    if [ -f "$path/identity.json" ] && [ ! -f "$data/identity.json" ]; then
         storage_fault "$name's data is in $path. Stop the node and move it to $data first."
+    fi
+}
+
+# The last PrivateTmp wins. With BindPaths, the administrator may have mounted a lasting directory there.
+has_private_tmp() {
+    print_service | grep '^PrivateTmp=' | tail -n 1 | grep -q yes && ! print_service | grep -q '^BindPaths='
+}
+
+is_voter() {
+    case " $voters" in
+        *" $name="*) return 0 ;;
+        *) return 1 ;;
+    esac
 }
 
 # Sets $command to the path that systemd runs, and $raftkv to the program that should be there. A wheel gets a
@@ -116,11 +139,13 @@ choose_release() {
     [ -f "$release/complete" ] || install_wheel "$1"
 }
 
+# Installs the wheel $1 into $release. If that is cut short, the trap in main removes the $unfinished
+# directory.
 # The system's packages are visible for Ceph's binding, which pip can't install.
 install_wheel() {
     for python in /usr/bin/python3 python3.14 python3.13 python3.12 python3.11 python3 ""; do
         [ -n "$python" ] || refuse "$(uname -n) needs Python 3.11 or newer."
-        ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || break
+        if "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then break; fi
     done
     say "installing ${1##*/} into $release"
     unfinished=$release
@@ -150,12 +175,13 @@ stage() {
     cp -a $etc $staged
     each_file stage_file
     for path in "$staged"/*; do
-        ! grep -qsIF $etc/ "$path" || sed -i "s|$etc/|$staged/|g" "$path"
+        if grep -qsIF $etc/ "$path"; then sed -i "s|$etc/|$staged/|g" "$path"; fi
     done
 }
 
 stage_file() { install -m 640 -o root -g raftkv "$here/$1" $staged/ || refuse "$1 can't be installed."; }
 
+# Succeeds if `raftkv serve` with these arguments, such as --check, accepts the staged files.
 passes() { as_service "TimeoutStartSec=$start_seconds" "" "$raftkv" serve --config $staged/raftkv.toml "$@" >&2; }
 
 as_checked="The check ran as the service, which has its own environment variables. By default it can't see /home,\
@@ -163,12 +189,13 @@ as_checked="The check ran as the service, which has its own environment variable
 
 check() { passes --check "$@" || refuse "Correct $name's folder, and run its install.sh again. $as_checked"; }
 
-# With several members, every release's check tries the host's directories and stores anyway.
+# Checks the settings and the storage. With several members, --check covers both. A single member needs
+# --check-storage, which earlier releases lack.
 check_host() {
     if [ "$(echo "$listed" | wc -w)" -gt 1 ] || ! "$raftkv" serve --help | grep -q -e --check-storage; then
         check
     elif ! passes --check-storage; then
-        check
+        check # refuses if the settings are at fault, so what follows is about the storage
         fault="$name can't use its store or its data directory. $as_checked"
         # Ceph or S3 may only be down, and the node catches up once it is back.
         if [ -z "$(store_directories)" ] && [ -n "$(setting snapshots "$here/raftkv.toml")" ]; then
@@ -179,6 +206,7 @@ check_host() {
     fi
 }
 
+# $1 is the new cluster's id. Further arguments go to `raftkv restore`.
 restore() {
     if grep -qsF "\"$1\"" "$data/identity.json" && [ ! -e "$data/restore-unfinished" ]; then
         say "is restored already"
@@ -196,27 +224,32 @@ restore() {
 # If nothing differs at all, the node restarts: raftkv may have been upgraded in another way. The drop-in
 # doesn't count, so that a newer script can renew certificates while the cluster can't spare the node.
 needs_no_restart() {
-    [ "$raftkv" -ef "$command" ] && cmp -s "$new_unit" $unit || return 1
+    [ "$raftkv" -ef "$command" ] || return 1
+    cmp -s "$new_unit" $unit || return 1
     differs=no must_restart=no
     each_file compare_file
     [ $differs = yes ] && [ $must_restart = no ]
 }
 
+# Sets $differs if the file $1 changes, and $must_restart if a running node would not pick up that change.
 compare_file() {
-    ! cmp -s "$here/$1" "$etc/$1" || return 0
+    if cmp -s "$here/$1" "$etc/$1"; then return 0; fi
     differs=yes
     case $1 in
         node.pem | node.key | ca.pem | secret) ;;
-        raftkv.toml) [ "$(in_use "$here/$1")" = "$(in_use "$etc/$1")" ] || must_restart=yes ;;
+        raftkv.toml) [ "$(settings_in_use "$here/$1")" = "$(settings_in_use "$etc/$1")" ] || must_restart=yes ;;
         *) must_restart=yes ;;
     esac
 }
 
-in_use() {
+# Prints the TOML file $1 without what only an empty disk needs: the other members, `join` and the first
+# token.
+settings_in_use() {
     awk -v own="\"$name=" 'index($1, own) == 1 || !/^ *"[^"]*=[^"]*,http[^"]*",$/' "$1" |
         grep -v -e '^join *=' -e '^bootstrap_token_file *='
 }
 
+# Runs the health check $1 on the node at the URL $2.
 # Health checks need no token. `raftkv probe` takes the address from these variables, and doesn't verify the
 # certificate, so an expired one doesn't make a voter look absent.
 probe() {
@@ -227,13 +260,13 @@ probe() {
 }
 
 # Sets $serving if any node is ready, and $needed if too few voters are ready without this one.
+# Also sets $count to the number of voters, and $absent to the names of the other voters that are not ready.
 survey() {
-    count=0 others=0 votes=no absent='' serving=no needed=no
+    count=0 others=0 absent='' serving=no needed=no
     for member in $voters; do
         count=$((count + 1))
-        if [ "${member%%=*}" = "$name" ]; then
-            votes=yes
-        elif probe readyz "${member#*=}"; then
+        if [ "${member%%=*}" = "$name" ]; then continue; fi
+        if probe readyz "${member#*=}"; then
             others=$((others + 1))
         else
             absent="$absent ${member%%=*}"
@@ -241,22 +274,27 @@ survey() {
     done
     if [ $others -gt 0 ] || { [ $running = yes ] && probe readyz "$own_url"; }; then serving=yes; fi
     # One or two voters have no alternative to a pause, and a cluster that is down has no quorum to lose.
-    case $running-$votes-$serving in
-        yes-yes-yes) [ $count -le 2 ] || [ $others -gt $((count / 2)) ] || needed=yes ;;
-    esac
+    if [ $count -le 2 ] || [ $serving = no ]; then return 0; fi
+    if [ $running = yes ] && is_voter && [ $others -le $((count / 2)) ]; then needed=yes; fi
 }
 
+# A running node must keep at least one of its secrets, because the other members know only those.
 check_secret() {
-    [ $running = no ] || [ "$force" = yes ] || [ ! -f $etc/secret ] || cmp -s "$here/secret" $etc/secret ||
-        grep -v -e '^#' -e '^$' $etc/secret | grep -qxFf - "$here/secret" ||
+    if [ $running = no ] || [ "$force" = yes ] || [ ! -f $etc/secret ]; then return 0; fi
+    keeps_a_secret ||
         refuse "The new secret would cut $name off from the other members. Use raftkv init --rotate-secret" \
             "with the former one, or add --force."
 }
 
+keeps_a_secret() {
+    cmp -s "$here/secret" $etc/secret || grep -v -e '^#' -e '^$' $etc/secret | grep -qxFf - "$here/secret"
+}
+
+# Gives the running node the new files, and takes them back if it stops being ready.
 reload() {
     check_secret
     was_ready=no
-    ! probe readyz "$own_url" || was_ready=yes
+    if probe readyz "$own_url"; then was_ready=yes; fi
     replace_files
     # `systemctl reload` would wait for the start to finish, and so for a quorum that may need these files.
     systemctl kill --kill-who=main --signal=HUP raftkv || true # a node also finds changed files by itself
@@ -268,10 +306,12 @@ reload() {
     say "has the new files, and needed no restart"
 }
 
+# Starts the node with the new files, unless that would cost the quorum.
 restart() {
     check_secret
-    [ -n "$own_url" ] || [ $running = no ] || [ "$force" = yes ] ||
+    if [ -z "$own_url" ] && [ $running = yes ] && [ "$force" != yes ]; then
         refuse "The members in raftkv.toml lack $name, so the quorum can't be checked. To go on, add --force."
+    fi
     survey
     if [ $needed = yes ] && [ "$force" = no ]; then
         refuse "Restarting $name would cost the quorum, which takes $((count / 2 + 1)) of $count voters." \
@@ -282,10 +322,18 @@ restart() {
     sync -f $unit
     [ $serving = no ] || say "is starting"
     start_node
-    case $outcome-$serving in
-        ready-*) remove_old_releases; say "is ready"; return ;;
-        waiting-no) say "is starting, and will be ready once enough members run"; return ;;
-    esac
+    if [ $outcome = ready ]; then
+        remove_old_releases
+        say "is ready"
+    elif [ $outcome = waiting ] && [ $serving = no ]; then
+        say "is starting, and will be ready once enough members run"
+    else
+        handle_failed_start
+    fi
+}
+
+# Shows the end of the log, and exits. A node that ran before and has now failed gets its former files back.
+handle_failed_start() {
     journalctl --quiet --no-pager --unit raftkv --lines 10 >&2 || true
     if [ $outcome = waiting ]; then
         fail "$name runs with the new files, but is not ready yet. Wait for it before you go on: raftkv status"
@@ -299,6 +347,7 @@ restart() {
     fail "$name has stopped: see its log above. If its disk is lost, run raftkv init --replace $name, and then install.sh again."
 }
 
+# Waits for up to $1 seconds, but only while the service is active.
 becomes_ready() {
     deadline=$(($(date +%s) + $1))
     until probe readyz "$own_url"; do
@@ -310,16 +359,7 @@ becomes_ready() {
 # The files are synced under other names first, and signals wait for the renames. A key without its
 # certificate would stop the node at its next start.
 replace_files() {
-    rm -rf $former
-    install -d -m 700 $former
-    cp -a $etc $former/etc
-    [ ! -e $unit ] || cp -a $unit $former/unit
-    [ ! -e $drop_in ] || cp -a $drop_in $former/drop-in
-    if [ $replaces_edits = yes ]; then
-        cp -a $unit $unit.replaced
-        say "gets the folder's unit. The one that was edited on the host is now $unit.replaced"
-    fi
-    [ ! -e "$command" ] || cp -a "$command" $former/command
+    save_former_files
     trap '' HUP INT TERM
     each_file write_file
     install -m 644 "$new_unit" $unit.new
@@ -330,8 +370,10 @@ replace_files() {
     mv -f $unit.new $unit
     mv -f $drop_in.new $drop_in
     [ "$raftkv" -ef "$command" ] || { ln -sfn "$raftkv" "$command.new" && mv -f "$command.new" "$command"; }
-    grep -qF "$etc/bootstrap-token\"" $etc/raftkv.toml || [ -e "$here/bootstrap-token" ] ||
+    # Release 0.2.0 gave the hosts the administrator's token. It goes once nothing refers to it.
+    if ! grep -qF "$etc/bootstrap-token\"" $etc/raftkv.toml && [ ! -e "$here/bootstrap-token" ]; then
         rm -f $etc/bootstrap-token
+    fi
     sync -f $etc
     trap 'exit 1' HUP INT TERM
     systemctl daemon-reload
@@ -340,6 +382,20 @@ replace_files() {
 write_file() { install -m 640 -o root -g raftkv "$here/$1" "$etc/$1.new"; }
 rename_file() { mv -f "$etc/$1.new" "$etc/$1"; }
 
+save_former_files() {
+    rm -rf $former
+    install -d -m 700 $former
+    cp -a $etc $former/etc
+    [ ! -e $unit ] || cp -a $unit $former/unit
+    [ ! -e $drop_in ] || cp -a $drop_in $former/drop-in
+    if [ $replaces_edits = yes ]; then
+        cp -a $unit $unit.replaced
+        say "gets the folder's unit. The one that was edited on the host is now $unit.replaced"
+    fi
+    [ ! -e "$command" ] || cp -a "$command" $former/command
+}
+
+# Undoes replace_files.
 put_back() {
     trap '' HUP INT TERM
     each_file remove_if_added

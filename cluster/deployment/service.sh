@@ -6,11 +6,12 @@
 
 unit=/etc/systemd/system/raftkv.service
 drop_in=$unit.d/00-install.conf
-task=raftkv-install-$$.service
+task=raftkv-install-$$.service # the temporary unit of as_service
 task_script=/run/raftkv-install.sh
 
-# Prints a string from the TOML file $2. The host may have no Python but raftkv's own, so this reads only the
-# usual form. If it misses a directory, the node can't write there, and the install fails.
+# Prints the string that the key $1 has in the TOML file $2. The host may have no Python but raftkv's own, so
+# this reads only the usual form: one line, in single or double quotes. If it misses a directory, the node
+# can't write there, and the install fails.
 setting() {
     key="^[[:space:]]*[\"']?$1[\"']?[[:space:]]*=[[:space:]]*"
     sed -nE -e "s/$key'([^']*)'.*/\\1/p" -e "/$key\"/ { s///;" -e 's/^(([^"\]|\\.)*)".*/\1/; s/\\(.)/\1/g; p; }' "$2"
@@ -18,6 +19,7 @@ setting() {
 
 data_directory() { setting data_dir "$1" | grep '^/' || echo /var/lib/raftkv; }
 
+# Prints the path of each file:// store. To decode the URL, sed turns %XX into \xXX, which printf expands.
 store_directories() {
     for store in snapshots mirror; do
         path=$(setting $store "$here/raftkv.toml" | sed -nE 's/\\/&&/g; s/%([0-9a-fA-F]{2})/\\x\1/g; s|^file://||p')
@@ -44,6 +46,7 @@ remembered_stores() {
 # Releases 0.2.0 and 0.3.0 had no drop-in, and named the store in the unit.
 released_stores() { sed -nE 's/%%/%/g; s/\\(.)/\1/g; s/^ReadWritePaths="-(.*)"$/\1/p' $unit; }
 
+# Merges the paths of its input with $remembered.
 with_remembered() { printf '%s\n' "$(cat)" "$remembered" | sed '/^$/d' | LC_ALL=C sort -u; }
 
 # Turns each line of its input into the directive $1, with the prefix $2 before the path.
@@ -70,16 +73,18 @@ ExecStartPre=+sh -c 'case \$\$(systemctl is-system-running) in initializing | st
 EOF
 }
 
-# Leaves out what releases 0.2.0 and 0.3.0 wrote for a store, so that all their units have one digest.
+# Identifies the unit file $1. The drop-in records this, which later shows who has changed the unit.
+# It leaves out what releases 0.2.0 and 0.3.0 wrote for a store, so that all their units have one digest.
 digest() { sed '/^ReadWritePaths="-[^"]*"$/d; s/ remote-fs.target$//' "$1" | sha256sum | cut -c 1-16; }
 released_digest=7e7d5ca317c11d40
 
 # Sets $new_unit. As with a package's configuration file, edits on the host stay until the folder's copy changes.
+# Sets $replaces_edits if both have changed.
 choose_unit() {
     new_unit=$here/raftkv.service replaces_edits=no
-    [ -f $unit ] && ! cmp -s "$new_unit" $unit || return 0
+    if [ ! -f $unit ] || cmp -s "$new_unit" $unit; then return 0; fi
     installed=$(sed -n "s/^# The folder's unit: //p" $drop_in 2>/dev/null) || installed=$released_digest
-    [ "$(digest $unit)" != "$installed" ] || return 0
+    if [ "$(digest $unit)" = "$installed" ]; then return 0; fi # nobody has edited it on the host
     if [ "$(digest "$new_unit")" = "$installed" ]; then
         say "keeps $unit, which was edited on the host. To get the folder's unit, delete it"
         new_unit=$unit
@@ -92,7 +97,7 @@ choose_unit() {
 print_service() {
     set -- "$new_unit" -
     for path in /run/systemd/system/raftkv.service.d/*.conf "$unit".d/*.conf; do
-        [ ! -f "$path" ] || [ "$path" = $drop_in ] || set -- "$@" "$path"
+        if [ -f "$path" ] && [ "$path" != $drop_in ]; then set -- "$@" "$path"; fi
     done
     print_drop_in | awk '/^\[/ { section = $1 } section ~ /^\[Service\]/' "$@"
 }
@@ -101,12 +106,19 @@ print_service() {
 # code. $1 has further directives, and $2 shell commands that export further variables.
 # systemd-run can't read a unit file, and needs D-Bus, which a host may lack.
 as_service() {
+    write_task "$@"
+    run_task
+}
+
+# Writes a copy of the service that runs the command once, and a script with the command's quoted words.
+write_task() {
     # Both files may have credentials, so they are private and never reach a disk.
     install -m 600 /dev/null /run/systemd/system/$task
     user=$(print_service | sed -n 's/^User *= *//p' | tail -n 1)
     install -m 600 -o "${user:-root}" /dev/null $task_script
     {
         print_service | sed "s|$etc/|$staged/|g"
+        # An empty value resets a directive.
         printf '%s=\n' ExecCondition ExecStartPre ExecStart ExecStartPost ExecStop ExecStopPost \
             PIDFile RestartForceExitStatus RuntimeDirectory SuccessExitStatus
         # shellcheck disable=SC2086
@@ -118,6 +130,10 @@ as_service() {
         shift 2
         for word in "$@"; do printf " '%s'" "$(printf %s "$word" | sed "s/'/'\\\\''/g")"; done
     } >$task_script
+}
+
+# Shows the task's output as it comes, with the paths that the files will have once they are installed.
+run_task() {
     : >$staged/.output
     systemctl start $task 2>$staged/.refusal &
     tail -n +1 -f -s 0.1 --pid $! $staged/.output | sed -u "s|$staged/|$etc/|g"
@@ -149,7 +165,9 @@ start_node() {
     job=$! polls=0
     while kill -0 $job 2>/dev/null; do
         sleep 0.5
-        [ "$(property InvocationID)" != "$previous" ] && reason=$(property StatusText | grep .) || continue
+        # Only a status of the new process counts.
+        [ "$(property InvocationID)" != "$previous" ] || continue
+        reason=$(property StatusText | grep .) || continue
         polls=$((polls + 1))
         # A failing node has a status too. One that the probe can't reach must outlast it by some seconds.
         if [ $serving = no ] && { probe livez "$own_url" || [ $polls -ge 20 ]; }; then
@@ -165,7 +183,7 @@ start_node() {
     wait $job || code=$?
     if [ $code -eq 0 ] && [ $serving = yes ] && becomes_ready 60; then
         outcome=ready
-    elif [ $code -eq 124 ] || systemctl --quiet is-active raftkv; then
+    elif [ $code -eq 124 ] || systemctl --quiet is-active raftkv; then # 124: `timeout` gave up
         outcome=waiting
     else
         outcome=failed
