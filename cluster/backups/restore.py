@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from cluster.backups.etcd_snapshot import read_snapshot, snapshot_path
 from cluster.backups.progress import ProgressBar
@@ -211,10 +210,15 @@ def _write(
     directories: dict[str, Path],
     members: Sequence[Member],
     bar: ProgressBar,
-    **options: Any,
+    *,
+    cluster: str,
+    disk_keys: DiskKeys,
+    claim: Callable[[str, str], None] = lambda name, claimant: None,
 ) -> Restored:
     started_at = time.monotonic()
-    restored = restore(recovered, directories, members, progress=bar.show, **options)
+    restored = restore(
+        recovered, directories, members, cluster=cluster, disk_keys=disk_keys, claim=claim, progress=bar.show
+    )
     bar.report(
         f"written in {time.monotonic() - started_at:.1f} s: cluster {restored.membership.cluster} (was "
         f"{recovered.cluster}), {len(restored.directories)} of {len(members)} members"
