@@ -386,7 +386,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "change-before-no-op",
         "a new leader changes the membership before an entry of its term is committed (the 2015 correction)",
-        (membership_changes.MembershipChanges, "_must_wait", "not core.leading or core", "core"),
+        (membership_changes.MembershipChanges, "_must_wait", "core.leading", "core.is_leader"),
         nodes=4,
         members=True,
     ),
