@@ -164,8 +164,9 @@ class ClusterDirectory:
             self._write_identity(plan, name, folder)
         # Earlier releases did not update the member lists when they added a host. A typo in one raftkv.toml
         # must not hold up the renewal: that folder's install.sh will report it.
-        with suppress(ValueError):
-            self.set_members(plan)
+        for folder in self.folders(plan).values():
+            with suppress(ValueError):
+                _edit_settings(folder, partial(settings.with_members, plan=plan, moved=None))
 
     def _authority(self) -> Authority:
         return Authority.read(self.ca_file, self.path / "ca.key")
