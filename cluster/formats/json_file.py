@@ -23,11 +23,17 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 def read(text: str, warn: Warn, requested: str | None = None) -> Iterator[Record]:
-    """`requested` is the format that the user named, if any: "json", "consul" or "etcd"."""
+    """Reads the records of a JSON text. Raises FormatError.
+
+    `requested` is the user's `--format`, if any: "json", "consul" or "etcd". The last two name the store
+    whose records these are. Otherwise the records' fields reveal it.
+    """
     documents = list(_parse(strip_json_comments(text)))
     store = None if requested == "json" else requested
     if all(map(other_stores.is_etcd_response, documents)):
-        return read_records(list(_etcd_records(documents, checked=store != "etcd")), "etcd", warn)
+        # With `--format etcd`, the user vouches for output that seems to lack keys or values.
+        records = list(_etcd_records(documents, accept_incomplete=requested == "etcd"))
+        return read_records(records, "etcd", warn)
     match documents:
         case [dict() as tree] if store is None and not _is_exported_record(tree):
             if requested is None and tree.keys() == {"key", "value"}:
@@ -84,10 +90,10 @@ def _is_exported_record(tree: dict[str, Tree]) -> bool:
     return ndjson.is_record(tree) and isinstance(tree.get("mod_revision"), Unquoted)
 
 
-def _etcd_records(responses: list[Tree], *, checked: bool) -> Iterator[Tree]:
+def _etcd_records(responses: list[Tree], *, accept_incomplete: bool) -> Iterator[Tree]:
     for response in responses:
         assert isinstance(response, dict)
-        if checked:
+        if not accept_incomplete:
             other_stores.check_etcd_response(response)
         kvs = response.get("kvs")
         yield from kvs if isinstance(kvs, list) else ()
