@@ -37,7 +37,7 @@ class ResultTooLarge(Refused, frozen=True, gc=False, tag="l"):
 
 
 class Append(KeyWrite, frozen=True, tag="a"):
-    """The command carries `value_bytes_max`, so that every replica enforces the same limit."""
+    """Extends a value. It carries `value_bytes_max`, so that every replica enforces the same limit."""
 
     name: ClassVar[str] = "append"
     does: ClassVar[str] = "adds the body to the end of the value"

@@ -112,6 +112,7 @@ class Compact(ClusterOperation, frozen=True, tag="c"):
 
     def apply(self, machine: Machine, revision: int) -> HistoryKept | NotInHistory:
         history = machine.open_history
+        # A refused request is noted too: it shows that a client expected a longer history than was kept.
         if 0 <= self.revision <= machine.revision:
             history.note_compactor(self.revision, machine.log_time_ms)
         if not can_compact(machine, self.revision):

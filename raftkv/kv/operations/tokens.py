@@ -54,7 +54,7 @@ class RoleRefused(Refused, frozen=True, gc=False, tag="R!"):
 
 
 class CreateToken(Operation, frozen=True, tag="k"):
-    """With `only_first`, it succeeds only if there are no tokens yet, as for the bootstrap token."""
+    """Adds a token. With `only_first`, as for the bootstrap token, there must be no other yet."""
 
     token: Token
     only_first: bool = False
@@ -154,7 +154,7 @@ class SetRole(ClusterOperation, frozen=True, tag="R"):
 
 
 class DeleteRole(ClusterOperation, frozen=True, tag="R-"):
-    """Tokens keep the role's name, which permits nothing until the role is defined again."""
+    """Deletes a role. Tokens keep its name, which permits nothing until the role is defined again."""
 
     since: ClassVar[int] = WITH_ROLES
 

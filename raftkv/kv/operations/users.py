@@ -159,7 +159,7 @@ class CompletePassword(AuthCommand, frozen=True, tag="Uc"):
 
 
 class GrantRole(AuthCommand, frozen=True, tag="Ug"):
-    """The role `root` need not be defined."""
+    """Gives a user a role. The role `root` need not be defined."""
 
     user: str
     role: str
