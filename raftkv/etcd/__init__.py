@@ -15,7 +15,8 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     ranges.py        reads of one key or a range
     keys.py          gets, puts, deletes, compaction
     transactions.py  transactions, with `duplicate_keys.py` and `transaction_responses.py`
-    watching.py      all watches of one stream; `leader_wait.py`: streams that open between two leaders
+    watching.py      all watches of one stream; `watch_queue.py`: their responses
+    leader_wait.py   streams that open between two leaders
     leases.py        leases; `locks.py`: locks and elections
     members.py       membership
     snapshots.py     snapshots in etcd's format, with `snapshot_file.py`, `revision_order.py` and `bbolt.py`

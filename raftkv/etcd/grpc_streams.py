@@ -171,7 +171,7 @@ async def _read_requests(watching: WatchStream, stream: Stream) -> None:
     try:
         async for message in _messages(stream):
             watching.handle(_decode(WatchRequest, message))
-            await watching.wait_for_room()
+            await watching.queue.wait_for_room()
     except RaftkvError as error:
         watching.end(error)
     except StreamEnded:
@@ -184,7 +184,7 @@ async def _send_responses(watching: WatchStream, stream: Stream) -> None:
     async with aclosing(watching.responses()) as responses:
         async for response in responses:
             unsent += grpc.framed(response)
-            if len(unsent) >= PAYLOAD_BYTES_MAX or not watching.has_more:
+            if len(unsent) >= PAYLOAD_BYTES_MAX or not watching.queue.has_more:
                 await stream.write(unsent)
                 unsent = b""
 

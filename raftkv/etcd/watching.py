@@ -14,7 +14,6 @@ if trying again can't help, or if it is rejected when it is created.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -33,8 +32,8 @@ from raftkv.errors import (
     ValueLost,
     ValueNotInline,
 )
-from raftkv.etcd.conversions import compacted, header
-from raftkv.etcd.encoding import Piece, split_events, watch_event
+from raftkv.etcd.conversions import compacted
+from raftkv.etcd.encoding import watch_event
 from raftkv.etcd.errors import (
     COMPACTED,
     CREDENTIALS_CHANGED,
@@ -42,11 +41,10 @@ from raftkv.etcd.errors import (
     EMPTY_WATCH,
     STALE_MEMBER,
     Refused,
-    grpc_status,
 )
 from raftkv.etcd.messages_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from raftkv.etcd.ranges import bounds
-from raftkv.etcd.responses import header_field
+from raftkv.etcd.watch_queue import ALL_WATCHES, QUEUED_RESPONSES_MAX, WatchQueue
 from raftkv.kv.history import Change, is_gone
 from raftkv.kv.operations import GetRange
 from raftkv.kv.record import Record
@@ -56,12 +54,7 @@ from raftkv.service.past import check_kept
 from raftkv.values.resolver import records_of
 
 RECHECK_S: Final = 1.0  # how often an idle stream checks that its caller is still there and still authorized
-QUEUED_RESPONSES_MAX: Final = 100  # beyond this, the stream's requests and watches wait for the client
-QUEUED_BYTES_MAX: Final = 64 << 10
 WATCHES_PER_SLOT: Final = 32  # this many watches take as much memory as a connection
-FRAGMENT_BYTES: Final = 1 << 20
-ALL_WATCHES: Final = -1  # the watch id of a response that is about the whole stream
-_IS_FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +118,7 @@ class Watch:
 
     def fail(self, error: RaftkvError) -> None:
         if isinstance(error, ValueLost):  # resuming would not help, and the stream's other watches are fine
-            self._stream.cancel(self, error)
+            self._stream.cancel(self, str(error))
         else:
             self._stream.fail(error)
 
@@ -155,7 +148,7 @@ class _Ticker:
 
 
 class WatchStream:
-    """Pass the stream's requests to `handle`, and send what `responses` yields.
+    """The watches of one stream. Pass its requests to `handle`, and send what `responses` yields.
 
     `permit` raises if the caller may not read a range, and `recheck_token` if its token is no longer valid.
     `reserve_slots(slots)` reserves connection slots for the stream. `wants_leader` is etcd's `hasleader`.
@@ -178,13 +171,10 @@ class WatchStream:
         self._watches: dict[int, Watch] = {}
         self._state = _State.NEW
         self._unstarted: dict[Watch, tuple[Range, Form]] = {}  # all watches while NEW, and none afterwards
-        self._next_id = 0
-        # Encoded responses, and their events. They are joined only when sent, since watches share events.
-        self._queue: deque[tuple[bytes, Piece]] = deque()
-        self._queued_bytes = 0  # of the events in the queue
+        self._next_id = 0  # for a watch whose client does not choose one
         self._blocked: dict[Watch, None] = {}  # the watches that found the queue full, in that order
-        self._drained = asyncio.Event()  # wakes `wait_for_room`
         self._woken = asyncio.Event()  # wakes `responses`
+        self.queue = WatchQueue(service, added=self._woken)
         self._progress_requested = False  # until all watches have caught up
         self._error: RaftkvError | None = None  # ends `responses` once the queue is empty
 
@@ -195,17 +185,12 @@ class WatchStream:
             case "create_request":
                 self._create(message.create_request)
             case "cancel_request":
-                self._cancel_on_request(message.cancel_request.watch_id)
+                watch = self._watches.get(message.cancel_request.watch_id)
+                if watch is not None:
+                    self.cancel(watch)
             case "progress_request":
                 self._progress_requested = True
                 self._woken.set()
-
-    async def wait_for_room(self) -> None:
-        """Returns once the queue has room for the response to another request."""
-        if len(self._queue) >= QUEUED_RESPONSES_MAX:
-            self._drained.clear()
-            await self._drained.wait()
-            await asyncio.sleep(0)
 
     def end(self, error: RaftkvError) -> None:
         """Ends `responses` with the error, after what is queued."""
@@ -220,15 +205,15 @@ class WatchStream:
             self.end(error)
             return
         except RaftkvError as error:
-            self._send_rejection(error)
+            self.queue.add_rejected(error)
             return
         service.make_history_last()
         machine = service.machine
         start = message.start_revision
         watch = Watch(self, message.watch_id or self._free_id(), self._first_position(start), message)
-        self._send(WatchResponse(header=header(service), watch_id=watch.id, created=True))
+        self.queue.add_created(watch.id)
         if not machine.history.has(watch.position):
-            self._send_compacted(watch)
+            self.queue.add_compacted(watch.id, watch.position)
             return
         filters = message.filters[:]  # A list is faster to search than protobuf's container.
         form = Form(
@@ -278,12 +263,6 @@ class WatchStream:
         self._next_id += 1
         return self._next_id - 1
 
-    def _cancel_on_request(self, watch_id: int) -> None:
-        watch = self._watches.get(watch_id)
-        if watch is not None:
-            self._leave(watch)
-            self._send(WatchResponse(header=header(self._service), watch_id=watch_id, canceled=True))
-
     def _leave(self, watch: Watch) -> None:
         del self._watches[watch.id]
         self._blocked.pop(watch, None)
@@ -297,32 +276,31 @@ class WatchStream:
         if self._watches.get(watch.id) is not watch:
             return Taken.NOT_READING
         self._woken.set()
-        if self._is_full() and not watch.feed.is_caught_up(watch.position):
+        if self.queue.is_full() and not watch.feed.is_caught_up(watch.position):
             self._blocked[watch] = None
             return Taken.NOT_READING
         try:
             batch = watch.feed.after(watch.position)
         except Compacted:
             self._leave(watch)
-            self._send_compacted(watch)
+            self.queue.add_compacted(watch.id, watch.position)
             return Taken.NOT_READING
         except ValueNotInline as error:
-            self.cancel(watch, error)
+            self.cancel(watch, str(error))
             return Taken.NOT_READING
         watch.position = batch.position
         if batch.message:
-            self._send_events(watch, batch.message)
+            self.queue.add_events(watch.id_field, watch.position, batch.message, may_split=watch.fragment)
         return Taken.CAUGHT_UP if watch.feed.is_caught_up(batch.position) else Taken.MORE
 
-    def cancel(self, watch: Watch, error: RaftkvError) -> None:
-        """Ends one watch for good, and tells the client why."""
+    def cancel(self, watch: Watch, reason: str = "") -> None:
+        """Ends one watch for good, and tells the client."""
         self._leave(watch)
-        at = header(self._service)
-        self._send(WatchResponse(header=at, watch_id=watch.id, canceled=True, cancel_reason=str(error)))
+        self.queue.add_cancelled(watch.id, reason)
 
     def send_progress(self, watch_id: int, revision: int) -> None:
-        if len(self._queue) <= len(self._watches):  # a client that does not read must not grow the queue
-            self._send(WatchResponse(header=header(self._service, revision), watch_id=watch_id))
+        if len(self.queue) <= len(self._watches):  # a client that does not read must not grow the queue
+            self.queue.add_progress(watch_id, revision)
 
     def fail(self, error: RaftkvError) -> None:
         """Ends the stream because this node can't keep its watches up to date. etcd's Go client gives up on
@@ -344,13 +322,10 @@ class WatchStream:
             while True:
                 self._woken.clear()
                 self._recheck_token()
-                while self._queue:
-                    response, events = self._queue[0]  # It counts as queued until it is sent.
-                    yield response + events
+                for response in self.queue.drain():
+                    yield response
+                    del response  # It may be large, and an idle stream would keep it.
                     self._recheck_token()
-                    self._queue.popleft()
-                    self._queued_bytes -= len(events)
-                    del events  # it may be large
                 if self._error is not None:
                     raise self._error
                 if self._service.watches.closing and self._has_caught_up():
@@ -372,61 +347,9 @@ class WatchStream:
             for watch in list(self._watches.values()):
                 self._leave(watch)
 
-    @property
-    def has_more(self) -> bool:
-        """Whether `responses` has another response ready, after the one that it has just yielded."""
-        return len(self._queue) > 1
-
-    def _send(self, response: WatchResponse) -> None:
-        self._enqueue(response.SerializeToString(), b"")
-
-    def _send_events(self, watch: Watch, events: Piece) -> None:
-        """Sends one message, or several if the watch wants fragments. The last is not marked as one."""
-        response = header_field(self._service, watch.position) + watch.id_field
-        if watch.fragment and len(events) > FRAGMENT_BYTES:
-            *fragments, events = split_events(events, FRAGMENT_BYTES)
-            for fragment in fragments:
-                self._enqueue(response + _IS_FRAGMENT, fragment)
-        self._enqueue(response, events)
-
-    def _enqueue(self, response: bytes, events: Piece) -> None:
-        self._queue.append((response, events))
-        self._queued_bytes += len(events)
-        self._woken.set()
-
-    def _send_rejection(self, error: RaftkvError) -> None:
-        """etcd reports a rejected watch as one that was created and cancelled at once."""
-        self._send(
-            WatchResponse(
-                header=header(self._service),
-                watch_id=ALL_WATCHES,
-                created=True,
-                canceled=True,
-                cancel_reason=grpc_status(error.code, str(error)).message,
-            )
-        )
-
-    def _send_compacted(self, watch: Watch) -> None:
-        """`compact_revision` is the first revision that a watch can start from. For a watch inside the gap
-        that a restore has left, that is after the gap."""
-        history = self._service.machine.history
-        oldest = max((first for last, first in history.gaps if last < watch.position < first), default=0)
-        self._send(
-            WatchResponse(
-                header=header(self._service),
-                watch_id=watch.id,
-                canceled=True,
-                compact_revision=max(oldest, history.floor) + 1,
-                cancel_reason=COMPACTED,
-            )
-        )
-
-    def _is_full(self) -> bool:
-        return self._queued_bytes >= QUEUED_BYTES_MAX or len(self._queue) >= QUEUED_RESPONSES_MAX
-
     def _unblock(self) -> None:
         """Resumes as many of the blocked watches as the empty queue can take."""
-        self._drained.set()
+        self.queue.offer_room()
         for watch in list(islice(self._blocked, QUEUED_RESPONSES_MAX)):
             del self._blocked[watch]
             self._service.watches.resume(watch.feed, watch)

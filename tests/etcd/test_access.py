@@ -20,7 +20,8 @@ from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
 from raftkv.etcd.gateway import VERSIONS
 from raftkv.etcd.methods import OBSERVE, RANGE, WATCH, Method, methods
-from raftkv.etcd.watching import QUEUED_RESPONSES_MAX, WATCHES_PER_SLOT, WatchStream
+from raftkv.etcd.watch_queue import QUEUED_RESPONSES_MAX
+from raftkv.etcd.watching import WATCHES_PER_SLOT, WatchStream
 from raftkv.kv.operations.put import LeasedPut
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node
@@ -265,9 +266,9 @@ async def test_unread_responses_are_bounded() -> None:
     node.consensus.keep_history()
     watching = WatchStream(node.service, lambda _: None, lambda: None)
     for _ in range(QUEUED_RESPONSES_MAX):
-        await asyncio.wait_for(watching.wait_for_room(), 20)
+        await asyncio.wait_for(watching.queue.wait_for_room(), 20)
         watching.handle(watched(b"a"))
-    waits = asyncio.create_task(watching.wait_for_room())
+    waits = asyncio.create_task(watching.queue.wait_for_room())
     responses = watching.responses()
     for number in range(QUEUED_RESPONSES_MAX):
         assert not waits.done()

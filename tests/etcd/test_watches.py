@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader, RaftkvError
-from raftkv.etcd import encoding, watching
+from raftkv.etcd import encoding, watch_queue, watching
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.conversions import key_value
@@ -126,7 +126,7 @@ async def test_resumed_watches_take_turns_with_other_work(node: Node) -> None:
         while not all_caught_up(node):
             turns += 1
             await asyncio.sleep(0)
-        assert (turns > 3, (await reading).watch_id) == (True, watching.ALL_WATCHES)
+        assert (turns > 3, (await reading).watch_id) == (True, watch_queue.ALL_WATCHES)
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ async def test_a_delete_that_overflows_the_history_harms_no_reader(node: Node) -
 
 
 async def test_a_large_revision_is_fragmented_on_request(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watching, "FRAGMENT_BYTES", 500)
+    monkeypatch.setattr(watch_queue, "FRAGMENT_BYTES", 500)
     async with opened(node) as stream:
         await stream.create(key=b"a", range_end=b"b", fragment=True)
         await write(node, Transaction((), tuple(Put(b"a%d" % n, b"x" * 200) for n in range(5)), ()))

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.backup import log_shipper, restore_plan
-from raftkv.etcd import grpc_streams, keys, ranges, watching
+from raftkv.etcd import grpc_streams, keys, ranges, watch_queue, watching
 from raftkv.http import http1_connection
 from raftkv.journal import reserve
 from raftkv.kv import history
@@ -144,7 +144,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "the events of one revision are spread over two messages",
         (
             Edit(
-                watching.WatchStream,
+                watch_queue.WatchQueue,
                 "_enqueue",
                 "self._queue.append((response, events))",
                 "self._queue += [(response, part) for part in split_events(events, 100)] if events "
