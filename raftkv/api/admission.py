@@ -34,7 +34,10 @@ DENIALS = (Unauthenticated, Forbidden, RateLimited)
 
 
 class Admission:
-    """`required` is set by `--auth tokens`. No replicated state can override it."""
+    """Decides who a caller is, and what it may do.
+
+    `required` is set by `--auth tokens`. No replicated state can override it.
+    """
 
     def __init__(
         self,

@@ -46,7 +46,10 @@ Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
 
 
 class FastPath:
-    """Holds no state of its own: the callbacks carry the request and its plan."""
+    """Executes plans without a task.
+
+    It holds no state of its own: the callbacks carry the request and its plan.
+    """
 
     def __init__(
         self, service: KVService, admission: Admission, relay: Relay, requests: RequestLog, spawn: Spawn
@@ -242,7 +245,7 @@ class FastPath:
         if response is not None:
             self._finish(request, response)
             return
-        request.relayed = True
+        request.queued_for_relay = True
         if request.connection.is_next(request):
             self._start_relay(request)
         else:  # Pipelined writes are relayed one by one, so that a retry can't reorder them.

@@ -47,8 +47,11 @@ from raftkv.wire.responses import Response
 
 
 class Pipeline(RequestPipeline):
-    """`routing` is how a follower handles a write by default. `spawn` runs a coroutine in a task that ends
-    with the server. `credentials` are used to relay requests to a leader of an older release."""
+    """Serves the requests of both APIs. A server has one.
+
+    `routing` is how a follower handles a write by default. `spawn` runs a coroutine in a task that ends with
+    the server. `credentials` are used to relay requests to a leader of an older release.
+    """
 
     def __init__(
         self,
@@ -117,7 +120,7 @@ class Pipeline(RequestPipeline):
             raise refused
         path, query = split_target(request.target)
         request.timeout_s = parse_timeout(query, self.limits)
-        request.due = min(request.due, monotonic() + request.timeout_s)
+        request.base_deadline = min(request.base_deadline, monotonic() + request.timeout_s)
         try:
             request.endpoint, request.path_argument = self.router.find(method, path, query, ops=ops)
         except RaftkvError as error:
@@ -167,10 +170,10 @@ class Pipeline(RequestPipeline):
     def _audit(self, request: Request, status: int) -> None:
         """Records an administrator's action, unless the leader has done so, and the keys that were used."""
         route = request.endpoint.route
-        if route is not None and route.audited and not request.sent_on and status not in DENIED:
+        if route is not None and route.audited and not request.went_to_leader and status not in DENIED:
             self.admission.audit.done(
                 request.caller.who,
-                request.what,
+                request.log_name,
                 status=status,
                 revision=self.service.machine.revision,
                 request_id=request.request_id,
@@ -180,7 +183,7 @@ class Pipeline(RequestPipeline):
 
     def measure(self, request: Request, response: Response, now: float, *, streamed: bool = False) -> None:
         """Call this once for each request, when its response has been written."""
-        endpoint, status, seconds = request.endpoint, response.status, now - request.began
+        endpoint, status, seconds = request.endpoint, response.status, now - request.measured_from
         endpoint.times.add(status, seconds)
         if seconds >= self.requests.observe_s or status >= 500:
             ended = Ended(
@@ -196,7 +199,7 @@ class Pipeline(RequestPipeline):
             )
             self.requests.ended(ended, request.span)
         if endpoint.uses_store and self.causes.due():
-            self.causes.note(request.caller.who, request.cause)
+            self.causes.note(request.caller.who, _key_or_prefix(request))
 
 
 def _allow_origin(request: Request) -> None:
@@ -204,3 +207,10 @@ def _allow_origin(request: Request) -> None:
     request.add_header("Access-Control-Allow-Origin", request.headers["Origin"])
     request.add_header("Access-Control-Expose-Headers", "*")
     request.add_header("Vary", "Origin")
+
+
+def _key_or_prefix(request: Request) -> bytes:
+    """Returns what the load statistics attribute the request to, or b"" if it names no key."""
+    subject = request.plan.command if isinstance(request.plan, Write) else request.plan
+    key = getattr(subject, "key", None)  # Only lookups and the commands on one key have this.
+    return key or request.path_argument or request.query.get("prefix") or b""

@@ -14,7 +14,7 @@ dataclasses. For speed, too, their constructors are called without keywords.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
@@ -33,13 +33,12 @@ from raftkv.errors import Overloaded
 from raftkv.kv.operations import Command, Get, GetRange
 from raftkv.kv.record import Record
 from raftkv.levels import WITH_OWNED_KEYS
-from raftkv.metrics import Derive, RequestTimes
+from raftkv.metrics import RequestTimes
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import Freshness
 from raftkv.system.clock import Deadline, seconds_until
 from raftkv.values.cache import Read
 from raftkv.wire.body import Body, Carrier, no_room
-from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import Response
 
@@ -135,26 +134,16 @@ Plan = Write | Lookup | Renewal | Steps
 
 @dataclass(frozen=True, slots=True)
 class Planned:
-    """A handler in two parts. `receive` reads the body, which becomes `Request.value`. `decode` must have no
+    """A handler in two parts. `receive` reads the body, which becomes `Request.whole_body`. `decode` must
+    have no
     side effects: the pipeline may call it twice."""
 
     receive: Callable[[Request], Awaitable[bytes]]
     decode: Callable[[Request], Plan]
 
     async def __call__(self, request: Request) -> Response | Streamed:
-        request.value = await self.receive(request)
+        request.whole_body = await self.receive(request)
         return await request.pipeline.execute(request, self.decode(request))
-
-
-@dataclass(frozen=True, slots=True)
-class OtherApi:
-    """A second API on the same port. `render` converts a response, which may be a problem, to the form that
-    its clients expect."""
-
-    handlers: Sequence[tuple[Route, Handler]]
-    render: Callable[[Request, Response], Response]
-    grpc: Callable[[Any], Grpc]
-    derive_metrics: Derive | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -172,11 +161,11 @@ class Endpoint:
     route: Route | None = None
     handler: Handler | None = None
     decode: Callable[[Request], Plan] | None = None  # of a `Planned` handler
-    render: Callable[[Request, Response], Response] | None = None  # see `OtherApi`
+    render: Callable[[Request, Response], Response] | None = None  # see `router.OtherApi`
 
     @property
     def is_native(self) -> bool:
-        """Whether it belongs to raftkv's own API, and not to the `OtherApi`."""
+        """Whether it belongs to raftkv's own API, and not to the `router.OtherApi`."""
         return self.render is None
 
 
@@ -247,32 +236,32 @@ class Request:
 
     __slots__ = (
         "audit_target",
-        "began",
+        "base_deadline",
         "body_reader",
         "caller",
         "connection",
         "deferred",
-        "due",
         "ending",
         "endpoint",
         "extra_headers",
         "head",
         "lease_to_revoke",
+        "measured_from",
         "parsed",
         "path_argument",
         "pipeline",
         "plan",
-        "relayed",
+        "queued_for_relay",
         "request_id",
         "response",
         "revision",
-        "sent_on",
         "span",
         "target",
         "timeout_s",
         "touched",
         "trace",
-        "value",
+        "went_to_leader",
+        "whole_body",
     )
 
     def __init__(
@@ -284,10 +273,10 @@ class Request:
         target: bytes,
         parsed: Query,
         request_id: str,
-        began: float,
+        measured_from: float,
         timeout_s: float = 0.0,
-        due: float = inf,
-        value: bytes = b"",
+        base_deadline: float = inf,
+        whole_body: bytes = b"",
         path_argument: bytes | None = None,
     ) -> None:
         self.pipeline = pipeline
@@ -297,7 +286,7 @@ class Request:
         # What the client has sent.
         self.head = head
         self.target = target  # the path and the query, still percent-encoded
-        self.value = value  # the whole body; in a task, only once a `Planned` handler has received it
+        self.whole_body = whole_body  # in a task, empty until a `Planned` handler has received it
         self.body_reader: Body | None = None  # None while the request has needed no task; see `body`
 
         # What the router has found. Until then, these are `Router.unmatched`, `Router.no_query` and None.
@@ -306,9 +295,9 @@ class Request:
         self.path_argument = path_argument  # the key or the id in the path, still percent-encoded
 
         # Times, on the monotonic clock.
-        self.began = began  # `waited` moves it, so it only serves to measure.
+        self.measured_from = measured_from  # its arrival, plus the time that `waited` has excluded
         self.timeout_s = timeout_s  # as the client has asked for it. Steps take `deadline`, never this.
-        self.due = due  # when the response is due, if no time goes into the transfer of a body
+        self.base_deadline = base_deadline  # `deadline` adds the time spent waiting for the body.
 
         # Who asks, and what the audit log will say.
         self.caller: Caller = ANYONE  # until it is authenticated, and always if authentication is off
@@ -319,10 +308,10 @@ class Request:
         # responded.
         self.plan: Plan | None = None
         self.deferred: Callable[[Request], None] | None = None  # a step to run once the request is next
-        self.relayed = False  # It is being relayed, or queued for that. No later write may overtake it.
+        self.queued_for_relay = False  # It stays set during the relay. No later write may overtake it.
 
         # For a request that may be relayed to the leader.
-        self.sent_on = False  # The last attempt went to another node, so that node audits it.
+        self.went_to_leader = False  # The last attempt went to another node, so that node audits it.
         self.span: AnySpan = None  # this node's span, if tracing is on
         self.trace: TraceContext | None = None  # makes the leader's span a child of `span`
         self.lease_to_revoke: int | None = None  # a lock's lease, if it is to end when the client leaves
@@ -366,15 +355,8 @@ class Request:
     def body(self) -> Body:
         """The reader of the body. A request from the fast path gets one only if it continues in a task."""
         if self.body_reader is None:
-            self.body_reader = Body.from_bytes(self.value, self.connection)
+            self.body_reader = Body.from_bytes(self.whole_body, self.connection)
         return self.body_reader
-
-    @property
-    def cause(self) -> bytes:
-        """The request's key or prefix, for the load statistics."""
-        subject = self.plan.command if isinstance(self.plan, Write) else self.plan
-        key = getattr(subject, "key", None)
-        return key or self.path_argument or self.query.get("prefix") or b""
 
     @property
     def owner(self) -> str:
@@ -383,7 +365,7 @@ class Request:
         return self.caller.id if self.service.leadership.level >= WITH_OWNED_KEYS else ""
 
     @property
-    def what(self) -> str:
+    def log_name(self) -> str:
         """The request's name in logs. It never includes a key."""
         return f"{self.endpoint.method} {self.endpoint.label}"
 
@@ -393,6 +375,8 @@ class Request:
         applies only to the native API, since the other API's clients can't follow a redirect."""
         if self.head.routing is not None:
             return self.head.routing
+        # Every write comes through here and `may_forward`, so both avoid `is_native` and `route`, which are
+        # calls.
         return self.pipeline.routing if self.endpoint.render is None else "forward"
 
     @property
@@ -414,7 +398,7 @@ class Request:
     def serve(self) -> Awaitable[Response | Streamed]:
         """Runs the handler on this node."""
         assert self.endpoint.handler is not None
-        self.sent_on = False
+        self.went_to_leader = False
         return self.endpoint.handler(self)
 
     @property
@@ -422,16 +406,18 @@ class Request:
         """The one deadline of all the request's steps. Time spent waiting for the client's body does not
         count, or a slow link could never deliver a large value."""
         body = self.body_reader
-        return self.due if body is None else self.due + body.waited_s  # type: ignore[return-value]  # hot path
+        if body is None:
+            return self.base_deadline  # type: ignore[return-value]  # `Deadline()` is a call, on the hot path.
+        return Deadline(self.base_deadline + body.waited_s)
 
     def restart_deadline(self, seconds: float) -> None:
         """Sets the deadline to `seconds` from now. This is only for after the transfer of a body, and for
         requests that carry several operations, each with its own timeout."""
-        self.due += monotonic() + seconds - self.deadline
+        self.base_deadline += monotonic() + seconds - self.deadline
 
     def waited(self, seconds: float) -> None:
         """Excludes time that the client chose to wait from the request's measured duration."""
-        self.began += seconds
+        self.measured_from += seconds
 
     async def turn(self) -> None:
         """Waits for the caller's turn. Call this right before blocking the event loop; see `scheduler.py`.
@@ -480,11 +466,11 @@ class Request:
     def audit_keys(self, status: int) -> None:
         """Records in the audit log which keys the request used. Denials have an event of their own."""
         touched, self.touched = self.touched, None
-        if touched is None or self.sent_on or status in DENIED:
+        if touched is None or self.went_to_leader or status in DENIED:
             return
         self.admission.audit.touched(
             self.caller.who,
-            self.what,
+            self.log_name,
             touched,
             status=status,
             revision=self.service.machine.revision,

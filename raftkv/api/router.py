@@ -8,18 +8,21 @@ rewrite paths.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from raftkv.api.request import Endpoint, Handler, OtherApi, Planned, Query
+from raftkv.api.request import Endpoint, Handler, Planned, Query, Request
 from raftkv.api.routes import BY_QUERY, KEY_TEMPLATE, ROUTES, STORE_TEMPLATE, Route
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
-from raftkv.metrics import Metrics
+from raftkv.metrics import Derive, Metrics
+from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import MethodNotAllowed, NoSuchRoute, NotImplementedHere
 from raftkv.wire.query import parse_query, query_names
+from raftkv.wire.responses import Response
 
 UNMATCHED: Final = "unmatched"  # the route label in the metrics of requests that match no route
 QUERIES_MAX: Final = 1024  # cached queries; clients repeat the same few
@@ -32,8 +35,19 @@ OPS_ROUTES: Final = frozenset({"livez", "readyz", "startupz", "metrics"})
 PROBE_PATHS: Final = frozenset({b"/livez", b"/readyz", b"/startupz", b"/health"})
 
 
+@dataclass(frozen=True, slots=True)
+class OtherApi:
+    """A second API on the same port. `render` converts a response, which may be a problem, to the form that
+    its clients expect."""
+
+    handlers: Sequence[tuple[Route, Handler]]
+    render: Callable[[Request, Response], Response]
+    grpc: Callable[[Any], Grpc]
+    derive_metrics: Derive | None = None
+
+
 class Router:
-    """`handlers` maps route names to handlers. `other` is a second API on the same port."""
+    """Knows the endpoints of both APIs. `handlers` maps the names of the native routes to their handlers."""
 
     def __init__(
         self, handlers: Mapping[str, Handler], other: OtherApi | None, limits: Limits, metrics: Metrics

@@ -38,9 +38,12 @@ OTHERS_S: Final = 0.1  # how long other callers count as active after a short re
 
 
 class Scheduler:
-    """`soon` schedules a callback for the next loop iteration, and `later` after a delay in seconds. `shared`
+    """Hands out the turns for long requests.
+
+    `soon` schedules a callback for the next loop iteration, and `later` after a delay in seconds. `shared`
     returns whether several callers are connected. `last_caller` returns the last caller to send a short
-    request since it was last called."""
+    request since it was last called.
+    """
 
     def __init__(
         self,

@@ -71,4 +71,6 @@ def _audit(request: Request) -> None:
     """Audits a change of alarms. The pipeline does not audit this method, since every caller may use it."""
     audit, revision = request.admission.audit, request.service.machine.revision
     audit.check()
-    audit.done(request.caller.who, request.what, status=200, revision=revision, request_id=request.request_id)
+    audit.done(
+        request.caller.who, request.log_name, status=200, revision=revision, request_id=request.request_id
+    )

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from raftkv.api.request import OtherApi
+from raftkv.api.router import OtherApi
 from raftkv.api.routes import ROUTES
 from raftkv.etcd import gateway, probes
 from raftkv.etcd.grpc import Server, UnaryCalls

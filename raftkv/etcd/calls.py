@@ -16,7 +16,7 @@ from raftkv.wire.responses import Response
 
 def decode(method: Method, request: Request) -> Plan:
     try:
-        message = method.request.FromString(request.value)
+        message = method.request.FromString(request.whole_body)
     except DecodeError as error:
         raise BadRequest(f"body: it is not a {method.request.DESCRIPTOR.name} ({error})") from error
     return plan_call(method, request, message)

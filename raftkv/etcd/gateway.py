@@ -125,7 +125,7 @@ def _apply_metadata(request: Request) -> None:
     """Applies the headers that stand for gRPC's metadata. `collect_headers` has already taken the token."""
     if timeout_s := grpc.timeout_s(request.headers.get("Grpc-Timeout", "")):
         request.timeout_s = min(timeout_s, float(request.limits.timeout_seconds_max))
-        request.due = request.began + request.timeout_s
+        request.base_deadline = request.measured_from + request.timeout_s
     if _wants_leader(request) and not request.service.consensus.expects_leader:
         raise NoLeader("the call requires a leader, and this node knows none")
 
@@ -137,7 +137,7 @@ def _wants_leader(request: Request) -> bool:
 async def request_body(request: Request) -> bytes:
     """Reads the body. Some clients of etcd send one even with a GET."""
     if request.route.access == "open":
-        if len(request.value) > ANONYMOUS_BODY_BYTES_MAX:  # over gRPC, it has already arrived
+        if len(request.whole_body) > ANONYMOUS_BODY_BYTES_MAX:  # over gRPC, it has already arrived
             raise _anonymous_body_too_large(None)
         return await request.body.read(ANONYMOUS_BODY_BYTES_MAX, _anonymous_body_too_large)
     body = await request.body.read(request.limits.body_bytes_max, partial(body_too_large, request.limits))

@@ -167,8 +167,10 @@ class UnaryCalls:
         await request.turn()
         limits = request.limits
         too_large = partial(body_too_large, limits, None)
-        request.value = grpc.decompress(request.value, encoding_of(stream), limits.body_bytes_max, too_large)
-        if not stream.hold(len(request.value)):
+        request.whole_body = grpc.decompress(
+            request.whole_body, encoding_of(stream), limits.body_bytes_max, too_large
+        )
+        if not stream.hold(len(request.whole_body)):
             raise no_room(self.server)
 
     async def _send_streamed(self, request: Request, stream: Stream, response: Streamed) -> None:

@@ -105,7 +105,7 @@ class StreamingCalls:
                 if not stream.has_begun:  # as in etcd, the headers come with the first response
                     stream.begin(200, CONTENT)
                 await stream.write(grpc.framed(response.body))
-                if batch and not request.sent_on:
+                if batch and not request.went_to_leader:
                     await stream.write(await _renew_batch(request, batch))
         return OK
 

@@ -65,7 +65,7 @@ Find = Callable[[Key, bool], Item | None]
 def plan_get(request: Request, message: pb.RangeRequest) -> Lookup | None:
     """Plans a range that is one whole key at the current revision."""
     key = message.key
-    if key and len(request.value) == len(key) + 2:  # Beside the key's tag and length, no field has room.
+    if key and len(request.whole_body) == len(key) + 2:  # Beside the key's tag and length, no field has room.
         return Lookup(key, _encode_get, LINEARIZABLE, Get(key))
     if single_key(message) is None:
         return None

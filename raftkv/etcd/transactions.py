@@ -77,7 +77,7 @@ def plan(request: Request, message: TxnRequest) -> Plan:
     ):
         return partial(_transact, request, message, translation)
     is_short = not (only_reads or translation.ranges)
-    return Write(command, partial(_encode, message), len(request.value), is_short=is_short)
+    return Write(command, partial(_encode, message), len(request.whole_body), is_short=is_short)
 
 
 def _encode(message: TxnRequest, request: Request, result: TransactionDone) -> Response:

@@ -18,8 +18,7 @@ from raftkv.access.hasher import Hasher
 from raftkv.access.sign_ins import SignIns
 from raftkv.api.admission import Admission
 from raftkv.api.pipeline import Pipeline
-from raftkv.api.request import OtherApi
-from raftkv.api.router import Router
+from raftkv.api.router import OtherApi, Router
 from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.api.telemetry.samples import access_samples, http_samples, samples, tls_samples

@@ -329,7 +329,7 @@ class Connection(Responder):
         if key is None or last.path_argument is None or last.endpoint.effect != endpoint.effect:
             return False
         # A write that this node proposes or forwards itself could overtake one that it has relayed.
-        return not (last.relayed and self._pipeline.service.accepts_writes)
+        return not (last.queued_for_relay and self._pipeline.service.accepts_writes)
 
     def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:
         """Starts a task that serves the request, with the part of the body that has arrived. Returns how many

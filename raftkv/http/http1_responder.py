@@ -163,7 +163,7 @@ class Responder(ClientSocket):
             return  # `check_timeouts` monitors the rest of the shutdown
         if self._stalled is not None:  # The time that the client took to read does not count.
             for request in self.pending:
-                request.due += monotonic() - self._active_at
+                request.base_deadline += monotonic() - self._active_at
         super().resume_writing()
         self.flush()
 

@@ -234,7 +234,7 @@ class Batch:
             command = prepare(request, operation, key)
             return line if command is operation else replace(line, operation=command)
         except RaftkvError as error:
-            admission.denied(request.caller, request.what, error, request.request_id)
+            admission.denied(request.caller, request.log_name, error, request.request_id)
             return error
         finally:
             request.touched = None

@@ -56,7 +56,7 @@ def _decode_read(request: Request) -> Plan:
     key, query = key_of(request), request.parsed.values
     if request.head.read_conditions is None:
         read_conditions(request.headers)  # raises the parse error
-    if request.value:
+    if request.whole_body:
         raise BadRequest("a read takes no body")
     freshness = request.parsed.freshness
     if query:
@@ -167,13 +167,13 @@ def _decode_write(request: Request) -> Plan:
     command, conditions = _command(request)
     if conditions.revisions:
         return partial(_write_if_any_revision, request, command, conditions)
-    return Write(command, _encode_result, len(request.value))
+    return Write(command, _encode_result, len(request.whole_body))
 
 
 def _command(request: Request) -> tuple[Command, WriteConditions]:
     """Builds the write. What `Head` has cached is parsed again only if it is invalid, to raise the error, or
     if the query may add to it."""
-    head, query, value, limits = request.head, request.parsed, request.value, request.pipeline.limits
+    head, query, value, limits = request.head, request.parsed, request.whole_body, request.pipeline.limits
     kind, arguments, takes_value = _operation(request.endpoint.method, query)
     key = key_of(request)
     conditions = head.write_conditions
@@ -219,7 +219,9 @@ def _posted(query: Mapping[str, Any]) -> type[KeyWrites]:
 
 async def _write_if_any_revision(request: Request, command: Command, conditions: WriteConditions) -> Response:
     """Handles a write whose If-Match lists several revisions."""
-    return _encode_result(request, await write(request, command, conditions, size_bytes=len(request.value)))
+    return _encode_result(
+        request, await write(request, command, conditions, size_bytes=len(request.whole_body))
+    )
 
 
 def _encode_result(request: Request, result: Result) -> Response:

@@ -73,7 +73,7 @@ async def upload(request: Request, put: Put, conditions: WriteConditions) -> tup
     """Stores the request's body, and applies `put` with that value. Raises like `writes.write`."""
     request.body.check_length(request.limits.large_value_bytes_max, partial(_too_large, request))
     if request.body.length is None:  # The node has waited for enough of the body to know that it is large.
-        request.waited(monotonic() - request.began)
+        request.waited(monotonic() - request.measured_from)
     if request.routing != "forward":
         return await _upload(request, put, conditions)
     if not request.may_forward:  # This node has no use for the token, and relaying would buffer the body.

@@ -63,7 +63,7 @@ async def take_lock(request: Request) -> Response:
     lease, comeback = _choose_lease(request, body, prefix)
     await _check_present(request)
     deadline = request.deadline
-    request.due += wait_s  # The client has asked to wait that long, beyond its timeout.
+    request.base_deadline += wait_s  # The client has asked to wait that long, beyond its timeout.
     permit_renewal(request, (lease,))
     check_kept(request.service.machine)
     await lock_turn(request, prefix)

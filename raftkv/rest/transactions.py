@@ -30,7 +30,7 @@ async def _receive(request: Request) -> bytes:
 
 
 def _decode(request: Request) -> Write:
-    body, limits = request.value, request.pipeline.limits
+    body, limits = request.whole_body, request.pipeline.limits
     refuse_conditions(request)
     refuse_media_type(request, JSON)
     if len(body) > limits.body_bytes_max:

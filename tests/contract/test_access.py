@@ -19,8 +19,8 @@ import msgspec
 import pytest
 
 from raftkv.access import hasher
-from raftkv.api.request import OtherApi, Request
-from raftkv.api.router import match
+from raftkv.api.request import Request
+from raftkv.api.router import OtherApi, match
 from raftkv.api.routes import BY_QUERY, ROUTES, Route
 from raftkv.config.limits import Limits
 from raftkv.http import app

@@ -17,7 +17,7 @@ PUT = {"request_put": {"key": b"z"}}
 
 def is_short(**fields):
     request = SimpleNamespace(
-        pipeline=SimpleNamespace(limits=Limits()), head=SimpleNamespace(headers={}), value=b""
+        pipeline=SimpleNamespace(limits=Limits()), head=SimpleNamespace(headers={}), whole_body=b""
     )
     plan = transactions.plan(request, TxnRequest(**fields))
     return isinstance(plan, Write) and plan.is_short

@@ -43,7 +43,10 @@ class NoResponse(Exception):
 
 
 class Leader:
-    """`credentials` verify an older leader's https URL. The default is the system's CAs."""
+    """The way to whichever member leads at the moment.
+
+    `credentials` verify an older leader's https URL. The default is the system's CAs.
+    """
 
     def __init__(self, service: KVService, credentials: Credentials | None) -> None:
         self.sent: Counter[str] = Counter()  # requests since the start, by method
@@ -78,7 +81,7 @@ class Leader:
         # A response to HEAD has a length but no body, so send GET. The client's connection drops the body.
         method = "GET" if request.method == "HEAD" else request.method
         target = origin_form(request.target)
-        request.sent_on = True
+        request.went_to_leader = True
         return self.exchange(method, target, headers | identity_of(request), body, repeatable=repeatable)
 
     async def send(self, exchange: Exchange, give_up: GiveUp) -> Response:

@@ -52,7 +52,10 @@ END_LEASE_RETRY_S: Final = 0.2
 
 
 class Relay:
-    """Call `close` on shutdown. For `credentials`, see `Leader`."""
+    """Sends requests to the leader on behalf of their clients.
+
+    Call `close` on shutdown. For `credentials`, see `Leader`.
+    """
 
     def __init__(self, service: KVService, limits: Limits, credentials: Credentials | None = None) -> None:
         self.leader = Leader(service, credentials)
@@ -82,7 +85,7 @@ class Relay:
         finally:
             if key is not None:
                 key.done()
-            if _waits(request) and request.sent_on:
+            if _waits(request) and request.went_to_leader:
                 request.waited(monotonic() - began)
 
     async def call(self, method: str, target: str, headers: Mapping[str, str], body: bytes = b"") -> bool:

@@ -37,8 +37,11 @@ _SPAN_LOG = logging.getLogger("opentelemetry.trace.span")
 
 
 class OtlpSpans:
-    """`endpoint` is the collector's base URL, or the full URL if it has a path. `situation` returns this
-    node's role and applied index, and is called when a request ends."""
+    """Sends spans to a collector.
+
+    `endpoint` is the collector's base URL, or the full URL if it has a path. `situation` returns this node's
+    role and applied index, and is called when a request ends.
+    """
 
     def __init__(
         self, endpoint: str, *, node: str, version: str, situation: Callable[[], tuple[str, int]]

@@ -156,7 +156,14 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "keepalives-one-by-one",
         "each keepalive of a stream waits for its own round to a majority",
-        (Edit(grpc_streams.StreamingCalls, "_keep_alive", "if batch and not request.sent_on:", "if False:"),),
+        (
+            Edit(
+                grpc_streams.StreamingCalls,
+                "_keep_alive",
+                "if batch and not request.went_to_leader:",
+                "if False:",
+            ),
+        ),
         exposed_by=scenario("distance"),
     ),
     Mutant(
