@@ -166,23 +166,25 @@ class Connection(Responder):
             self._parse(self._unparsed)  # Parsing it again notices if the request is overdue.
         elif self.state in (SKIPPING, LINGERING) and now - self._unparsed_since > LINGER_S:
             self._close()
-        elif self._is_idle_too_long(now):
+        elif self._check_idle_timeout(now):
             if bytes_taken(self._transport) is None:
                 self._close()
             else:  # A graceful close would wait for a client that has stopped reading.
                 self.abort()
 
-    def _is_idle_too_long(self, now: float) -> bool:
-        """Compares timestamps, since the periodic check may run late."""
+    def _check_idle_timeout(self, now: float) -> bool:
+        """Returns whether the idle timeout has passed, after a last look for activity. It compares
+        timestamps, since the periodic check may run late."""
         if now - self._active_at <= self._idle_seconds_max or self.pending or self._unparsed:
             return False
-        return not self._is_still_receiving(now)
+        self._note_tls_progress(now)
+        return now - self._active_at > self._idle_seconds_max
 
     def data_received(self, data: bytes) -> None:
         # Not the loop's time, which uvloop keeps in whole milliseconds: most requests take less than one.
         now = monotonic()
         # Requests that arrive after the idle timeout, or after a pause, may be too old to execute.
-        late = now - self._active_at > self._idle_seconds_max and self._is_idle_too_long(now)
+        late = now - self._active_at > self._idle_seconds_max and self._check_idle_timeout(now)
         if late or self.server.pauses.period() != self._period:
             self.drop()
             return

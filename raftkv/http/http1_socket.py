@@ -24,7 +24,17 @@ JOINED_BYTES_MAX: Final = 64 << 10  # of responses that are joined into one writ
 
 
 class ClientSocket:
-    """The lowest layer of a connection. The layers above implement `gone`, `is_idle` and `evict`."""
+    """Writes to a client as fast as it reads, and charges the budgets for what the connection holds.
+
+    This is the base class of `Responder` and `Connection`, and not an object that they own, which would cost
+    each request further calls. They implement `gone`, `is_idle` and `evict`, and maintain these fields:
+
+        _transport, _slot   set once, in `connection_made`
+        _unparsed           call `_account_memory` when it has grown
+        _stream_bytes       positive only while a response is streamed
+        _active_at          moved whenever bytes arrive or a response is written
+        _stalled            set on closing, so that a client that never reads the rest times out
+    """
 
     __slots__ = (
         "_active_at",
@@ -38,7 +48,7 @@ class ClientSocket:
         "_stream_bytes",
         "_transport",
         "_unparsed",
-        "_unread",
+        "_unsent_bytes",
         "caller",
         "certificate",
         "server",
@@ -49,14 +59,14 @@ class ClientSocket:
         self.server = server
         self.certificate: Certificate | None = None
         self.caller = ANYONE  # of the last request whose token was checked
-        self.who = ""  # that token's id, or the client's address
+        self.who = ""  # whom the budgets charge: that token's id, or else the client's address
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport
         self._active_at = monotonic()  # when the last bytes arrived, or the last response left
         self._slot: Part | None = None  # None if the connection has not been admitted
-        self._memory: Part | None = None  # the charge for `_unparsed` and `_unread`, while there is one
+        self._memory: Part | None = None  # the charge for `_unparsed` and `_unsent_bytes`, while there is one
         self._unparsed = b""  # received bytes that have not been parsed yet
-        self._unread = 0  # buffered response bytes that the client has not read
+        self._unsent_bytes = 0  # buffered response bytes that the client has not read
         self._stream_bytes = 0  # bytes held to produce the rest of a streamed response
         self._stalled: Stall | None = None  # set while the write buffer is full, and after closing
         self._drained: asyncio.Future[None] | None = None  # a streamed response waits for the client
@@ -72,9 +82,11 @@ class ClientSocket:
 
     @property
     def is_idle(self) -> bool:
+        """Whether the connection only waits for its client. Budgets evict such connections first."""
         raise NotImplementedError
 
     def evict(self) -> bool:
+        """Gives up the connection for another client's sake. Returns whether it did."""
         raise NotImplementedError
 
     def abort(self) -> None:
@@ -95,7 +107,7 @@ class ClientSocket:
 
     def _account_memory(self) -> None:
         """Updates the memory that this connection is charged for, and evicts it if there is no room."""
-        size = len(self._unparsed) + self._unread
+        size = len(self._unparsed) + self._unsent_bytes
         if self._memory is None:
             self._memory = Part(self.server.memory, self.who, self)
         if not self._memory.resize(size):
@@ -105,7 +117,7 @@ class ClientSocket:
 
     def _release_shares(self) -> None:
         """Call this only once nothing is left to send, since an unread response still takes up memory."""
-        self._unread = 0
+        self._unsent_bytes = 0
         for part in (self._slot, self._memory):
             if part is not None:
                 part.release()
@@ -131,12 +143,12 @@ class ClientSocket:
 
     def pause_writing(self) -> None:
         self._stalled = Stall(unsent_mark(self._transport))
-        self._unread = self._transport.get_write_buffer_size() + self._stream_bytes
+        self._unsent_bytes = self._transport.get_write_buffer_size() + self._stream_bytes
         self._loop.call_soon(self._account_memory)  # not now, since the transport is in the middle of a write
 
     def resume_writing(self) -> None:
         self._stalled = None
-        self._unread = 0
+        self._unsent_bytes = 0
         if self._memory is not None:
             self._account_memory()
         self._active_at = monotonic()
@@ -150,15 +162,13 @@ class ClientSocket:
     def _account_long_response(self) -> None:
         """Charges for the response of `_note_long_response` until the client has received it."""
         if bytes_taken(self._transport) is None:
-            self._unread = self._long_response_bytes = 0
+            self._unsent_bytes = self._long_response_bytes = 0
         else:
-            self._unread = self._long_response_bytes + self._stream_bytes
+            self._unsent_bytes = self._long_response_bytes + self._stream_bytes
         self._account_memory()
 
-    def _is_still_receiving(self, now: float) -> bool:
-        """Whether a client with TLS has read more of its response since the last check."""
+    def _note_tls_progress(self, now: float) -> None:
+        """Counts it as activity if a client with TLS has read more of its response since the last call."""
         delivered = bytes_taken(self._transport)
-        if delivered is None or delivered == self._delivered:
-            return False
-        self._delivered, self._active_at = delivered, now
-        return True
+        if delivered is not None and delivered != self._delivered:
+            self._delivered, self._active_at = delivered, now
