@@ -20,7 +20,7 @@ from cluster.commands.group import Group
 from cluster.commands.health import report_health, survey_cluster
 from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.reconcile import reconcile
-from cluster.diagnosis.health import assess_health, best_informed, reported_quorum
+from cluster.diagnosis.health import assess_health, best_informed
 from cluster.diagnosis.survey import NODE_SECONDS
 from raftkv.client import SyncClient
 from raftkv.errors import RaftkvError
@@ -63,7 +63,6 @@ def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     health, best = assess_health(nodes), best_informed(nodes)
     members = [] if best is None else best.status["peers"]
     if output == "json":
-        quorum = reported_quorum(best)  # Like `members`, it is the cluster's view, and not this machine's.
         print_json(
             {
                 "cluster_id": "" if best is None else best.status["cluster_id"],
@@ -71,8 +70,8 @@ def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
                 "leader": health.leader,
                 "quorum": health.quorum,
                 "voters": health.voters,
-                "reachable": quorum["reachable"],
-                "failures_tolerated": max(0, quorum["tolerance"]),
+                "reachable": health.reachable,
+                "failures_tolerated": health.failures_tolerated,
                 "members": members,
             }
         )

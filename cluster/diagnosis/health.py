@@ -1,7 +1,8 @@
 """Derives a cluster's health from the status of its nodes. PURE.
 
 `raftkv status`, `member list`, `cluster health`, `doctor` and `top` all report the result of `assess_health`,
-so they can't contradict each other.
+so they can't contradict each other. The count of responding voters is the cluster's own (`raft/quorum.py`),
+because a voter that only this machine can't reach, as behind a port forward, still votes.
 
 - healthy: every member serves linearizable reads, all peer links are up, and no alarm is raised.
 - degraded: the cluster works, but is not healthy.
@@ -42,9 +43,9 @@ def assess_health(nodes: Sequence[Node]) -> Health:
     if best is None:
         return Health("down", _why_nothing_is_known(nodes), problems)
     leader, term = best.status.get("leader"), int(best.status["term"])
-    quorum = reported_quorum(best)
-    voters, reachable = len(quorum["voters"]), _responding_voters(best, nodes)
-    tolerated = max(0, reachable - quorum["quorum"])
+    quorum = _reported_quorum(best)
+    voters, reachable = len(quorum["voters"]), quorum["reachable"]
+    tolerated = max(0, quorum["tolerance"])
     state: State
     if any(node.serves for node in nodes):
         state = "degraded" if problems else "healthy"
@@ -72,21 +73,7 @@ def _why_nothing_is_known(nodes: Sequence[Node]) -> str:
     return f"none of {len(nodes)} nodes can be reached"
 
 
-def _responding_voters(best: Node, nodes: Sequence[Node]) -> int:
-    """Counts the voters that respond both to the leader and to the survey.
-
-    The cluster still counts a member that has just died, until its silence has lasted a while. Operators
-    restart nodes by this number, so it errs on the low side: a voter that only this machine can't reach is
-    not counted either.
-    """
-    quorum = reported_quorum(best)
-    silent = {node.name for node in nodes if not node.responded}
-    if best.status["role"] == "leader":  # A follower's broken link to another follower costs no vote.
-        silent |= {peer["name"] for peer in best.status["peers"] if not peer["reachable"]}
-    return min(int(quorum["reachable"]), len(set(quorum["voters"]) - silent))
-
-
-def reported_quorum(node: Node | None) -> Mapping[str, Any]:
+def _reported_quorum(node: Node | None) -> Mapping[str, Any]:
     """Returns the `Quorum` of `raft/quorum.py` from a node's status, or an empty one if there is none."""
     status = {} if node is None else node.status
     return status.get("quorum") or {"voters": [], "quorum": 0, "reachable": 0, "tolerance": 0}
@@ -166,7 +153,7 @@ def _problems_of(node: Node, down: set[str]) -> Iterator[str]:
 
 def document(health: Health, nodes: Sequence[Node]) -> dict[str, Any]:
     """Returns the JSON output. `ready` counts the voters that serve clients."""
-    voters = reported_quorum(best_informed(nodes))["voters"]
+    voters = _reported_quorum(best_informed(nodes))["voters"]
     return {
         **asdict(health),
         "ready": len({node.name for node in nodes if node.serves and node.name in voters}),

@@ -170,7 +170,8 @@ def test_health_is_reported_by_the_exit_code(nodes: LocalCluster) -> None:
     leader = nodes.wait_leader()
     first, second = (name for name in nodes.names if name != leader)
     nodes.kill(first)
-    report = json.loads(health(nodes, 1, "--json", through=leader).stdout)
+    while (report := json.loads(health(nodes, 1, "--json", through=leader).stdout))["reachable"] == 3:
+        pass  # its connection to the leader has not ended yet
     assert (report["state"], report["reachable"], report["failures_tolerated"]) == ("degraded", 2, 0)
     assert any(first in problem for problem in report["problems"])
     nodes.pause(second)
