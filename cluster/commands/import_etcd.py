@@ -19,7 +19,7 @@ from cluster.migration.copy import Aligned, Copy
 from cluster.migration.etcd import Etcd, EtcdFailed
 from raftkv.client import Client, parse_endpoints, tls_context
 from raftkv.errors import ConfigError
-from raftkv.kv.machine import prefix_end
+from raftkv.kv.prefixes import prefix_end
 
 
 def copy(

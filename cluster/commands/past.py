@@ -29,7 +29,7 @@ from raftkv.backup.moments import NotRestorable, text_of
 from raftkv.backup.recovery import History, Recovered, Target, read_history
 from raftkv.backup.replayer import Reporter
 from raftkv.client.encoding import key_bytes, key_text
-from raftkv.kv.machine import prefix_end
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key
 from raftkv.kv.table import TableView
 from raftkv.model import Item, key_fields

@@ -26,8 +26,8 @@ from typing import Literal
 
 from raftkv.access.audit_file import AuditFile
 from raftkv.errors import NotAudited, RaftkvError
-from raftkv.kv.machine import beginning
 from raftkv.kv.operations.operation import KeyRole
+from raftkv.kv.prefixes import beginning
 from raftkv.kv.tokens import Token
 
 log = logging.getLogger("raftkv.audit")

@@ -30,9 +30,9 @@ from urllib.parse import quote
 from raftkv.access.key_ranges import KeyRanges
 from raftkv.access.rate_limit import Bucket
 from raftkv.errors import Forbidden
-from raftkv.kv.machine import beginning, prefix_end
 from raftkv.kv.operations.operation import KeyRole
 from raftkv.kv.operations.users import as_permission
+from raftkv.kv.prefixes import beginning, prefix_end
 from raftkv.kv.tokens import BUILT_IN, OPERATOR, ROOT, Grant, Permission, Role, Token, User
 
 NEVER = math.inf  # the expiry of a token that has none

@@ -27,10 +27,10 @@ from raftkv.etcd.errors import (
     Refused,
 )
 from raftkv.kv import operations
-from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations import Delete, GetRange, LeasedPut, Step, Transaction
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.transaction import TransactionDone
+from raftkv.kv.prefixes import prefix_end
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service import locks
 from raftkv.service.coordination import claim_of, lock_prefix

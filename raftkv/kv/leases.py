@@ -19,7 +19,8 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
 from typing import Final, NamedTuple
 
-from raftkv.kv.table import Table, shared_prefix
+from raftkv.kv.prefixes import shared_prefix
+from raftkv.kv.table import Table
 
 LEASES_MAX: Final = 1_000_000
 KEYS_MAX: Final = 10_000  # on one lease, below level 5

@@ -37,9 +37,10 @@ from raftkv.kv.idempotency import IdempotencyTable, Known
 from raftkv.kv.image import Image, Layout, MachineState, Page, Section, View
 from raftkv.kv.leases import LOCK_KEYS_MAX, Lease, LeaseTable
 from raftkv.kv.objects import ObjectTable
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key, Record, Value
 from raftkv.kv.state_hash import GENESIS, Hash, HashChain
-from raftkv.kv.table import Block, Table, TableView, shared_prefix
+from raftkv.kv.table import Block, Table, TableView
 from raftkv.kv.tokens import TokenTable
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, Cold, Item, Reference, Refused, Result
@@ -501,27 +502,3 @@ class Machine:
             entry = self.leases.get(lease)
             if entry is not None and not entry.keys:
                 self.leases.remove(lease)
-
-
-def beginning(start: Key, end: Key | None) -> Key:
-    """Returns a prefix that is common to every key in [start, end)."""
-    if end is None:
-        return b""
-    if end == start + b"\0":  # the range of a single key
-        return start
-    common_length = len(end)
-    if prefix_end(start[:common_length]) == end:  # the rest of a prefix's range, such as its next page
-        # No byte is above 0xff, so the keys from `start` on share these bytes too.
-        while start[common_length : common_length + 1] == b"\xff":
-            common_length += 1
-        return start[:common_length]
-    return shared_prefix(start, end)
-
-
-def prefix_end(prefix: bytes) -> bytes | None:
-    """Returns the smallest key above every key with the prefix, or None if the prefix is empty or all 0xff.
-
-    `scan(prefix, prefix_end(prefix), …)` covers exactly the keys with the prefix.
-    """
-    stripped = prefix.rstrip(b"\xff")
-    return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else None

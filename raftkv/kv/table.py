@@ -511,14 +511,6 @@ class TableView:
             self._kept.store(block, key, None, _ABSENT if old is None else old)
 
 
-def shared_prefix(low: bytes, high: bytes) -> bytes:
-    """Returns what both keys begin with. Every key between them begins with it too."""
-    for at, (one, other) in enumerate(zip(low, high, strict=False)):
-        if one != other:
-            return low[:at]
-    return min(low, high, key=len)
-
-
 def _overlaid(block: Block, overlay: Block, start: bytes, upper: bytes | None) -> Block:
     """Returns the block with the overlay's values in [start, upper). It is a copy if there are any."""
     changed = _within(overlay, start, upper)

@@ -12,9 +12,9 @@ from raftkv.backup.moments import text_of
 from raftkv.errors import BadRequest
 from raftkv.kv import record
 from raftkv.kv.history import EXPIRED, Change, is_gone
-from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations import Compact
 from raftkv.kv.operations.history import HistoryKept
+from raftkv.kv.prefixes import prefix_end
 from raftkv.model import key_fields
 from raftkv.rest import schemas
 from raftkv.service.past import check_revision, latest_changes

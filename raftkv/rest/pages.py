@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import msgspec
 
 from raftkv.errors import BadRequest
-from raftkv.kv.machine import prefix_end
+from raftkv.kv.prefixes import prefix_end
 
 _CURSOR_VERSION = 1
 

@@ -18,9 +18,9 @@ from raftkv.api.reads import linearizable_read
 from raftkv.api.request import Request
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest
-from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations import DeleteRole, SetRole
 from raftkv.kv.operations.tokens import RoleChanged
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.tokens import BUILT_IN, GRANTS_MAX, PREFIX_ROLES, Grant, Permission, Role
 from raftkv.model import key_fields
 from raftkv.rest import schemas

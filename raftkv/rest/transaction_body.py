@@ -20,11 +20,11 @@ from msgspec.structs import astuple
 
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, BodyTooLarge
-from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations import RangeTransaction, Step, Transaction
 from raftkv.kv.operations.compare import Compare, CompareOperator, RangeCompare, RangeTarget
 from raftkv.kv.operations.operation import RangeOperation
 from raftkv.kv.operations.parameter import INTEGER_MAX
+from raftkv.kv.prefixes import prefix_end
 from raftkv.rest.bodies import (
     ON_KEY,
     KeyBody,

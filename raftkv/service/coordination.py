@@ -21,7 +21,8 @@ from raftkv.errors import BadRequest
 from raftkv.kv import record
 from raftkv.kv.history import DELETED, is_gone
 from raftkv.kv.leases import LOCK_KEYS_MAX
-from raftkv.kv.machine import Machine, prefix_end
+from raftkv.kv.machine import Machine
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key, Record
 from raftkv.model import Item
 from raftkv.service.past import STEPS_AT_ONCE

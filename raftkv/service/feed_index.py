@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftkv.kv.machine import beginning
+from raftkv.kv.prefixes import beginning
 from raftkv.kv.record import Key
 from raftkv.service.feeds import Feed
 

@@ -21,9 +21,10 @@ import msgspec
 
 from raftkv.kv import record
 from raftkv.kv.collector import untracked
-from raftkv.kv.machine import Machine, prefix_end
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, GetRange
 from raftkv.kv.operations.operation import ALL_KEYS
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Table
 from raftkv.model import Applied, Item

@@ -31,9 +31,9 @@ import msgspec
 from raftkv.errors import Compacted, RaftkvError
 from raftkv.kv import command, operations
 from raftkv.kv.history import Change, Window, is_gone
-from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations.fenced import LockLost
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import value
 from raftkv.model import Applied, Membership
 from raftkv.node.startup import found

@@ -9,7 +9,7 @@ import msgspec
 
 from raftkv.kv import record
 from raftkv.kv.columns import Items
-from raftkv.kv.machine import Machine, prefix_end
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import (
     ALL_KEYS,
     TOO_MUCH,
@@ -24,6 +24,7 @@ from raftkv.kv.operations.operation import (
     Settings,
 )
 from raftkv.kv.operations.parameter import PREV, Parameter
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.levels import WITH_RANGES, WITH_UNLIMITED_KEYS

@@ -14,8 +14,9 @@ import msgspec
 
 from raftkv.kv import operations
 from raftkv.kv.leases import LOCK_KEYS_MAX
-from raftkv.kv.machine import Machine, prefix_end
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import Idempotency, Incoming, Operation, Rights, Sizes
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key
 from raftkv.levels import WITH_LEASES
 from raftkv.model import Reference, Refused, Result

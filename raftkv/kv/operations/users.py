@@ -10,8 +10,9 @@ from typing import ClassVar, Literal
 
 from msgspec.structs import replace
 
-from raftkv.kv.machine import Machine, prefix_end
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import NOMINAL_GROWTH, ClusterOperation, Idempotency, Sizes
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.tokens import (
     PERMISSIONS_MAX,
     PREFIX_ROLES,

@@ -17,8 +17,9 @@ from raftkv.backup.recovery import History, Target, read_history
 from raftkv.client.encoding import to_json
 from raftkv.config.limits import Limits
 from raftkv.kv.command import encode, encode_entry
-from raftkv.kv.machine import Machine, prefix_end
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Delete, DeletePrefix, KeepHistory, Put
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.table import TableView
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Refused
 from raftkv.rest.batch_lines import parse_line

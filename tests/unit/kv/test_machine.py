@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from raftkv.kv.machine import Machine, beginning, prefix_end
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Append,
     Command,
@@ -27,6 +27,7 @@ from raftkv.kv.operations.operation import PreconditionFailed
 from raftkv.kv.operations.parameter import INTEGER_MAX, INTEGER_MIN
 from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.transaction import TransactionDone
+from raftkv.kv.prefixes import beginning, prefix_end
 from raftkv.model import Item, Result
 
 MIB = 1 << 20

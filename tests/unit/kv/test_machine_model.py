@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from raftkv.kv import command as commands
 from raftkv.kv import table as table_module
 from raftkv.kv.image import Image, Layout, Page, Section
-from raftkv.kv.machine import Machine, prefix_end
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Append,
     Command,
@@ -37,6 +37,7 @@ from raftkv.kv.operations.operation import PreconditionFailed
 from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.tokens import TokenCreated, TokenRefused, TokenRevoked
 from raftkv.kv.operations.transaction import TransactionDone
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.tokens import Grant, Token
 from raftkv.model import DEFAULT_CONTENT_TYPE, Applied, IdempotencyMismatch, Item, Result
 from raftkv.snapshot.codec import decode_pages, encode_page

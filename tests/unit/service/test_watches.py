@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from raftkv.errors import Compacted, NoLeader, NotReady, RaftkvError
 from raftkv.kv import history
 from raftkv.kv.history import Change
-from raftkv.kv.machine import Machine, prefix_end
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, Compact, Delete, DeletePrefix, KeepHistory, Put, Transaction
+from raftkv.kv.prefixes import prefix_end
 from raftkv.service import feeds, watches
 from raftkv.service.feed_index import FeedIndex
 from raftkv.service.feeds import Feed, Range, Revision, Taken
