@@ -3,7 +3,8 @@
 The journal is a list of changes to the log: entries, truncations, compactions and resets. Each must fit the
 state before it, so replaying them also finds what checksums cannot, such as a segment that is gone.
 
-While the records are read, the log has up to three parts:
+The log's first entry is its *base*. After a compaction, only its index and term matter, so its payload may be
+a *placeholder*. While the records are read, the log has up to three parts:
 
     base          _present_from          _held_from          _next_index
       |--- missing ---|------ evicted ------|--- in `entries` ---|
@@ -119,7 +120,8 @@ class Replay:
                 f"entries {index + 1} to {self._present_from - 1} are missing: "
                 "a segment before this one is gone",
             )
-        if self._held_from == self._present_from == index + 1:
+        lacks_only_base = self._held_from == self._present_from == index + 1
+        if lacks_only_base:
             self.entries.insert(0, (payload, index, term))
 
     def evict(self, overflow: Overflow) -> None:

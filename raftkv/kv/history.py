@@ -57,7 +57,9 @@ class Change(NamedTuple):
 
 
 class History(Bounds):
-    """The machine appends changes to `new`, and `settle` moves them into the history at the end of each log
+    """The changes after `floor`, oldest first.
+
+    The machine appends changes to `new`, and `settle` moves them into the history at the end of each log
     entry. Use everything else only between entries.
     """
 

@@ -119,6 +119,18 @@ class IdempotencyTable:
         overhead = _RECORD_OVERHEAD_BYTES * (self.records + self.clients.count)
         return sum(table.bytes for table in tables) + overhead
 
+    def load(self, sequence: int) -> None:
+        """Restores the counters after the tables were filled from a snapshot. Raises ValueError."""
+        self.sequence = sequence
+        try:
+            self.update_due()
+        except (struct.error, msgspec.MsgspecError, TypeError, IndexError) as error:
+            raise ValueError(f"the queue of outcomes begins with an invalid entry: {error}") from error
+
+    def copy_counters(self, other: IdempotencyTable) -> None:
+        """Like `load`, for a copy of the other's tables."""
+        self.sequence, self.due_ms = other.sequence, other.due_ms
+
     def lookup(self, key: bytes, fingerprint: bytes) -> Known | Slot:
         """Returns the result if the command must not run, or else the `Slot` for `keep`. Changes nothing."""
         known = self._lookup(key, fingerprint)

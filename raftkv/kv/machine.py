@@ -22,14 +22,11 @@ or `state_hash` is read. So an operation must not read those two, and uses `open
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
-import msgspec
-
 from raftkv.kv import format_5, history_pages, record
-from raftkv.kv.changes import DELETED, Changed, Changes, DeletedRun, lease_of
+from raftkv.kv.changes import DELETED, Changes, DeletedRun, lease_of
 from raftkv.kv.collector import untracked
 from raftkv.kv.history import SEGMENT_CHANGES, History, Window
 from raftkv.kv.history_pages import HistoryView, ItemsView, Sharing
@@ -76,10 +73,12 @@ class _KnownHolder(NamedTuple):
 
 
 class Machine:
-    """One thread applies and reads; `load` may run on another one before the machine is handed over."""
+    """The state that the log produces, and the primitives with which operations change it.
+
+    One thread applies and reads. `load` may run on another one, before the machine is handed over.
+    """
 
     __slots__ = (
-        "_changes",
         "_hashes",
         "_idempotency",
         "_known_holder",
@@ -111,9 +110,7 @@ class Machine:
         self.log_time_ms = 0  # the highest among the applied commands
         self.applied_index = 0  # While an entry is being applied, this is already its index.
 
-        # The entry that is being applied. `_changes` is a shortcut to `open_history.new.singles`, and None
-        # while no history is kept.
-        self._changes: list[Changed] | None = None
+        # The command that is being applied.
         self._undo: Changes | None = None  # the changes of the running transaction; None outside of one
         self._own_leases: list[int] = []  # what `own_lease` has created in that transaction
         self.attached: dict[bytes, Value] = {}  # cold values by digest, while `WithValues` is applied
@@ -221,8 +218,8 @@ class Machine:
 
     @property
     def state_hash(self) -> Hash:
-        """The hash of every change up to `applied_index`. Read it between entries. It is empty after loading
-        a snapshot that has no hash.
+        """The hash of every change up to `applied_index`. Like `history`, it seals the entry. It is empty
+        after loading a snapshot that has no hash.
         """
         if self._hashes.changes:
             self._seal()
@@ -272,15 +269,10 @@ class Machine:
                 tables[page.section].extend(page.keys, page.records)
         loader.finish()
         history.load_bounds()
-        machine._changes = None if history.window is None else history.new.singles
         machine.applied_index = state.index
         machine.revision = state.revision
         machine.log_time_ms = state.log_time_ms
-        machine._idempotency.sequence = state.sequence
-        try:
-            machine._idempotency.update_due()
-        except (struct.error, msgspec.MsgspecError, TypeError, IndexError) as error:
-            raise ValueError(f"the queue of outcomes begins with an invalid entry: {error}") from error
+        machine._idempotency.load(state.sequence)
         machine.tokens.check()
         machine.objects.load()
         if machine.objects.is_configured:
@@ -296,11 +288,9 @@ class Machine:
             if section is not Section.HISTORY_BOUNDS:  # The history copies that table itself.
                 table.copy_from(original)
         clone.open_history.copy_from(self.open_history)
-        clone._changes = None if self._changes is None else clone.open_history.new.singles
         clone.applied_index, clone.revision = self.applied_index, self.revision
         clone.log_time_ms = self.log_time_ms
-        clone._idempotency.sequence = self._idempotency.sequence
-        clone._idempotency.due_ms = self._idempotency.due_ms
+        clone._idempotency.copy_counters(self._idempotency)
         clone.tokens.version = self.tokens.version
         clone.objects.copy_totals(self.objects)
         return clone
@@ -374,7 +364,7 @@ class Machine:
 
     def _seal(self) -> None:
         """Ends the current entry: settles the history and extends the state hash."""
-        if self._changes is not None:
+        if self.open_history.window is not None:
             if self.objects.count:
                 self.objects.release(self.open_history.new)
             self.open_history.settle(self.log_time_ms)
@@ -386,23 +376,29 @@ class Machine:
         return record.value(stored) if reference is None else self.attached[reference.digest]
 
     def store(self, block: Block, key: Key, old: Record | None, revision: int, new: Record) -> None:
-        """Writes a key, where `block = items.locate(key)` and `old = block.get(key)`."""
+        """Writes a key, where `block = items.locate(key)` and `old = block.get(key)`.
+
+        In a transaction, the change goes to the undo log, and `_record_changes` passes it on at the end.
+        Otherwise it goes to the history and the leases at once, if a history is kept. `remove` and
+        `remove_range` follow the same rule. They share no method, because every write would pay for the call.
+        """
         if self._undo is not None:
             self._undo.singles.append((revision, key, old, new))
-        elif self._changes is not None:
-            self._changes.append((revision, key, old, new))
+        elif self.open_history.window is not None:
+            self.open_history.new.singles.append((revision, key, old, new))
             if self.leases.leases.count:  # The property would cost a tenth of a put.
                 self.leases.move(key, lease_of(old), lease_of(new))
         self.items.store(block, key, old, new)
         self.revision = revision
 
     def remove(self, key: Key, revision: int, tombstone: Record = DELETED) -> None:
-        """Deletes a key that exists. `tombstone` says why."""
+        """Deletes a key that exists. `tombstone` tells the history why. In a transaction it is always
+        `DELETED`, since no lease expires within one."""
         old = self.items.delete(key)
         if self._undo is not None:
             self._undo.singles.append((revision, key, old, DELETED))
-        elif self._changes is not None:
-            self._changes.append((revision, key, old, tombstone))
+        elif self.open_history.window is not None:
+            self.open_history.new.singles.append((revision, key, old, tombstone))
             if self.leases.count:
                 self.leases.move(key, lease_of(old), 0)
         self.revision = revision
@@ -415,7 +411,7 @@ class Machine:
             if self._undo is not None:
                 self._undo.add_run(run)
                 continue
-            if self._changes is not None:
+            if self.open_history.window is not None:
                 self.open_history.new.add_run(run)
             if self.leases.keys.count:
                 for key, lease in run.leased():
@@ -466,7 +462,6 @@ class Machine:
         """Starts keeping a history. If already started, updates the window and the leader's clock."""
         self.revision = max(self.revision, 1)  # An empty store is at revision 1, as in etcd.
         self.open_history.begin(self.revision, window, self.log_time_ms, time_ms)
-        self._changes = self.open_history.new.singles
 
     def atomically(self, work: Callable[[], Result]) -> Result:
         """Runs `work`, and rolls back its changes if it returns `Refused`."""
@@ -476,7 +471,7 @@ class Machine:
         undo, self._undo = self._undo, None
         if isinstance(result, Refused):
             self._roll_back(undo, before)
-        elif self._changes is not None:
+        elif self.open_history.window is not None:
             self._record_changes(undo)
         self._own_leases.clear()
         return result

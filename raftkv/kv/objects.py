@@ -89,7 +89,10 @@ _decode_mode = msgspec.msgpack.Decoder(Mode).decode
 
 
 class ObjectTable:
-    """Only commands change it. Live bytes are settled at the end of each log entry (`release`)."""
+    """The table of the module docstring, with totals over its objects.
+
+    Only commands change it. Live bytes are settled at the end of each log entry (`release`).
+    """
 
     __slots__ = ("count", "large_count", "live_bytes", "mode", "retired_index", "stored_bytes", "table")
 

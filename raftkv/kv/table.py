@@ -1,4 +1,4 @@
-"""An ordered table from bytes to bytes. An operation costs the same, however large the table is.
+"""An ordered table from bytes to bytes. A read or write of one key stays short, even among millions.
 
 The table is a list of blocks. Each block is a dict of at most 340 keys. A second list has the lowest possible
 key of each block: block i holds the keys k with `lows[i] <= k < lows[i + 1]`. A lookup finds the block by
@@ -43,7 +43,9 @@ Block = dict[bytes, bytes]
 
 
 class Table:
-    """Values are never empty. That leaves the empty value free to mean "no such key", both in the list of
+    """A sorted map with range reads, point-in-time views and cheap copies.
+
+    Values are never empty. That leaves the empty value free to mean "no such key", both in the list of
     changes and among the old values that a view keeps.
 
     A range [start, end) has no upper bound if `end` is None. A table belongs to one thread at a time.

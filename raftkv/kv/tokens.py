@@ -201,7 +201,10 @@ def _role(record: bytes) -> Role:
 
 
 class TokenTable:
-    """`version` changes with every token or role, to invalidate caches. It is local to this process."""
+    """All tokens, users and roles, and whether authentication is on.
+
+    `version` grows with every change, so that caches can tell that they are stale. It is not replicated.
+    """
 
     __slots__ = ("_enabled", "_enabled_version", "table", "version")
 
