@@ -251,7 +251,10 @@ class Feed:
 
     def _matching(self, segment: Segment) -> Iterator[Change]:
         """Returns the segment's changes to this feed's keys, and counts the search as work."""
-        if not any(segment.may_have(start, end) for start, end in self.ranges):
+        for start, end in self.ranges:  # `any` would make a generator for each segment that is skipped.
+            if segment.may_have(start, end):
+                break
+        else:
             self.work += 1 / SEGMENTS_SKIPPED_PER_WORK_UNIT
             return iter(())
         keys = segment.keys
