@@ -86,7 +86,12 @@ class Selection:
         """Cuts the selection into runs of at most `KEYS_PER_STEP` keys. A run ends with the key that brings
         it to `bytes_max`."""
         for first in range(0, len(self.keys), KEYS_PER_STEP):
-            sizes = self.sizes(slice(first, first + KEYS_PER_STEP), keys_only=keys_only)
+            step = slice(first, min(first + KEYS_PER_STEP, len(self.keys)))
+            # Keys without values usually fit into one run, and a sum is cheaper than the running totals.
+            if keys_only and sum(self.sizes(step, keys_only=True)) <= bytes_max:
+                yield step
+                continue
+            sizes = self.sizes(step, keys_only=keys_only)
             offsets = list(accumulate(sizes, initial=0))
             at, count = 0, len(offsets) - 1
             while at < count:

@@ -90,11 +90,13 @@ def test_writes_between_steps_are_not_visible(stored, wanted, written):
     assert not any(record.endswith(b"later") for record in page.records)
 
 
+@pytest.mark.parametrize("keys_only", [False, True])
 @given(st.lists(st.integers(1, 40), max_size=12), st.integers(1, 60))
-def test_parts_cover_a_selection_within_their_limits(sizes, bytes_max):
-    selection = scans.Selection(1, [b""] * len(sizes), [bytes(size) for size in sizes])
+def test_parts_cover_a_selection_within_their_limits(keys_only, sizes, bytes_max):
+    sized, empty = [bytes(size) for size in sizes], [b""] * len(sizes)
+    selection = scans.Selection(1, keys=sized if keys_only else empty, records=sized)
     with patch.object(scans, "KEYS_PER_STEP", 4):
-        parts = list(selection.parts(bytes_max, keys_only=False))
+        parts = list(selection.parts(bytes_max, keys_only=keys_only))
     assert [part.stop for part in parts] == list(accumulate(len(sizes[part]) for part in parts))
     assert [size for part in parts for size in sizes[part]] == sizes
     assert all(0 < len(sizes[part]) <= 4 and sum(sizes[part][:-1]) < bytes_max for part in parts)
