@@ -84,7 +84,7 @@ class Backup:
         self._behind_snapshots: StoreUnavailable | None = None  # `divergence`, if there is no log shipper
         self._paused_term: int | None = None  # None while running
         self.successor: StoreList | None = None  # what the cluster is to record next; set only while paused
-        self.released_index = 0  # The garbage collector raises it. See `ShipperInput`.
+        self.released_index = 0  # See `release_before`. It never decreases.
         self.identity: StoreIdentity | None = None  # as the last job found it, for the cluster to record
         stored_log = CompatibleLog(store, cluster)
         self._snapshot_shipper = SnapshotShipper(
@@ -170,6 +170,10 @@ class Backup:
         """Finds out soon whether the store still has the end of the log, even in an idle cluster."""
         if self._log_shipper is not None:
             self._log_shipper.restate()
+
+    def release_before(self, index: int) -> None:
+        """Gives up restores to the moments before this log index, because one of their values is deleted."""
+        self.released_index = max(self.released_index, index)
 
     def note_losses(self, losses: tuple[str, ...]) -> None:
         """Takes `Catalogue.losses`, which other processes may have changed."""

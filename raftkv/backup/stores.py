@@ -20,7 +20,7 @@ from raftkv.backup.bucket import Bucket
 from raftkv.backup.store import BackupStore
 from raftkv.backup.wrappers import LazyBucket
 from raftkv.errors import ConfigError, StoreUnavailable
-from raftkv.model import StoreIdentity
+from raftkv.model import Membership, StoreIdentity, StoreList
 
 Addresses = Callable[[str], Sequence[str]]  # completes a recorded URL in every way that might lead there
 
@@ -45,11 +45,11 @@ class Stores:
         addresses: Addresses | None = None,
     ) -> None:
         self.own = own
+        self.own_id = ""  # of the store that was last found at `own`, if any; the node announces it
         self.mirror = mirror
         self._open_bucket = open_bucket or _cannot_open
-        self._opened: dict[
-            tuple[str, bool], list[BackupStore]
-        ] = {}  # routes without a flag, by (URL, encrypted)
+        # The routes that no flag names, by URL and by whether they use the node's backup keys.
+        self._opened: dict[tuple[str, bool], list[BackupStore]] = {}
         self._addresses = addresses or (lambda url: [url])
         self._ids: dict[BackupStore, str] = {}  # of the routes that have led to a store of the cluster
         self._lock = threading.Lock()  # so that two threads don't open the same routes
@@ -94,7 +94,28 @@ class Stores:
             self._ids[self.own] = found
         elif self._ids.get(self.own) != recorded.id:
             self._ids.pop(self.own, None)
+        self.own_id = found
         return found
+
+    def is_own(self, identity: StoreIdentity) -> bool:
+        """Whether this store has been found at this node's `--snapshots`."""
+        return self.of(identity) is self.own and self.has_found(identity)
+
+    def update_own_id(self, recorded: StoreIdentity) -> None:
+        """Call this after `source`, which may have found the recorded store where `look_at_own` had not."""
+        if self.is_own(recorded):
+            self.own_id = recorded.id
+
+    def check_recorded(self, membership: Membership) -> StoreList:
+        """Returns the cluster's stores. Blocks, and raises StoreUnavailable unless the best route leads to
+        the primary."""
+        store, listed = self.of(membership.store), membership.stores
+        if listed is None:
+            raise StoreUnavailable(
+                f"the cluster has not recorded the store {store.url} yet", reason="not_ready"
+            )
+        store.check(membership.cluster, listed.primary)
+        return listed
 
     def source(self, cluster: str, identity: StoreIdentity) -> BackupStore:
         """Finds a store, to read from it. Blocks, and raises the StoreUnavailable of the best route.

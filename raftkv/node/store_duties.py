@@ -43,10 +43,12 @@ class StoreDuties:
         self._settings = settings
         self._executors = executors
         view = _EngineView(engine)
+        self._backup: Backup | None = None  # None until `start`
         self.values = ValueStore(
             remote,
             executors.run,
             view.committed_membership,
+            backup=lambda: self._backup,
             enabled=settings.values_in_store,
             cache_bytes_max=settings.value_cache_bytes_max,
             mirror=settings.maintenance.mirror,
@@ -104,10 +106,10 @@ class StoreDuties:
     def _current_backup(self, engine: Engine, local: DirectoryStore) -> Backup:
         """Returns the backup to the cluster's store. It begins anew when the cluster moves to another."""
         settings, values = self._settings, self.values
-        before, store = values.backup, values.stores.of(engine.core.committed_membership.store)
+        before, store = self._backup, values.stores.of(engine.core.committed_membership.store)
         if before is not None and before.store is store:
             return before
-        values.backup = Backup(
+        self._backup = Backup(
             store,
             engine.membership.cluster,
             local,
@@ -122,12 +124,12 @@ class StoreDuties:
             ),
         )
         if before is not None:
-            before.hand_over(values.backup)
-        return values.backup
+            before.hand_over(self._backup)
+        return self._backup
 
     def archived(self) -> int:
         """Returns the last index that is backed up. The journal keeps the entries after it."""
-        return 0 if self.values.backup is None else self.values.backup.archived()
+        return 0 if self._backup is None else self._backup.archived()
 
     def observe(self, condition: Condition) -> Condition:
         """Adds whether this node can reach the stores."""
@@ -144,7 +146,7 @@ class StoreDuties:
 
     def complete(self, status: NodeStatus) -> NodeStatus:
         """Adds the status of the backup and of the maintenance jobs."""
-        backup, maintenance = self.values.backup, self.maintenance
+        backup, maintenance = self._backup, self.maintenance
         return replace(
             status,
             archive=None if backup is None else maintenance.explained(backup.status()),
@@ -156,8 +158,8 @@ class StoreDuties:
 
     async def close(self) -> bool:
         """Returns False if threads are still blocked on the store. Only process exit ends them."""
-        if self.values.backup is not None:
-            self.values.backup.stop()
+        if self._backup is not None:
+            self._backup.stop()
         if not await self._executors.leave_store():
             return False
         await asyncio.to_thread(self.values.stores.close)

@@ -44,7 +44,7 @@ class Announcements:
         if store.recorded is None or store.level < NominateStore.since or machine.level < WITH_STORED_VALUES:
             return ANNOUNCE_S
         if not self._is_store_announced(store.recorded):
-            await self._announce(NominateStore(self._name, store.stores.own.url, store.own_store_id))
+            await self._announce(NominateStore(self._name, store.stores.own.url, store.stores.own_id))
         mirror = "" if store.stores.mirror is None else store.stores.mirror.url
         if machine.objects.mirror(self._name) != mirror:
             await self._announce(NameMirror(self._name, mirror))
@@ -68,7 +68,7 @@ class Announcements:
         announced_id = objects.found_store(self._name)
         if announced_url != stores.own.url:
             return False
-        if announced_id == self._store.own_store_id:
+        if announced_id == stores.own_id:
             return True
         return not announced_id and stores.of(recorded) is stores.own
 

@@ -177,7 +177,7 @@ class Collector:
                 garbage.append(each.number)
                 # The store is full, and its backups lose this value. They must stop offering those moments.
                 if (backup := self._store.backup) is not None:
-                    backup.released_index = max(backup.released_index, each.retired_index)
+                    backup.release_before(each.retired_index)
         if garbage:
             await self._propose(CondemnObjects(tuple(garbage), GRACE_MS))
 

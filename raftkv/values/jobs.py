@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
 from raftkv.backup.catalogue import Catalogue
+from raftkv.backup.failures import CONFLICTS_MAX
 from raftkv.backup.restorable import Restorable, oldest_index
 from raftkv.errors import RaftkvError, StoreFenced
 from raftkv.kv.machine import Machine
@@ -63,18 +64,19 @@ class Job:
         self._progress_at: float | None = None  # None while the thread is idle
         self.term: int | None = None  # in which the node led when the round began; None if it did not
         self.error = ""  # why the last round failed, or ""
-        self.conflicts = 0  # the rounds in a row that another writer has ended
+        self._conflicts = 0  # the rounds in a row that another writer has ended
 
     def begin(self, term: int | None) -> None:
         """Starts a round. The failures of another term no longer count."""
         if term != self.term:
-            self.term, self.error, self.conflicts = term, "", 0
+            self.term, self.error, self._conflicts = term, "", 0
 
     @property
     def leads(self) -> bool:
         return self.term is not None and self._member.leading_term() == self.term
 
     async def call(self, work: Callable[[], T]) -> T:
+        """Runs `work` in the job's thread. There is no timeout: `problem` reports a call that hangs."""
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._progress_at = time.monotonic()
         self._run(self._name, work, callback_for(future))
@@ -89,6 +91,19 @@ class Job:
         if not self.leads:
             raise StoreFenced(f"the {self._name} continues on the new leader")
         self._progress_at = time.monotonic()
+
+    def stop(self) -> None:
+        """Ends the running round at its next `step`."""
+        self.term = None
+
+    def succeed(self) -> None:
+        self.error, self._conflicts = "", 0
+
+    def conflict(self, error: StoreFenced) -> None:
+        """Records that a round was fenced. That is normal when the leader changes, unless it goes on."""
+        self._conflicts += 1
+        if self.leads and self._conflicts > CONFLICTS_MAX:
+            self.fail(error)
 
     def fail(self, error: Exception) -> None:
         """Records why a round has failed. Only the first failure in a row is logged."""

@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from raftkv.backup.failures import CONFLICTS_MAX
 from raftkv.backup.status import ArchiveStatus, MirrorStatus, MoveStatus, ScrubStatus
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stores import Addresses, OpenBucket
@@ -46,7 +45,7 @@ class MaintenanceSettings:
 
 
 class Maintenance:
-    """`name` is this node's."""
+    """The three jobs of the node called `name`."""
 
     def __init__(
         self,
@@ -88,7 +87,8 @@ class Maintenance:
 
     def stop(self) -> None:
         """Makes the threads end their rounds. The supervisor ends the tasks."""
-        self._scrub_job.term = self._mirror_job.term = self._move_job.term = None
+        for job in (self._scrub_job, self._mirror_job, self._move_job):
+            job.stop()
 
     def wanted_stores(self) -> StoreList | None:
         """Returns the list of stores that this node wants the cluster to record, if it leads."""
@@ -105,7 +105,7 @@ class Maintenance:
         """A leader without `--mirror` leaves the mirror listed for as long as any member names one."""
         if self._mirror is not None:
             return self._mirror.wanted_copies(listed)
-        return listed.copies if self._values.missing_mirrors(self._member.machine.objects) else ()
+        return listed.copies if self._values.mirror.named_only_by_others(self._member.machine.objects) else ()
 
     async def _step(self, job: Job, one_round: Callable[[], Awaitable[bool]], period_s: float) -> float:
         """Returns the seconds until the next round. `one_round` returns True if that is due at once."""
@@ -114,19 +114,17 @@ class Maintenance:
         if job.term is not None and (membership := self._member.committed_membership()) is not None:
             self._values.retention.update(self._name, membership, self._member.machine.objects)
         if self._mirror is None and self._member.leading_term() is None:
-            self._values.unmirrored_bytes = 0  # The next leader copies them, or reports that it can't.
+            self._values.mirror.on_not_leading()  # With a mirror, its round does this.
         pause_s = period_s if job.term is not None and self._values.is_confirmed else POLL_S
         try:
             is_behind = await one_round()
         except StoreFenced as error:
-            job.conflicts += 1
-            if job.leads and job.conflicts > CONFLICTS_MAX:
-                job.fail(error)
+            job.conflict(error)
             return pause_s
         except Exception as error:  # noqa: BLE001  # Each of these jobs has an alarm of its own.
             job.fail(error)
             return max(period_s, RETRY_S)
-        job.error, job.conflicts = "", 0
+        job.succeed()
         return 0 if is_behind else pause_s
 
     def scrub_status(self) -> ScrubStatus | None:
@@ -135,7 +133,7 @@ class Maintenance:
     def mirror_status(self) -> MirrorStatus | None:
         if self._mirror is not None:
             return self._mirror.status()
-        mirrors = self._values.missing_mirrors(self._member.machine.objects)
+        mirrors = self._values.mirror.named_only_by_others(self._member.machine.objects)
         mirrors.pop(self._name, None)  # That is from before its restart.
         if not mirrors:
             return None
@@ -145,7 +143,7 @@ class Maintenance:
             f"this node has no --mirror, unlike {' and '.join(mirrors)}, so nothing is mirrored while it "
             f"leads: restart it with --mirror {url}. To give up the mirror, restart every member without it"
         )
-        return MirrorStatus(url, None, error, self._values.unmirrored_bytes)
+        return MirrorStatus(url, None, error, self._values.mirror.unmirrored_bytes)
 
     def move_status(self) -> MoveStatus | None:
         return self._move.status()

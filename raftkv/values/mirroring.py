@@ -66,7 +66,7 @@ class Mirroring:
         lag_s = None if self._mirrored_at is None else time.monotonic() - self._mirrored_at
         losses = self._state.losses if isinstance(self._state, _Known) else ()
         return MirrorStatus(
-            self._mirror.url, lag_s, self._job.problem(), self._values.unmirrored_bytes, losses
+            self._mirror.url, lag_s, self._job.problem(), self._values.mirror.unmirrored_bytes, losses
         )
 
     def is_copy_of(self, primary: StoreIdentity) -> bool:
@@ -89,8 +89,7 @@ class Mirroring:
         membership, values = self._member.committed_membership(), self._values
         if self._job.term is None or membership is None or membership.stores is None:
             self._state, self._mirrored_at = _Unusable.UNCONFIRMED, None
-            values.unmirrored_bytes = 0
-            values.mirror_is_failing = False
+            values.mirror.on_not_leading()
             return False
         if values.stores.mirror_of(membership.store) is None:
             return False  # The alarm about this node's flags says why.
@@ -98,7 +97,7 @@ class Mirroring:
             return await self._round(membership.cluster, membership.stores)
         except StoreUnavailable as error:
             self._state = _Unusable.OTHER_HISTORY if error.reason == OTHER_HISTORY else _Unusable.UNCONFIRMED
-            values.mirror_is_failing = True
+            values.mirror.on_failure()
             raise
         except Exception:
             if isinstance(self._state, _Known):
@@ -111,7 +110,7 @@ class Mirroring:
         store = values.stores.of(listed.primary)
         # The round vouches only for what was written before it began.
         began = time.monotonic()
-        unmirrored_bytes = values.unmirrored_bytes
+        unmirrored_bytes = values.mirror.unmirrored_bytes
 
         await job.call(partial(store.check, cluster, listed.primary))
         if not values.may_delete():  # A round prunes, which is safe only if the store has this history.
@@ -126,8 +125,7 @@ class Mirroring:
         if known is not self._state:  # The mirror may be a former store, which a move marked as superseded.
             await job.call(partial(self._mirror.set_successor, cluster, ""))
         known.index = max(point.mirrored_index, known.replica.backups.copied_index)
-        values.unmirrored_bytes -= unmirrored_bytes
-        values.mirror_is_failing = False
+        values.mirror.on_caught_up(unmirrored_bytes)
         self._state, self._mirrored_at = known, began
 
         healed = await job.call(partial(known.replica.heal, [store], self._scrub_interval_s, values.level))

@@ -145,35 +145,21 @@ class Move:
 
     async def _locate(self, cluster: str, recorded: StoreIdentity) -> BackupStore | None:
         """Finds out what this node's own store is, and returns the cluster's if that can be reached."""
-        stores, values = self._stores, self._values
-
-        def is_own() -> bool:
-            """Each look at a store can change the answer."""
-            return stores.of(recorded) is stores.own and stores.has_found(recorded)
+        stores = self._stores
 
         def own_has_recorded_id() -> bool:
             with suppress(StoreUnavailable):
-                values.own_store_id = stores.look_at_own(cluster, recorded)
-                return values.own_store_id == recorded.id and not stores.own.successor(cluster)
+                return stores.look_at_own(cluster, recorded) == recorded.id and not stores.own.successor(
+                    cluster
+                )
             return False
 
-        is_same = is_own() or await self._job.call(own_has_recorded_id)
-        found = stores.own if is_own() else await values.reach(recorded)
-        self._is_alias = is_same and found is None
-        if is_own():
-            values.own_store_id = recorded.id
+        # `is_own` is asked twice, because looking at the store can change the answer.
+        has_same_id = stores.is_own(recorded) or await self._job.call(own_has_recorded_id)
+        found = stores.own if stores.is_own(recorded) else await self._values.reach(recorded)
+        stores.update_own_id(recorded)
+        self._is_alias = has_same_id and found is None
         return found
-
-    async def _spare(self, cluster: str) -> BackupStore | None:
-        """Returns the mirror, if it can be reached and has something of this cluster."""
-        mirror = self._stores.mirror
-        if mirror is None:
-            return None
-        try:
-            has_backups = await self._values.mirrors.submit(lambda _: mirror.has_backups(cluster))
-        except StoreUnavailable:
-            return None
-        return mirror if has_backups else None
 
     async def _adopt(self, membership: Membership, recorded: StoreIdentity, old: BackupStore | None) -> None:
         """Steps 2 and 3: makes this node's own store the cluster's. `old` is None if the recorded store can't
@@ -182,7 +168,7 @@ class Move:
         target, backup = self._stores.own, self._values.backup
         if backup is None or backup.store is not self._stores.of(recorded) or backup.successor is not None:
             return  # The switch is under way.
-        spare = await self._spare(cluster)
+        spare = await self._values.mirror.as_source(cluster)
         await self._check_target(membership, can_copy=old is not None or spare is not None)
         origin = old if old is backup.store and await self._takes_backups(cluster, backup) else None
         identity = await job.call(partial(target.identify, cluster, None))
@@ -351,7 +337,9 @@ class Move:
                 return
             is_uploading = await self._has_early_uploads(recorded)
             reached = [await self._values.reach(each) for each in record.previous]
-            sources = [each for each in (*reached, await self._spare(cluster)) if each is not None]
+            sources = [
+                each for each in (*reached, await self._values.mirror.as_source(cluster)) if each is not None
+            ]
             missing = await self._copy(cluster, store, sources, None)
             # Waiting helps only if an old store may come back. Any other loss is the scrub's to report.
             awaited = missing if None in reached else []

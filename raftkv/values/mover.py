@@ -161,7 +161,9 @@ class Mover:
 
     @property
     def _mirror_is_out_of_reach(self) -> bool:
-        return self._store.mirror_is_failing or bool(self._store.missing_mirrors(self._machine().objects))
+        return self._store.mirror.is_failing or bool(
+            self._store.mirror.named_only_by_others(self._machine().objects)
+        )
 
     @property
     def is_due(self) -> bool:
@@ -262,7 +264,7 @@ class Mover:
             return  # The mirror has failed since this batch was chosen.
         is_mirrored = self._store.stores.mirror is not None and not skips_mirror
         if is_mirrored:
-            await self._store.check_mirror(lambda: self._machine().applied_index)
+            await self._store.mirror.check(lambda: self._machine().applied_index)
         size = sum(record.value_length(found) for _, found in pairs)
         reserved = await self._propose(reserving(size, RESERVATION_MS, self._store.level))
         if not isinstance(reserved, ObjectReserved):  # The mode has changed.
@@ -271,7 +273,7 @@ class Mover:
         self._round.moved_bytes += size
         self._exhausted = False
         if skips_mirror:
-            self._store.unmirrored_bytes += size
+            self._store.mirror.on_skipped(size)
 
     async def _write_and_commit(
         self, number: int, size: int, pairs: list[tuple[Key, Record]], *, is_mirrored: bool
@@ -282,7 +284,7 @@ class Mover:
         try:
             pack, moves = await self._store.background.submit(partial(_write, number, pairs))
             if is_mirrored:
-                await self._store.mirror_pack(number, pack)
+                await self._store.mirror.write_pack(number, pack)
             result = await self._propose(MoveValues(number, size, moves))
         except StoreUnavailable as error:
             # A full store is cleaned up at once. Otherwise an attempt each second would take what room is

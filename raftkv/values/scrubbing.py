@@ -133,7 +133,7 @@ class Scrubbing:
             return
         is_reported = await self._job.call(partial(scrub.report, suspects))
         if is_reported:
-            self._values.suspects -= suspects
+            self._values.suspects.difference_update(suspects)
 
     def _is_mirrored(self, primary: StoreIdentity) -> bool:
         return self._mirroring is not None and self._mirroring.is_copy_of(primary)

@@ -24,19 +24,17 @@ class SecondCopy:
     """The mirror's side of one upload, whose request has `left_s` until its deadline. Nothing here raises."""
 
     def __init__(self, values: ValueStore, number: int, left_s: float) -> None:
-        self._values = values
+        self._mirror = values.mirror
         self._number = number
         # How much longer the upload may wait for the mirror. Waiting uses it up, and each part renews a
         # little.
         self._patience_s = self._patience_s_max = min(WAIT_S_MAX, left_s * WAIT_SHARE)
         self._writes: deque[asyncio.Future[None]] = deque()  # in the order of the parts; empty once closed
-        self._is_open = values.has_listed_mirror and not values.overdue_copies
+        self._is_open = self._mirror.takes_uploads
 
     def write(self, part: int, data: bytearray) -> None:
         if self._is_open:
-            write = self._values.mirror_part(self._number, part, data)
-            write.add_done_callback(self._ended)
-            self._writes.append(write)
+            self._writes.append(self._mirror.write_part(self._number, part, data))
 
     async def wait(self) -> None:
         """Waits for the oldest write. Call this once the store has the same part."""
@@ -52,7 +50,7 @@ class SecondCopy:
             problem = write.exception()
         else:
             problem = "the mirror is too slow"
-            self._values.overdue_copies.add(write)
+            self._mirror.on_overdue(write)
         if problem is not None:
             log.warning("upload_not_mirrored object=%016x error=%s", self._number, problem)
             self.close()
@@ -61,8 +59,3 @@ class SecondCopy:
         self._is_open = False
         while self._writes:
             self._writes.pop().cancel()
-
-    def _ended(self, write: asyncio.Future[None]) -> None:
-        self._values.overdue_copies.discard(write)
-        if not write.cancelled():
-            write.exception()  # Otherwise asyncio logs it as never retrieved.

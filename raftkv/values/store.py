@@ -10,7 +10,6 @@ deliver is read from the mirror, or from the store that the cluster is just leav
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -20,17 +19,16 @@ from typing import Final, TypeVar
 
 from raftkv.backup.backup import Backup
 from raftkv.backup.bucket import Bucket
-from raftkv.backup.mirror import BackupMirror, identify_mirror
 from raftkv.backup.move_record import load_move
 from raftkv.backup.retention import DEFAULT_RETENTION, Retention
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stores import Addresses, OpenBucket, Stores
 from raftkv.errors import NotReady, StoreUnavailable, ValueLost
-from raftkv.kv.objects import ObjectTable
 from raftkv.kv.operations.values import NONCE_BITS, ReserveObject, ReserveUniqueObject
 from raftkv.levels import WITH_STORED_VALUES
-from raftkv.model import Membership, StoreIdentity, StoreList
+from raftkv.model import Membership, StoreIdentity
 from raftkv.values.cache import Cache
+from raftkv.values.mirror_writer import MirrorWriter
 from raftkv.values.objects import Copies, Objects
 from raftkv.values.pool import Pool, Run
 from raftkv.values.retention import AgreedRetention
@@ -44,9 +42,13 @@ BACKGROUND_THREADS: Final = 3  # One each to pack values, collect garbage and sc
 
 
 class ValueStore:
-    """`store` and `mirror` are this node's flags. `membership` returns the committed membership, or None
-    before the cluster has formed. `enabled` is this node's `--values-in-store`. A node reads references with
-    or without it."""
+    """What one node's readers, writers and background jobs share: its routes to the stores, the threads that
+    call them, and the cache.
+
+    `store`, `mirror` and `enabled` are this node's `--snapshots`, `--mirror` and `--values-in-store`. A node
+    reads references even if it is not enabled. `membership` returns the committed membership, and `backup`
+    the backup to the store that is recorded there. Both return None until the cluster has formed.
+    """
 
     def __init__(
         self,
@@ -54,6 +56,7 @@ class ValueStore:
         run: Run,
         membership: Callable[[], Membership | None],
         *,
+        backup: Callable[[], Backup | None] = lambda: None,
         enabled: bool = False,
         cache_bytes_max: int = 256 << 20,
         mirror: BackupStore | None = None,
@@ -64,28 +67,49 @@ class ValueStore:
         self.enabled = enabled
         self.stores = Stores(store, mirror, open_bucket, addresses)
         self.retention = AgreedRetention(keep)
-        # The backup to the cluster's store, which compares this node's history with the store's. The node
-        # sets it once the cluster has formed, and replaces it after each move.
-        self.backup: Backup | None = None
-        self.suspects: set[int] = set()  # objects that a read found missing or damaged, for the scrub
-        self.own_store_id = ""  # of the store at this node's `--snapshots`, if it has found one
-        self.mirror_is_failing = False  # on the leader: from a failure until a round of the mirror succeeds
-        self.unmirrored_bytes = 0  # of the packs that were written without the mirror
-        # Writes to the mirror that an upload has stopped waiting for. Until they end, uploads skip it.
-        self.overdue_copies: set[asyncio.Future[None]] = set()
         self._membership = membership
+        self._backup = backup
+        # The membership when the latest job was submitted. Threads use this copy, because they must not read
+        # the engine's state.
+        self._known: Membership | None = None
+        # The scrub's inbox: the numbers of objects that were found missing or damaged. Any thread may add
+        # one. Only the scrub removes them.
+        self.suspects: Final[set[int]] = set()
+
         self.reads = Pool("values-read", READ_THREADS, run, self._bind)
         self.transfers = Pool("values-transfer", TRANSFER_THREADS, run, self._bind)
         self.background = Pool("values-background", BACKGROUND_THREADS, run, self._bind)
         # A mirror or an old store that hangs must not take the threads of the cluster's store.
-        self.mirrors = Pool("values-mirror", 1, run, self._bind)
-        self._copies = Pool("values-copy", TRANSFER_THREADS, run, self._bind)
-        self.probes = Pool("values-probe", 1, run, self._bind)
+        self._probes = Pool("values-probe", 1, run, self._bind)
+        self.mirror = MirrorWriter(
+            self.stores,
+            membership,
+            self._known_membership,
+            background=Pool("values-mirror", 1, run, self._bind),
+            transfers=Pool("values-copy", TRANSFER_THREADS, run, self._bind),
+        )
         self.cache = Cache(self.reads.submit, cache_bytes_max)
-        self._known: Membership | None = None  # for the threads, which must not read the engine's state
+
+    @property
+    def backup(self) -> Backup | None:
+        """The backup also finds out whether the store has this node's history, as the next three report."""
+        return self._backup()
+
+    @property
+    def divergence(self) -> StoreUnavailable | None:
+        return None if self.backup is None else self.backup.divergence
+
+    @property
+    def is_confirmed(self) -> bool:
+        return self.backup is None or self.backup.is_confirmed
+
+    @property
+    def setbacks(self) -> int:
+        return 0 if self.backup is None else self.backup.setbacks
 
     @property
     def recorded(self) -> StoreIdentity | None:
+        """The cluster's store, or None until a leader has recorded one."""
         membership = self._membership()
         return None if membership is None else membership.store
 
@@ -109,25 +133,6 @@ class ValueStore:
         """Whether objects may be written: the cluster supports references, and has recorded a store."""
         return self.level >= WITH_STORED_VALUES and self.recorded is not None
 
-    @property
-    def divergence(self) -> StoreUnavailable | None:
-        return None if self.backup is None else self.backup.divergence
-
-    @property
-    def is_confirmed(self) -> bool:
-        return self.backup is None or self.backup.is_confirmed
-
-    @property
-    def setbacks(self) -> int:
-        return 0 if self.backup is None else self.backup.setbacks
-
-    def missing_mirrors(self, table: ObjectTable) -> dict[str, str]:
-        """On a node without `--mirror`, returns the mirrors that members were started with, by member. A
-        cluster gives up its mirror only when no member names one any more."""
-        if self.stores.mirror is not None:
-            return {}
-        return {member: url for member in self.members if (url := table.mirror(member))}
-
     def may_delete(self) -> bool:
         """Whether the store is known to have this node's history, so that the table says what is garbage
         there. Raises StoreUnavailable if it is known to have another."""
@@ -143,78 +148,24 @@ class ValueStore:
         """A job for a pool. Raises StoreUnavailable unless this node may write to the store: it is the one
         that the cluster recorded, and it has no other history."""
         self.check_history()
-        self._check_store(self._known_membership())
-
-    def _check_store(self, membership: Membership) -> StoreList:
-        store = self.stores.of(membership.store)
-        if (listed := membership.stores) is None:
-            raise StoreUnavailable(
-                f"the cluster has not recorded the store {store.url} yet", reason="not_ready"
-            )
-        store.check(membership.cluster, listed.primary)
-        return listed
+        self.stores.check_recorded(self._known_membership())
 
     async def reach(self, identity: StoreIdentity) -> BackupStore | None:
         """Finds one of the cluster's stores. Returns None if it is lost, down or hung, and raises nothing,
         because the cluster must be able to leave such a store."""
         with suppress(StoreUnavailable):
-            return await self.probes.submit(lambda objects: self.stores.source(objects.cluster, identity))
+            return await self._probes.submit(lambda objects: self.stores.source(objects.cluster, identity))
         return None
 
     async def reach_all(self, identities: Iterable[StoreIdentity]) -> list[BackupStore]:
         return [store for each in identities if (store := await self.reach(each)) is not None]
-
-    @property
-    def has_listed_mirror(self) -> bool:
-        """Whether this node has a mirror, and the cluster lists one, so that uploads go there too."""
-        membership = self._membership()
-        return bool(membership and membership.copies and self.stores.mirror_of(membership.store))
-
-    def mirror_part(self, number: int, part: int, data: bytearray) -> asyncio.Future[None]:
-        """Writes a part of an upload to the mirror. A follower can't compare histories, so it relies on the
-        cluster's list, which names only a mirror that a leader has compared."""
-
-        def write(objects: Objects) -> None:
-            mirror, copies = self.stores.mirror, self._known_membership().copies
-            if mirror is None or mirror.id() not in {each.id for each in copies}:
-                raise StoreUnavailable("this node's --mirror is not the cluster's", reason="other_store")
-            Objects(mirror.bucket, objects.cluster).write_part(number, part, data)
-
-        return self._copies.submit(write)
-
-    async def mirror_pack(self, number: int, pack: bytes) -> None:
-        """Writes a pack to the mirror too. Raises StoreUnavailable, and then `mirror_is_failing`."""
-        await self._in_mirror(lambda _, mirror, cluster: Objects(mirror.bucket, cluster).write(number, pack))
-
-    async def check_mirror(self, applied_index: Callable[[], int]) -> None:
-        """Raises like `mirror_pack`, also if the mirror has another history than this leader."""
-        await self._in_mirror(
-            lambda store, mirror, cluster: BackupMirror(store, mirror, cluster).read(applied_index)
-        )
-
-    async def _in_mirror(self, job: Callable[[BackupStore, BackupStore, str], object]) -> None:
-        """Calls `job` with the store, the mirror and the cluster's id, after verifying both identities."""
-
-        def checked(objects: Objects) -> None:
-            listed = self._check_store(self._known_membership())
-            store, mirror = self.stores.of(listed.primary), self.stores.mirror_of(listed.primary)
-            if mirror is None:
-                raise StoreUnavailable("this node's --mirror is the cluster's store", reason="other_store")
-            identify_mirror(store, listed, mirror, objects.cluster)
-            job(store, mirror, objects.cluster)
-
-        try:
-            await self.mirrors.submit(checked)
-        except StoreUnavailable:
-            self.mirror_is_failing = True
-            raise
 
     def objects(self, membership: Membership) -> Objects:
         """Returns the cluster's objects, for use in a thread."""
 
         def on_lost(error: ValueLost) -> None:
             if error.reason == "missing":  # In a directory that is not mounted, everything seems missing.
-                self._check_store(membership)
+                self.stores.check_recorded(membership)
             self.suspects.add(error.number)
 
         bucket = self.stores.of(membership.store).bucket
@@ -243,6 +194,7 @@ class ValueStore:
         return self._known
 
     def _bind(self, job: Callable[[Objects], T]) -> Callable[[], T]:
+        """Runs on the event loop, whenever a job is submitted to a pool."""
         self._known = self._membership()
         return partial(self._call, job)
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from raftkv.backup import mirror, restorable, snapshots, stored_log, stores
 from raftkv.service import reservations
-from raftkv.values import move, mover, objects, replica, retention, store
+from raftkv.values import mirror_writer, move, mover, objects, replica, retention, store
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.store_world import Story
@@ -64,7 +64,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "mover-ignores-the-mirror",
         "values leave memory while the mirror is down",
         (
-            Edit(mover.Mover, "_mirror_is_out_of_reach", "self._store.mirror_is_failing", "False"),
+            Edit(mover.Mover, "_mirror_is_out_of_reach", "self._store.mirror.is_failing", "False"),
             Edit(mover.Mover, "_pack", "self._store.stores.mirror is not None", "False"),
         ),
         episode="lose_the_store_while_the_mirror_is_down",
@@ -73,14 +73,18 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "upload-skips-the-mirror",
         "a large value is acknowledged while only the store has it",
-        (Edit(store.ValueStore, "has_listed_mirror", "membership.copies", "False"),),
+        (Edit(mirror_writer.MirrorWriter, "takes_uploads", "membership.copies", "False"),),
         episode="lose_the_store",
         seed=68,
     ),
     Mutant(
         "leader-forgets-the-mirror",
         "a node without --mirror takes no notice of the other members' mirror",
-        (Edit(store.ValueStore, "missing_mirrors", "self.stores.mirror is not None", "True"),),
+        (
+            Edit(
+                mirror_writer.MirrorWriter, "named_only_by_others", "self._stores.mirror is not None", "True"
+            ),
+        ),
         episode="forget_the_mirror",
         seed=104,
     ),

@@ -171,22 +171,22 @@ async def test_the_mirror_gets_values_and_backups_and_reports_its_lag_or_its_fai
     assert status() == MirrorStatus(MIRROR, None, "")
     number = mirrored.upload(b"a")
     snapshot = mirrored.take_snapshot()
-    mirrored.values.unmirrored_bytes = 5
+    mirrored.values.mirror.unmirrored_bytes = 5
     mirrored.buckets[MIRROR].reachable = False
 
     assert await mirrored.run("mirror") == PERIOD_S
     assert status() == MirrorStatus(MIRROR, None, "the store is unavailable", unmirrored_bytes=5)
-    assert mirrored.values.mirror_is_failing
+    assert mirrored.values.mirror.is_failing
     mirrored.buckets[MIRROR].heal()
     assert await mirrored.run("mirror") == PERIOD_S
     assert status() == MirrorStatus(MIRROR, pytest.approx(0, abs=60), "")
-    assert (mirrored.numbers_in(MIRROR), mirrored.values.mirror_is_failing) == ([number], False)
+    assert (mirrored.numbers_in(MIRROR), mirrored.values.mirror.is_failing) == ([number], False)
     restored = recover(mirrored.store(MIRROR), Target())
     assert (restored.snapshot.id, restored.machine.state_hash) == (snapshot, mirrored.machine.state_hash)
 
-    mirrored.term, mirrored.values.unmirrored_bytes, mirrored.values.mirror_is_failing = None, 5, True
+    mirrored.term, mirrored.values.mirror.unmirrored_bytes, mirrored.values.mirror.is_failing = None, 5, True
     assert await mirrored.run("mirror") == POLL_S
-    assert (status(), mirrored.values.mirror_is_failing) == (MirrorStatus(MIRROR, None, ""), False)
+    assert (status(), mirrored.values.mirror.is_failing) == (MirrorStatus(MIRROR, None, ""), False)
 
 
 async def test_a_pack_that_the_mover_has_mirrored_is_not_copied_again(mirrored: Leader) -> None:
@@ -194,14 +194,14 @@ async def test_a_pack_that_the_mover_has_mirrored_is_not_copied_again(mirrored: 
     number, written = mirrored.upload(b"a"), []
     mirrored.buckets[MIRROR].before_write = written.append
 
-    await mirrored.values.mirror_pack(number, b"value")
+    await mirrored.values.mirror.write_pack(number, b"value")
     await mirrored.run("mirror")
 
     assert written == [mirrored.objects(MIRROR).part_name(number, 0)]
     mirrored.buckets[MIRROR].intact.objects.clear()
     with pytest.raises(StoreUnavailable, match="is the right file system mounted"):
-        await mirrored.values.check_mirror(lambda: mirrored.machine.applied_index)
-    assert mirrored.values.mirror_is_failing
+        await mirrored.values.mirror.check(lambda: mirrored.machine.applied_index)
+    assert mirrored.values.mirror.is_failing
 
 
 @pytest.mark.parametrize("replaced", [OLD, MIRROR])
@@ -304,7 +304,7 @@ async def test_what_is_damaged_in_the_store_is_reported_and_holds_up_nothing_els
 
     assert (mirrored.numbers_in(MIRROR), mirrored.values.suspects) == ([intact], {damaged})
     assert mirrored.store(OLD).catalogue(CLUSTER).losses == (f"snapshot {snapshot}",)
-    assert not mirrored.values.mirror_is_failing
+    assert not mirrored.values.mirror.is_failing
     with pytest.raises(ValueLost):
         await mirrored.read(b"a")
 

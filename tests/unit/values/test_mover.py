@@ -193,14 +193,14 @@ async def test_values_wait_for_the_mirror_until_memory_is_nearly_full(tmp_path: 
 
     node.memory_is_low = cause == "memory is low"
     node.mover.marks = PRESSED if node.memory_is_low else URGENT
-    assert (all(await node.move()), node.values.unmirrored_bytes) == (True, 4 * SIZE)
+    assert (all(await node.move()), node.values.mirror.unmirrored_bytes) == (True, 4 * SIZE)
 
     node.buckets[MIRROR].heal()
     await node.run("mirror")
     node.apply(Put(b"e", value_of(b"e")))
     node.forget_history()
     assert sorted(set(await node.move())) == node.numbers_in(MIRROR)
-    assert node.values.unmirrored_bytes == 0
+    assert node.values.mirror.unmirrored_bytes == 0
 
 
 @pytest.mark.parametrize(("reason", "garbage_bytes"), [("timed_out", 4 * SIZE), ("full", 0)])

@@ -389,7 +389,7 @@ async def test_a_store_cannot_be_its_own_mirror(leader: Leader) -> None:
     for flags, message in (((NEW, OLD), "is the cluster's store"), ((OLD, MIRROR), "is the same store as")):
         leader.restart(*flags)
         with pytest.raises(StoreUnavailable, match=message) as raised:
-            await leader.values.check_mirror(lambda: leader.machine.applied_index)
+            await leader.values.mirror.check(lambda: leader.machine.applied_index)
         assert raised.value.reason == "other_store"
 
 
