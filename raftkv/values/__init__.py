@@ -22,7 +22,8 @@ its value or a reference to it, and the node that responds to a client resolves 
     replica.py    gives a store what it lacks, from any other; `mirroring.py` does that for the mirror
     retention.py  the backup window that the members agree on
     backed_up.py  decides which objects a mirror still needs for its own backups
-    move.py       moves the cluster to another store, once `store_votes.py` finds a majority
+    move.py       moves the cluster to another store, once `store_votes.py` finds a majority; its steps
+                  are in `move_switch.py` and `move_finish.py`, and both use `move_copy.py`
     maintenance.py   runs the scrub, the mirror and moves on the leader, as the jobs of `jobs.py`
     status.py     the status document and the metrics
 """

@@ -16,7 +16,7 @@ from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, Put
 from raftkv.kv.operations.values import NominateStore, ReserveObject
 from raftkv.model import StoreList
-from raftkv.values import move
+from raftkv.values import move_copy, move_switch
 from raftkv.values.maintenance import POLL_S
 from raftkv.values.objects import PART_BYTES, Objects
 from tests.unit.leader import MIRROR, NEW, OLD, Leader
@@ -28,7 +28,7 @@ FINISHING = MoveStatus(store=NEW, wanted=NEW, needed=(OLD,), error="")
 
 @pytest.fixture(autouse=True)
 def no_polling(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(move, "POLL_S", 0)
+    monkeypatch.setattr(move_switch, "POLL_S", 0)
 
 
 @pytest.fixture
@@ -272,7 +272,7 @@ async def test_a_cluster_does_not_leave_its_values_behind_and_says_why(leader: L
 async def test_a_missing_value_stops_the_move_until_it_is_dealt_with(
     leader: Leader, monkeypatch, remedy
 ) -> None:
-    monkeypatch.setattr(move, "KEYS_LISTED_MAX", 1)
+    monkeypatch.setattr(move_copy, "KEYS_LISTED_MAX", 1)
     lost = leader.upload(b"b"), leader.upload(b"a")
     leader.upload(b"intact")
     leader.buckets[OLD].lost |= {leader.objects(OLD).part_name(number, 0) for number in lost}

@@ -1,0 +1,168 @@
+"""Steps 2 and 3 of a move (`move.py`): fills this node's own store, and has the cluster record it.
+
+The cluster keeps using the old store until the very end. So an attempt may fail anywhere: the backups resume,
+and the next round makes another attempt, which finds what this one has copied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftkv.backup.backup import Backup
+from raftkv.backup.move_record import MoveRecord, record_start, record_switch
+from raftkv.backup.store import BackupStore
+from raftkv.errors import StoreUnavailable
+from raftkv.kv.operations.values import NominateStore
+from raftkv.model import Membership, StoreIdentity, StoreList
+from raftkv.values.jobs import Job, Member
+from raftkv.values.move_copy import Copier
+from raftkv.values.store import ValueStore
+from raftkv.values.store_votes import Votes
+
+log = logging.getLogger("raftkv.values")
+
+POLL_S: Final = 0.05  # The three waits below are counted in polls of this length.
+COMPARE_POLLS: Final = 100  # A new leader compares its log with the store's within its first few ticks.
+FIND_POLLS: Final = 100  # The others look for the new store in each of their rounds.
+IDLE_POLLS: Final = 600  # The log waits meanwhile, so a longer upload postpones the switch instead.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Switch:
+    """One attempt by the leader."""
+
+    values: ValueStore
+    member: Member
+    job: Job
+    copier: Copier
+    backup: Backup  # to the old store
+    membership: Membership  # as it was committed when the round began
+    recorded: StoreIdentity  # of the old store
+    old: BackupStore | None  # None if it can't be reached
+    votes: Callable[[], Votes] | None  # returns the current votes; None if this move needs none
+
+    @property
+    def _target(self) -> BackupStore:
+        return self.values.stores.own
+
+    @property
+    def _cluster(self) -> str:
+        return self.membership.cluster
+
+    async def run(self) -> MoveRecord | None:
+        """Returns the record of the move, or None if the target has turned out to be the old store itself,
+        perhaps under another URL. Raises StoreUnavailable."""
+        mirror = await self.values.mirror.as_source(self._cluster)
+        await self._check_target(can_copy=self.old is not None or mirror is not None)
+        backups_from = self.old if await self._takes_backups() else None
+        identity = await self.job.call(partial(self._target.identify, self._cluster, None))
+        if identity == self.recorded:  # This node's own route to it was down for a moment.
+            return None
+        self.copier.on_target_found(identity)
+        await self._wait_until_found(identity)
+        start = partial(
+            record_start, continues_history=self.backup.divergence is None, check_leads=self.job.step
+        )
+        record = await self.job.call(partial(start, self._target, identity, self.old, self.membership))
+        try:
+            if record is None:  # Only the URL changes, so there is nothing to copy.
+                await self._pause(wait=False)
+            else:
+                await self._copy_and_pause(record, mirror, backups_from)
+        except BaseException:
+            self.backup.resume()
+            raise
+        self.backup.switch_to(self._next_stores(identity, record))
+        log.info("store_adopted store=%s previous=%s", identity.url, self.recorded.url)
+        return record
+
+    async def _check_target(self, *, can_copy: bool) -> None:
+        """Raises StoreUnavailable if the cluster has values, and this node's store looks like a mistake. This
+        comes before the store is created, so that a mistyped URL leaves nothing behind."""
+        if not self.member.machine.objects.live_bytes:
+            return
+        if not can_copy:
+            await self.job.call(partial(self._target.check_has_values, self._cluster, self.recorded))
+        if self.membership.level < NominateStore.since:  # Nobody voted, so this node's flags may be outdated.
+            await self.job.call(partial(_refuse_superseded, self._target, self._cluster))
+
+    async def _takes_backups(self) -> bool:
+        """Whether the old store's backups are copied too. They must be of this node's history."""
+        if self.old is not self.backup.store:
+            # The old store is down, or this node has keys and found it unencrypted. Anybody could have
+            # written such backups.
+            return False
+        keeps_values = self.member.machine.objects.is_configured
+        if not (keeps_values or await self.job.call(partial(self._target.has_backups, self._cluster))):
+            return False  # Without `--values-in-store`, an empty location is a fresh start.
+        for _ in range(COMPARE_POLLS):
+            if self.backup.is_confirmed or self.backup.divergence is not None:
+                break
+            await asyncio.sleep(POLL_S)
+        return self.backup.is_confirmed
+
+    async def _wait_until_found(self, store: StoreIdentity) -> None:
+        """Raises StoreUnavailable unless a majority of the voters finds this store at its URL. Backups alone
+        don't need that, since only the leader writes them, unless the two stores have one URL."""
+        is_needed = self.member.machine.objects.is_configured or store.url == self.recorded.url
+        if not is_needed or self.votes is None:
+            return
+        for _ in range(FIND_POLLS):
+            votes = self.votes()
+            blind = votes.still_looking_for(store)
+            if votes.majority_has_found(store):
+                return
+            await asyncio.sleep(POLL_S)
+        raise StoreUnavailable(
+            f"{' and '.join(blind)} can't find the store that this node has at {store.url}: give every node "
+            "access to it, and if it is a directory, mount the same file system there",
+            reason="other_store",
+        )
+
+    async def _copy_and_pause(
+        self, record: MoveRecord, mirror: BackupStore | None, backups_from: BackupStore | None
+    ) -> None:
+        """Copies twice. The first pass may take long, so the backups are paused only for the second."""
+        cluster, target = self._cluster, self._target
+        earlier = await self.values.reach_all(record.previous[1:])  # The first is the old store.
+        sources = [each for each in (self.old, *earlier, mirror) if each is not None]
+
+        async def copy() -> None:
+            missing = await self.copier.copy(cluster, target, sources, backups_from=backups_from)
+            await self.copier.check_loss(cluster, target, record.previous, missing)
+
+        await copy()
+        await self._pause(wait=backups_from is not None)
+        await copy()
+        next_number = self.member.machine.objects.next_number
+        await self.job.call(partial(record_switch, target, cluster, next_number, backups_from))
+
+    async def _pause(self, *, wait: bool) -> None:
+        """Stops the backups to the old store, and with `wait`, waits for their last job. From then on,
+        journals drop no entry that the new store would not get."""
+        assert self.job.term is not None
+        self.backup.pause(self.job.term)
+        for _ in range(IDLE_POLLS):
+            if self.backup.is_idle or not wait:
+                return
+            await asyncio.sleep(POLL_S)
+        raise StoreUnavailable(f"a backup to {self.backup.store.url} is still running", reason="timed_out")
+
+    def _next_stores(self, primary: StoreIdentity, record: MoveRecord | None) -> StoreList:
+        # If the old store has another history, so do its copies.
+        kept = self.membership.copies if self.backup.divergence is None else ()
+        copies = tuple(each for each in kept if each.id != primary.id)
+        return StoreList(primary, copies, self.membership.leaving if record is None else record.previous)
+
+
+def _refuse_superseded(target: BackupStore, cluster: str) -> None:
+    if successor := target.successor(cluster):
+        raise StoreUnavailable(
+            f"the cluster has left {target.url} for {successor}. To go back, use it as the --mirror first",
+            reason="other_store",
+        )
