@@ -20,7 +20,8 @@ from raftkv.backup.older.format_1_log import CompatibleLog
 from raftkv.backup.position import Position
 from raftkv.backup.restorable import Restorable
 from raftkv.backup.retention import Retention
-from raftkv.backup.snapshot_shipper import ArchivePolicy, ShipperInput, SnapshotShipper
+from raftkv.backup.snapshot_schedule import ArchivePolicy, ShipperInput
+from raftkv.backup.snapshot_shipper import SnapshotShipper
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
 from raftkv.backup.store import BackupStore
@@ -98,6 +99,7 @@ class Backup:
             keep=keep,
             clock=clock,
         )
+        self._snapshot_schedule = self._snapshot_shipper.schedule
         self._log_shipper: LogShipper | None = None
         if interval_s:
             self._log_shipper = LogShipper(
@@ -128,7 +130,7 @@ class Backup:
     def is_confirmed(self) -> bool:
         """Whether the store was found to have this node's history. Until then, nothing is deleted there."""
         if self._log_shipper is None:
-            return self._snapshot_shipper.has_checked and self._behind_snapshots is None
+            return self._snapshot_schedule.has_checked and self._behind_snapshots is None
         return self._log_shipper.is_confirmed
 
     @property
@@ -177,7 +179,7 @@ class Backup:
 
     def note_losses(self, losses: tuple[str, ...]) -> None:
         """Takes `Catalogue.losses`, which other processes may have changed."""
-        if losses != self._snapshot_shipper.losses:
+        if losses != self._snapshot_schedule.catalogue.losses:
             self._snapshot_shipper.recheck_store()
 
     def stop(self) -> None:
@@ -207,7 +209,7 @@ class Backup:
         gap = 0
         if self._log_shipper is not None:
             self._log_shipper.advance(
-                now, may_send=self._may_ship_log(now), snapshot=self._snapshot_shipper.published
+                now, may_send=self._may_ship_log(now), snapshot=self._snapshot_schedule.published
             )
             gap = self._log_shipper.gap
         elif now.term is None:  # A deposed leader is behind the store without having diverged.
@@ -237,7 +239,7 @@ class Backup:
 
     def _compare_snapshots(self, applied: int) -> None:
         """Without an archived log, a rolled-back leader is recognized only by a snapshot from its future."""
-        published = self._snapshot_shipper.published
+        published = self._snapshot_schedule.published
         if self._behind_snapshots is None and published is not None and published.index > applied:
             detail = f"has entries up to {published.index}, and this cluster's log ends at {applied}"
             self._behind_snapshots = other_history(self.store.url, detail)
@@ -291,5 +293,5 @@ class Backup:
             return None
         return replace(
             self._log_shipper.status(),
-            open_gap=self._snapshot_shipper.open_gap and self._snapshot_shipper.has_checked,
+            open_gap=self._snapshot_schedule.open_gap and self._snapshot_schedule.has_checked,
         )

@@ -10,6 +10,7 @@ from raftkv.errors import RaftkvError, StoreUnavailable
 
 # A deposed leader's last writes explain a few conflicts in a row. More than this are a failure.
 CONFLICTS_MAX: Final = 3
+LONG_AGO: Final = float("-inf")  # the time of what has never happened, after which every pause is over
 _DOUBLINGS_MAX: Final = 10  # enough to reach the maximum delay; a long outage would overflow a float
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.backup.snapshot_shipper import ArchivePolicy
+from raftkv.backup.snapshot_schedule import ArchivePolicy
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.kv.history import Window
 from raftkv.model import Member

@@ -19,7 +19,7 @@ from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.retention import Newest, Window
-from raftkv.backup.snapshot_shipper import ArchivePolicy
+from raftkv.backup.snapshot_schedule import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.client.compat import Compat
 from raftkv.config.limits import Limits, with_lasting_history, within_memory

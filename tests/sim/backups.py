@@ -24,7 +24,7 @@ from raftkv.backup import (
     leader_clocks,
     log_shipper,
     publishing,
-    snapshot_shipper,
+    snapshot_schedule,
     snapshots,
     store,
     stored_log,
@@ -37,7 +37,7 @@ from raftkv.backup.ranges import Clock
 from raftkv.backup.recovery import History, Recovered, Target, recover
 from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
 from raftkv.backup.retention import Window
-from raftkv.backup.snapshot_shipper import ArchivePolicy
+from raftkv.backup.snapshot_schedule import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.errors import RaftkvError, SnapshotMissing, StoreUnavailable
@@ -236,8 +236,8 @@ class BackupProcess(NodeProcess):
         log = self.backup._log_shipper
         assert log is not None
         if leading and log._stage is not log_shipper._Stage.UNREAD:
-            self._world.had_gap |= self.backup._snapshot_shipper.open_gap
-            if not self.backup._snapshot_shipper.open_gap:
+            self._world.had_gap |= self.backup._snapshot_schedule.open_gap
+            if not self.backup._snapshot_schedule.open_gap:
                 self._world.claimed = max(self._world.claimed, log.archived)
         if leading and log._newest is not None and dict(log._newest.range.head.leaders).get(engine.core.term):
             self._world.terms_with_clock.add(engine.core.term)
@@ -574,7 +574,7 @@ def small_backup_limits(rng: random.Random) -> Iterator[None]:
         (publishing, "SMALL_BYTES", rng.choice((0, 1 << 24))),
         (publishing, "LOG_SHARE", rng.choice((0.5, 50.0))),
         (publishing, "OLD_MS", rng.choice((2_000, 86_400_000))),
-        (snapshot_shipper, "HOUSEKEEPING_S", rng.choice((1.0, 3.0))),
+        (snapshot_schedule, "HOUSEKEEPING_S", rng.choice((1.0, 3.0))),
         (store, "WITH_SHARED_CHUNKS", 1),  # These clusters stay at level 1.
         (snapshots, "secrets", draws),
         (store, "secrets", draws),

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftkv.backup.backup import Backup
 from raftkv.backup.position import Position
 from raftkv.backup.retention import Window
-from raftkv.backup.snapshot_shipper import ArchivePolicy
+from raftkv.backup.snapshot_schedule import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine

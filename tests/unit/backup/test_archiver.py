@@ -12,13 +12,8 @@ import pytest
 from raftkv.backup import publishing, stored_log
 from raftkv.backup.ranges import Clock
 from raftkv.backup.retention import Window
-from raftkv.backup.snapshot_shipper import (
-    HOUSEKEEPING_S,
-    STALL_TIMEOUT_S,
-    ArchivePolicy,
-    ShipperInput,
-    SnapshotShipper,
-)
+from raftkv.backup.snapshot_schedule import HOUSEKEEPING_S, ArchivePolicy, ShipperInput
+from raftkv.backup.snapshot_shipper import STALL_TIMEOUT_S, SnapshotShipper
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import Addition, StoredLog
@@ -65,7 +60,7 @@ class Node:
 
     @property
     def published(self) -> str:
-        return "" if self.archiver.published is None else self.archiver.published.snapshot
+        return "" if self.archiver.schedule.published is None else self.archiver.schedule.published.snapshot
 
     @property
     def listed(self) -> list[Manifest]:
@@ -127,7 +122,7 @@ def test_only_the_leader_publishes(node: Node) -> None:
     node.term = 2
     assert node.step() == 1
     assert node.listed == [snapshot]
-    assert (node.archiver.uploads, node.published) == (1, snapshot.id)
+    assert (node.archiver.status().uploads, node.published) == (1, snapshot.id)
 
 
 @pytest.mark.parametrize("released_by", ["this leader", "an earlier leader"])
@@ -157,8 +152,8 @@ def test_new_leader_lists_the_store_and_does_not_republish(tmp_path: Path) -> No
     second.now_s += 30
     second.snapshot(5)
     assert second.step() == 1
-    assert (second.archiver.uploads, second.published) == (0, snapshot.id)
-    assert second.archiver.age_s == pytest.approx(30, abs=0.01)
+    assert (second.archiver.status().uploads, second.published) == (0, snapshot.id)
+    assert second.archiver.schedule.age_s == pytest.approx(30, abs=0.01)
     newer = second.snapshot(12)
     second.step()
     assert second.published == newer.id
@@ -401,14 +396,14 @@ def test_corruption_in_the_store_is_listed_and_does_not_block_new_snapshots(node
 def test_log_gap_triggers_an_immediate_snapshot(node: Node) -> None:
     node.snapshot(5)
     node.step()
-    assert not node.archiver.open_gap
+    assert not node.archiver.schedule.open_gap
     node.gap = 100
     assert node.step(1) == 1  # lists the store
-    assert node.archiver.open_gap
+    assert node.archiver.schedule.open_gap
     assert node.advance(1)
     node.snapshot(110)
     assert node.step() == 1
-    assert not node.archiver.open_gap
+    assert not node.archiver.schedule.open_gap
     assert not node.advance(1)
 
 

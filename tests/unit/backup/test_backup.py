@@ -13,7 +13,7 @@ from raftkv.backup.backup import Backup
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.position import Position
 from raftkv.backup.recovery import Target, recover
-from raftkv.backup.snapshot_shipper import ArchivePolicy
+from raftkv.backup.snapshot_schedule import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Put

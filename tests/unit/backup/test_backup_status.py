@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.backup import log_shipper
 from raftkv.backup.retention import Window
-from raftkv.backup.snapshot_shipper import ArchivePolicy, ShipperInput
+from raftkv.backup.snapshot_schedule import ArchivePolicy, ShipperInput
 from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
 from tests.unit.backup import test_archiver, test_log_archive
 from tests.unit.backup.test_full_store import LimitedBucket

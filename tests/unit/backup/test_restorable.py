@@ -7,7 +7,7 @@ from pathlib import Path
 from raftkv.backup.recovery import History
 from raftkv.backup.restorable import Restorable
 from raftkv.backup.retention import Window
-from raftkv.backup.snapshot_shipper import ShipperInput
+from raftkv.backup.snapshot_schedule import ShipperInput
 from tests.unit.backup.test_archiver import Node
 from tests.unit.backup_samples import Source, log_time_ms
 from tests.unit.snapshot_samples import CLUSTER

@@ -9,7 +9,7 @@ import pytest
 from raftkv.backup.backup import EVERYTHING, Backup
 from raftkv.backup.encrypted import EncryptedBucket, UnencryptedBucket
 from raftkv.backup.position import Position
-from raftkv.backup.snapshot_shipper import ArchivePolicy
+from raftkv.backup.snapshot_schedule import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stores import Stores
 from raftkv.errors import StoreUnavailable
