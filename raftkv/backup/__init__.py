@@ -16,7 +16,7 @@ requested point, or it fails and names the points that it can restore.** Absence
     stored_log.py    the log between snapshots, made of `ranges.py`; also `log_reader.py`, `log_pruning.py`
     older/           the first release's format, which clusters at level 1 still write
     backup.py        runs this on the leader: `snapshot_shipper.py`, `snapshot_schedule.py`, `snapshot_job.py`
-    log_shipper.py   sends the log; also `position.py`, `leader_clocks.py` and `history_check.py`
+    log_shipper.py   sends the log: `position.py`, `log_additions.py`, `leader_clocks.py`, `history_check.py`
     timeline.py      which moments a store has; `moments.py` finds the log entry of a time
     recovery.py      restores one, through `replayer.py`, `replay.py`, `stored_tokens.py` and `download.py`
     restorable.py    decides which objects of values the backups still need

@@ -13,49 +13,38 @@ either.
 A node that reads the end of the stored log compares it with its own log (`history_check.py`). If the two
 differ, it sends nothing, and keeps its journal, which is the evidence.
 
-Each write also states a time up to which the stored log is complete. That time is one election timeout ago:
-before it, no other leader can have committed anything that this one doesn't know. An idle leader writes such
-a *statement* without any entries, so that a restore to a recent time is known to be complete.
+`log_additions.py` decides what each write contains.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections import deque
 from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.backup.catalogue import Upload
-from raftkv.backup.failures import CONFLICTS_MAX, Failures
+from raftkv.backup.failures import CONFLICTS_MAX, LONG_AGO, Failures
 from raftkv.backup.history_check import HistoryCheck
-from raftkv.backup.leader_clocks import LeaderClocks
+from raftkv.backup.log_additions import Additions
 from raftkv.backup.log_reader import Newest
 from raftkv.backup.position import Position
-from raftkv.backup.ranges import COMMANDS, Entry
+from raftkv.backup.ranges import COMMANDS
 from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.backup.status import LogArchiveStatus
-from raftkv.backup.stored_log import Addition, StoredLog
+from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
 from raftkv.kv.command import log_time_of
 
 log = logging.getLogger("raftkv.backup")
 
-SLICE_BYTES_MAX: Final = 8 << 20  # payload bytes per job; a larger entry gets a job of its own
 WAITING_BYTES_MAX: Final = 1 << 20  # A small node retains only about ten times this for the store.
-SLICE_ENTRIES_MAX: Final = 4_000  # so that collecting them blocks any thread for at most 2 ms
 RETRY_S: Final = (0.5, 10.0)  # the initial and the maximum backoff
-STATEMENT_S: Final = 10.0  # how often an idle leader confirms that the stored log is complete
-# Every write to a store may cost money. So that pause grows to this share of the idle time, up to a maximum.
-STATEMENT_IDLE_SHARE: Final = 0.1
-STATEMENT_S_MAX: Final = 300.0
 FOLLOWER_POLL_S: Final = 10.0  # how often a follower reads the end of the stored log
-REVISIONS_MAX: Final = 10_000  # Bounds memory in an outage. A range may leave its revision unknown.
 LAGGING_INTERVALS: Final = 5  # the archive counts as lagging once it is this many intervals behind
 STALL_TIMEOUT_S: Final = 30.0  # longer than any store's own timeout
-LONG_AGO: Final = float("-inf")
 
 # Runs a job on the store's thread, and passes its result or its exception to the callback on this thread.
 Run = Callable[[Callable[[], Any], Callable[[Any], None]], None]
@@ -76,13 +65,11 @@ class _Poll(NamedTuple):
     started_at: float
 
 
-class _Applied(NamedTuple):
-    log_index: int
-    revision: int
-
-
 class LogShipper:
-    """`clock` is monotonic and `wall_clock` is Unix time, in seconds. `lease_s` is an election timeout."""
+    """Follows the end of the log in one store, and on the leader, extends it.
+
+    `clock` is monotonic and `wall_clock` is Unix time, in seconds. `lease_s` is an election timeout.
+    """
 
     def __init__(
         self,
@@ -98,19 +85,14 @@ class LogShipper:
         self._log = archived
         self._node = node
         self._interval_s = interval_s
-        self._lease_s = lease_s
         self._run = run
         self._clock = clock
-        self._wall_clock = wall_clock
-        self._clocks = LeaderClocks()
+        self._additions = Additions(lease_s=lease_s, clock=clock, wall_clock=wall_clock)
         self._history = HistoryCheck(archived.url)
 
         # The node as of the previous tick. `_term` is None on a follower.
         self._term: int | None = None
         self._applied = 0
-        self._applied_at = clock()
-        # The last applied entry of each tick, in order, until it is sent. Ranges prefer to end at these.
-        self._revisions: deque[_Applied] = deque(maxlen=REVISIONS_MAX)
 
         # The end of the stored log. A leader has it in `_newest`, which is outdated in stage UNREAD, and is
         # None if the store has no log. A follower keeps it in `_poll` until it has applied that far.
@@ -119,7 +101,6 @@ class LogShipper:
         self._poll: _Poll | None = None
 
         self._due_at = LONG_AGO  # No job starts earlier, unless it is urgent.
-        self._stated_at = LONG_AGO  # When the latest write began.
         self._job_started_at: float | None = None  # None while no job runs.
         # Since when the store has lacked an applied entry. A follower may be elected during an outage, so it
         # tracks this too.
@@ -152,7 +133,7 @@ class LogShipper:
 
     def restate(self) -> None:
         """Writes the newest range even in an idle cluster, which reveals whether the store still has it."""
-        self._stated_at = LONG_AGO
+        self._additions.make_statement_due()
 
     def stop(self) -> None:
         self._stopped = True
@@ -171,13 +152,12 @@ class LogShipper:
     def _note(self, now: Position) -> None:
         """Records what has changed since the previous tick. This also runs while no job may start."""
         if now.applied > self._applied:
-            self._revisions.append(_Applied(now.applied, now.revision))
-            self._applied_at = self._clock()
+            self._additions.on_applied(now)
         if now.term != self._term:
             self._change_term(now)
         elif now.term is not None:
             self._history.on_applied(now.applied)
-            self._clocks.observe(self._offset_ms(now), in_flight=range(self._applied + 1, now.last_index + 1))
+            self._additions.observe_clock(now, in_flight=range(self._applied + 1, now.last_index + 1))
         stored = self.archived if self._newest is None else self._newest.last
         if now.applied <= stored:
             self._behind_since = None
@@ -196,13 +176,11 @@ class LogShipper:
             if self._term is None:
                 self._due_at = LONG_AGO  # A new leader doesn't wait for its next poll.
                 self._poll = None
-            self._clocks.begin_term(now.term, self._offset_ms(now))
+            self._additions.on_elected(now.term, now)
         self._term = now.term
 
-    def _offset_ms(self, now: Position) -> int:
-        return int(self._wall_clock() * 1000) - now.log_time_ms
-
     def _advance_as_follower(self, now: Position) -> None:
+        """Compares the last poll with the journal as soon as that is possible, and starts the next one."""
         if self._poll is not None:
             newest, started_at = self._poll
             if newest is not None and newest.last > now.applied:
@@ -234,14 +212,8 @@ class LogShipper:
             )
         elif self._newest is None or self._newest.last < now.first_index:
             self._begin(self._newest, now)
-        elif now.applied > self._newest.last or self._newest.is_sealed_by(snapshot) or self._is_statement_due:
+        elif self._additions.is_needed(self._newest, now, snapshot):
             self._send(self._newest, now, snapshot)
-
-    @property
-    def _is_statement_due(self) -> bool:
-        idle_s = self._clock() - self._applied_at
-        pause_s = min(max(STATEMENT_S, idle_s * STATEMENT_IDLE_SHARE), STATEMENT_S_MAX)
-        return self._clock() - self._stated_at >= pause_s
 
     def _is_urgent(self, now: Position) -> bool:
         """Whether so much is waiting that compaction might drop it before the interval ends. This never
@@ -253,10 +225,11 @@ class LogShipper:
         """`begins` is the index from which the stored log has no gap, and `term` is when the job started."""
         if self._term != term:
             return  # Another leader may have written since.
+        # A complete log begins right after the entry that founded the cluster.
         self.gap = begins - 1 if begins > FOUNDED_INDEX + 1 else 0
         self._stage, self._newest = _Stage.READ, newest
         if newest is not None:
-            self._clocks.learn(newest.range.head.leaders)
+            self._additions.on_read(newest)
 
     def _on_matched(self) -> None:
         self._stage = _Stage.MATCHED
@@ -290,41 +263,11 @@ class LogShipper:
         self._start(begin, on_started)
 
     def _send(self, newest: Newest, now: Position, snapshot: Upload | None) -> None:
-        entries = self._next_entries(now, after=newest.last)
-        last = newest.last + len(entries)
-        cut_at = self._stated_at = self._clock()
-        if last >= now.applied:
-            revision, as_of_ms = now.revision, int((self._wall_clock() - self._lease_s) * 1000)
-            self._due_at = cut_at + self._interval_s
-        else:  # A backlog remains, so this write makes no statement, and the next one follows at once.
-            revision, as_of_ms = dict(self._revisions).get(last, 0), 0
-            self._due_at = cut_at
-        addition = Addition(
-            entries,
-            clocks=self._clocks.of_entries(newest.last + 1, [term for term, _ in entries]),
-            leaders=self._clocks.record_unsent(last + 1),
-            revision=revision,
-            as_of_ms=as_of_ms,
-            snapshot=snapshot,
-        )
+        addition = self._additions.cut(newest, now, snapshot)
+        cut_at = self._clock()
+        has_backlog = newest.last + len(addition.entries) < now.applied
+        self._due_at = cut_at if has_backlog else cut_at + self._interval_s
         self._start(lambda: self._log.add(newest, addition), lambda sent: self._sent(sent, cut_at))
-
-    def _next_entries(self, now: Position, after: int) -> list[Entry]:
-        """Returns as many applied entries after that index as fit into one job."""
-        start = after + 1 - now.first_index
-        count = min(max(now.applied - after, 0), SLICE_ENTRIES_MAX)
-        entries: list[Entry] = []
-        size = 0
-        for payload, _, term in now.journal[start : start + count]:
-            if entries and size + len(payload) > SLICE_BYTES_MAX:
-                break
-            size += len(payload)
-            entries.append((term, payload))
-        last = after + len(entries)
-        if last < now.applied:  # Prefer to end at an entry whose revision is known.
-            known = (each.log_index for each in self._revisions if after < each.log_index <= last)
-            last = max(known, default=last)
-        return entries[: last - after]
 
     def _sent(self, sent: Newest, cut_at: float) -> None:
         self.failures.clear()
@@ -332,8 +275,7 @@ class LogShipper:
         self.ranges += 1
         self.bytes += sent.range.bytes + sent.sealed_bytes
         self.archived = max(self.archived, sent.last)
-        while self._revisions and self._revisions[0].log_index <= sent.last:
-            self._revisions.popleft()
+        self._additions.on_sent(sent)
         if self._stage is _Stage.MATCHED:  # Otherwise the term has ended during the job.
             self._newest = sent
             self._behind_since = cut_at if self._applied > sent.last else None
@@ -354,7 +296,8 @@ class LogShipper:
         """Counts the failure, and logs it if it is new. The store's state is then read again, because a write
         that timed out may have succeeded. A full store is still readable, so only a write clears the error.
         """
-        self._stage, self._stated_at = _Stage.UNREAD, LONG_AGO
+        self._stage = _Stage.UNREAD
+        self.restate()
         if isinstance(error, StoreFenced) and self._conflicts < CONFLICTS_MAX:  # We may be deposed.
             self._conflicts += 1
             self._due_at = self._clock() + self._interval_s

@@ -22,6 +22,7 @@ import msgspec
 
 from raftkv.backup import (
     leader_clocks,
+    log_additions,
     log_shipper,
     publishing,
     snapshot_schedule,
@@ -568,8 +569,8 @@ def small_backup_limits(rng: random.Random) -> Iterator[None]:
     bounds: tuple[tuple[Any, str, Any], ...] = (
         (stored_log, "SEAL_BYTES", rng.choice((300, 2_000))),
         (stored_log, "SECTION_RANGES", rng.choice((2, 5))),
-        (log_shipper, "SLICE_ENTRIES_MAX", rng.choice((3, 50, 4_000))),
-        (log_shipper, "STATEMENT_S", rng.choice((0.5, 2.0))),
+        (log_additions, "SLICE_ENTRIES_MAX", rng.choice((3, 50, 4_000))),
+        (log_additions, "STATEMENT_S", rng.choice((0.5, 2.0))),
         (log_shipper, "FOLLOWER_POLL_S", 1.0),
         (publishing, "SMALL_BYTES", rng.choice((0, 1 << 24))),
         (publishing, "LOG_SHARE", rng.choice((0.5, 50.0))),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup import log_shipper
+from raftkv.backup import log_additions
 from raftkv.backup.retention import Window
 from raftkv.backup.snapshot_schedule import ArchivePolicy, ShipperInput
 from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
@@ -110,8 +110,8 @@ def test_a_slice_of_the_log_is_as_large_as_both_limits_allow(
 ) -> None:
     node = test_log_archive.Node()
     node.write(7)
-    monkeypatch.setattr(log_shipper, "SLICE_ENTRIES_MAX", entries_max)
-    monkeypatch.setattr(log_shipper, "SLICE_BYTES_MAX", entries_that_fit * len(node.journal[1][0]))
+    monkeypatch.setattr(log_additions, "SLICE_ENTRIES_MAX", entries_max)
+    monkeypatch.setattr(log_additions, "SLICE_BYTES_MAX", entries_that_fit * len(node.journal[1][0]))
     heads = {}
     for _ in range(10):
         node.advance()
@@ -125,7 +125,7 @@ def test_a_slice_of_the_log_is_as_large_as_both_limits_allow(
 
 
 def test_a_slice_ends_where_the_revision_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_shipper, "SLICE_ENTRIES_MAX", 5)
+    monkeypatch.setattr(log_additions, "SLICE_ENTRIES_MAX", 5)
     node = test_log_archive.Node()
     for count in (3, 4):
         node.write(count)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.backup import log_shipper, stored_log
+from raftkv.backup import log_additions, stored_log
 from raftkv.backup.bucket import Register
 from raftkv.backup.log_shipper import FOLLOWER_POLL_S, STALL_TIMEOUT_S, LogShipper
 from raftkv.backup.position import Position
@@ -197,7 +197,7 @@ def test_the_store_records_the_time_up_to_which_the_log_is_complete(node: Node) 
     newest = node.archived.newest()
     assert newest is not None
     behind_ms = node.wall_ms - newest.range.head.as_of_ms
-    assert LEASE_S * 1000 <= behind_ms <= (LEASE_S + log_shipper.STATEMENT_S + 1) * 1000
+    assert LEASE_S * 1000 <= behind_ms <= (LEASE_S + log_additions.STATEMENT_S + 1) * 1000
 
 
 def test_a_follower_uploads_nothing_and_tracks_archive_progress(node: Node) -> None:
@@ -216,7 +216,7 @@ def test_a_follower_uploads_nothing_and_tracks_archive_progress(node: Node) -> N
 def test_a_backlog_is_uploaded_in_bounded_slices_without_waiting(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_shipper, "SLICE_BYTES_MAX", 1000)
+    monkeypatch.setattr(log_additions, "SLICE_BYTES_MAX", 1000)
     node.write(100, size=100)
     node.pass_time(0.5)
     assert node.sent() == node.journal_entries()
@@ -568,7 +568,7 @@ def test_an_idle_leader_writes_ever_more_rarely_but_never_stops(node: Node) -> N
         written_at += [second] * (node.archive.ranges - before)
 
     pauses = [after - before for before, after in pairwise(written_at)]
-    assert (pauses[0], pauses[-1]) == (log_shipper.STATEMENT_S, log_shipper.STATEMENT_S_MAX)
+    assert (pauses[0], pauses[-1]) == (log_additions.STATEMENT_S, log_additions.STATEMENT_S_MAX)
     assert pauses == sorted(pauses)
 
 
