@@ -22,9 +22,9 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from raftkv.backup import rados as rados_module
+from raftkv.backup import rados_connection
 from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.rados import RadosBucket
+from raftkv.backup.rados import INDEX_OBJECT_OF_FORMAT_1, RadosBucket
 from raftkv.backup.rados_location import Location
 from raftkv.backup.retention import Newest
 from raftkv.backup.snapshots import PublishedSnapshots
@@ -45,13 +45,13 @@ OSD_TIMEOUT_S = 4
 def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "CHUNK_RAW_BYTES", 1_000)
     options = {
-        **rados_module.OPTIONS,
+        **rados_connection.OPTIONS,
         "client_mount_timeout": "3",
         "rados_mon_op_timeout": "3",
         "rados_osd_op_timeout": str(OSD_TIMEOUT_S),
     }
-    monkeypatch.setattr(rados_module, "OPTIONS", options)
-    monkeypatch.setattr(rados_module, "CONNECT_S", 8.0)
+    monkeypatch.setattr(rados_connection, "OPTIONS", options)
+    monkeypatch.setattr(rados_connection, "CONNECT_S", 8.0)
 
 
 @pytest.fixture
@@ -473,7 +473,7 @@ def test_index_of_format_1_is_read_beyond_one_page(location):
     bucket = RadosBucket(location)
     with bucket._io() as io, bucket._write_op(io) as operation:
         io.set_omap(operation, tuple(entries), tuple(entries.values()))
-        io.operate_write_op(operation, rados_module.INDEX_OBJECT_OF_FORMAT_1)
+        io.operate_write_op(operation, INDEX_OBJECT_OF_FORMAT_1)
     assert bucket.index_of_format_1() == entries
     bucket.close()
 
