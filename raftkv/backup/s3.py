@@ -69,13 +69,12 @@ _PRECONDITION_CODES: Final = frozenset({"PreconditionFailed", "NoSuchKey"})
 
 
 class S3Bucket:
-    """Connects on first use, and reconnects after its credentials are rejected, in case they were renewed."""
+    """Maps each operation of a bucket to S3's requests. Several threads may call it at once."""
 
     def __init__(self, bucket: str, prefix: str = "") -> None:
         self._bucket = bucket
         self._prefix = f"{prefix}/" if prefix else ""
-        self._lock = threading.Lock()  # guards `_client`
-        self._client: Any = None  # boto3's, or None until the next request connects
+        self._connection = _Connection(self.url, bucket)
         self._bare_etags = False  # whether If-Match needs ETags without quotes
 
     @classmethod
@@ -94,10 +93,7 @@ class S3Bucket:
         return f"s3://{self._bucket}/{self._prefix}".rstrip("/")
 
     def close(self) -> None:
-        with self._lock:
-            client, self._client = self._client, None
-        if client is not None:
-            client.close()
+        self._connection.close()
 
     def prepare(self) -> None:
         """Probes the server's conditional writes, and raises StoreUnavailable if they are not safe. It does
@@ -122,7 +118,7 @@ class S3Bucket:
         try:
             if put(b"", wrong_etag) is not None:  # No ETag may match an object that doesn't exist.
                 raise self._unsafe_conditions()
-            self._run_concurrently(partial(create, b"%d" % number) for number in range(CONCURRENCY))
+            _run_concurrently(partial(create, b"%d" % number) for number in range(CONCURRENCY))
             winners = [version for version in created if version is not None]
             current = self.load(name)
             if current is None or len(winners) != 1:
@@ -142,7 +138,7 @@ class S3Bucket:
         )
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
-        self._run_concurrently(partial(self._put, name, data) for name, data in objects)
+        _run_concurrently(partial(self._put, name, data) for name, data in objects)
 
     def create(self, name: str, data: bytes) -> None:
         if self.swap(name, data, None) is None:
@@ -167,9 +163,11 @@ class S3Bucket:
 
     def remove(self, names: Iterable[str]) -> None:
         def delete(name: str) -> None:
-            self._request(lambda s3: s3.delete_object(Bucket=self._bucket, Key=self._prefix + name))
+            self._connection.request(
+                lambda s3: s3.delete_object(Bucket=self._bucket, Key=self._prefix + name)
+            )
 
-        self._run_concurrently(partial(delete, name) for name in names)
+        _run_concurrently(partial(delete, name) for name in names)
 
     def names(self, prefix: str) -> list[str]:
         """The delimiter leaves out other stores whose prefix begins with this one's."""
@@ -180,18 +178,7 @@ class S3Bucket:
             )
             return [entry["Key"] for page in listing for entry in page.get("Contents", ())]
 
-        return sorted(key.removeprefix(self._prefix) for key in self._request(pages))
-
-    def _run_concurrently(self, jobs: Iterable[Callable[[], object]]) -> None:
-        """Runs the jobs with bounded concurrency. After a failure, waits for those that have started."""
-        in_flight: deque[Future[object]] = deque()
-        with DaemonExecutor(CONCURRENCY, "raftkv-s3") as pool:
-            for job in jobs:
-                if len(in_flight) == CONCURRENCY:
-                    in_flight.popleft().result()
-                in_flight.append(pool.submit(job))
-            for future in in_flight:
-                future.result()
+        return sorted(key.removeprefix(self._prefix) for key in self._connection.request(pages))
 
     def load(self, name: str) -> Register | None:
         return self._get(name)
@@ -230,7 +217,7 @@ class S3Bucket:
                     return {}
                 raise
 
-        return self._request(get_if_set)
+        return self._connection.request(get_if_set)
 
     def index_of_format_1(self) -> Mapping[str, bytes]:
         return {}  # the first release did not support S3
@@ -251,7 +238,7 @@ class S3Bucket:
                         return Register("", b"")
                 raise
 
-        return self._request(get)
+        return self._connection.request(get)
 
     def _put_if(self, name: str, data: bytes, version: str | None, *, bare_etags: bool) -> str | None:
         if version is None:
@@ -273,9 +260,25 @@ class S3Bucket:
                     return None
                 raise
 
-        return self._request(put, once=bool(condition))
+        return self._connection.request(put, once=bool(condition))
 
-    def _request(self, work: Callable[[Any], T], *, once: bool = False) -> T:
+
+class _Connection:
+    """Connects on first use, and reconnects after its credentials are rejected, in case they were renewed."""
+
+    def __init__(self, url: str, bucket: str) -> None:
+        self._url = url
+        self._bucket = bucket
+        self._lock = threading.Lock()  # guards `_client`
+        self._client: Any = None  # boto3's, or None until the next request connects
+
+    def close(self) -> None:
+        with self._lock:
+            client, self._client = self._client, None
+        if client is not None:
+            client.close()
+
+    def request(self, work: Callable[[Any], T], *, once: bool = False) -> T:
         """Retries a failed request if that can help. With `once`, only if it certainly had no effect."""
         until = time.monotonic() + RETRY_S
         pause_s = PAUSE_S
@@ -290,7 +293,9 @@ class S3Bucket:
                 may_retry = remedy is Remedy.RETRY or (remedy is Remedy.RETRY_IF_HARMLESS and not once)
                 if not may_retry or time.monotonic() + pause_s > until:
                     advice = advice.format(status=_status(error), bucket=self._bucket)
-                    raise StoreUnavailable(f"{self.url}: {advice} [{_code(error)}]", reason=reason) from error
+                    raise StoreUnavailable(
+                        f"{self._url}: {advice} [{_code(error)}]", reason=reason
+                    ) from error
             time.sleep(pause_s)
             pause_s *= 2
 
@@ -301,9 +306,21 @@ class S3Bucket:
                     self._client = boto3.session.Session().client("s3", config=_CONFIG)
                 except ValueError as error:
                     raise StoreUnavailable(
-                        f"{self.url}: AWS_ENDPOINT_URL or endpoint_url is not a URL", reason="no_endpoint"
+                        f"{self._url}: AWS_ENDPOINT_URL or endpoint_url is not a URL", reason="no_endpoint"
                     ) from error
             return self._client
+
+
+def _run_concurrently(jobs: Iterable[Callable[[], object]]) -> None:
+    """Runs the jobs with bounded concurrency. After a failure, waits for those that have started."""
+    in_flight: deque[Future[object]] = deque()
+    with DaemonExecutor(CONCURRENCY, "raftkv-s3") as pool:
+        for job in jobs:
+            if len(in_flight) == CONCURRENCY:
+                in_flight.popleft().result()
+            in_flight.append(pool.submit(job))
+        for future in in_flight:
+            future.result()
 
 
 def _code(error: BotoCoreError | ClientError) -> str:

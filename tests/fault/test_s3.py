@@ -35,7 +35,7 @@ def bucket(s3: S3Server) -> Iterator[S3Bucket]:
 
 def events(bucket: S3Bucket) -> Any:
     """Returns boto3's event hooks, which can modify requests."""
-    return bucket._connected().meta.events
+    return bucket._connection._connected().meta.events
 
 
 # --- safety ------------------------------------------------------------------------------------------------

@@ -87,7 +87,7 @@ def test_an_s3_error_is_explained_and_is_retried_only_if_that_is_safe(
 ) -> None:
     def attempt(*, conditional: bool) -> StoreUnavailable | None:
         bucket = s3.S3Bucket.at("s3://backups/prefix")
-        bucket._client = FailingClient(error)
+        bucket._connection._client = FailingClient(error)
         try:
             bucket.create("name", b"") if conditional else bucket.write([("name", b"")])
         except StoreUnavailable as failure:
@@ -98,7 +98,7 @@ def test_an_s3_error_is_explained_and_is_retried_only_if_that_is_safe(
                 "wrong_region",
                 "bad_certificate",
             )
-            assert (bucket._client is None) == is_about_settings
+            assert (bucket._connection._client is None) == is_about_settings
             return failure
         return None
 
@@ -294,7 +294,7 @@ def test_a_register_in_s3_is_swapped_with_the_form_of_etag_that_the_server_match
             return {"ETag": f'"{versions[Key]}"'}
 
     bucket = s3.S3Bucket.at("s3://backups")
-    bucket._client = SimpleNamespace(
+    bucket._connection._client = SimpleNamespace(
         put_object=put_object,
         get_object=lambda Key, **_: {"ETag": f'"{versions[Key]}"', "Body": io.BytesIO()},
         delete_object=lambda Key, **_: versions.pop(Key),
