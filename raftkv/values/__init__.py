@@ -14,7 +14,7 @@ its value or a reference to it, and the node that responds to a client resolves 
     resolver.py   replaces references with values in records, changes and results, for every read path
     transfer.py   streams large values in and out; `second_copy.py` writes them to the mirror too
     mirror_writer.py   writes new values to the mirror, and knows whether it works
-    mover.py      the leader moves values from memory into packs, out of sparse packs, and back
+    mover.py      the leader moves values from memory into packs (`packs.py`), out of sparse ones, and back
     garbage.py    the leader deletes the objects that nothing needs
     copying.py    copies and verifies a state's values, for restores and drills
     digests.py    verifies objects against the digests in their keys

@@ -4,7 +4,10 @@ A *pack* is an object that holds many values. It is *sparse* once keys refer to 
 
 A cursor goes round the keys like the hand of a clock. While the data is above half of the quota, it takes the
 values of 1 KiB or more that were not written within the history's window. It also takes those in sparse
-packs. They are written in key order into a new pack, which is read back before the move is committed.
+packs. They are written in key order into a new pack, which `packs.py` stores and commits. In the mode
+`draining`, the same cursor *recalls* every packed value into memory instead.
+
+The fuller memory is, the more the mover gives up to make room:
 
     quota      writes that grow are rejected
     9/10       values move even if the mirror is down
@@ -22,12 +25,10 @@ The mover keeps no state that a new leader would need. If it fails halfway, its 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import accumulate
 from typing import Final
 
 from raftkv.backup.failures import is_full
@@ -36,12 +37,7 @@ from raftkv.kv import record
 from raftkv.kv.history import History
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.values import (
-    AbandonObject,
-    AbandonUpload,
-    Move,
-    MoveValues,
     ObjectReserved,
-    ObjectsChanged,
     RecallValues,
     SetValueMode,
     TrimHistory,
@@ -50,7 +46,7 @@ from raftkv.kv.record import Key, Record
 from raftkv.model import Reference
 from raftkv.values.cache import read_by_digest
 from raftkv.values.garbage import Propose, scan_objects
-from raftkv.values.objects import Objects
+from raftkv.values.packs import Pairs, write_and_commit
 from raftkv.values.resolver import filled
 from raftkv.values.store import ValueStore, reserving
 
@@ -90,7 +86,7 @@ NO_MARKS: Final = Marks.of(1 << 62)  # never reached
 class _Batch:
     """The records for one pack or one recall."""
 
-    pairs: list[tuple[Key, Record]] = field(default_factory=list)
+    pairs: Pairs = field(default_factory=list)
     key_bytes: int = 0
     value_bytes: int = 0
 
@@ -118,8 +114,19 @@ class _Round:
     blocked_revision: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class _Rest:
+    """The pause after a round that found little. Either limit ends it. The default has ended already."""
+
+    until: float = 0.0  # the loop's time
+    until_bytes: int = 0  # the size of the data
+
+
 class Mover:
-    """`memory_is_low` tells whether the node is short of memory, whatever the size of the data."""
+    """Chooses the values to move, one batch in each `step`.
+
+    `memory_is_low` tells whether the node is short of memory, whatever the size of the data.
+    """
 
     def __init__(
         self,
@@ -133,13 +140,11 @@ class Mover:
         self._store = store
         self._machine = machine
         self._propose = propose
-        self.marks = marks
+        self.marks = marks  # The owner replaces them with the lowest that any member has announced.
         self._memory_is_low = memory_is_low
         self._round = _Round()
         self._exhausted = False  # whether the last round found no value that could move, now or later
-        # After a round that found little, the search rests until this time, or until the data has this size.
-        self._rest_until = 0.0
-        self._rest_below = 0
+        self._rest = _Rest()
         self._sparse: frozenset[int] = frozenset()  # the packs that this round rewrites
         self._lost: set[int] = set()  # objects that could not be read, and are left to the scrub
 
@@ -152,15 +157,17 @@ class Mover:
     def is_exhausted(self) -> bool:
         """Whether nothing can leave memory for now. Either the mirror is down, or the last round found
         nothing and little was written since."""
-        return self._waits_for_mirror or (self._exhausted and self._machine().bytes < self._rest_below)
+        return self._waits_for_mirror or (self._exhausted and self._machine().bytes < self._rest.until_bytes)
 
     @property
     def _waits_for_mirror(self) -> bool:
+        """Whether values stay in memory because the mirror can't take them, and there is still room."""
         is_memory_full = self._machine().bytes > self.marks.full or self._memory_is_low()
         return not is_memory_full and self._mirror_is_out_of_reach
 
     @property
     def _mirror_is_out_of_reach(self) -> bool:
+        """Whether the cluster has a mirror that is down, or that this node was started without."""
         return self._store.mirror.is_failing or bool(
             self._store.mirror.named_only_by_others(self._machine().objects)
         )
@@ -168,7 +175,7 @@ class Mover:
     @property
     def is_due(self) -> bool:
         machine = self._machine()
-        if asyncio.get_running_loop().time() < self._rest_until and machine.bytes < self._rest_below:
+        if asyncio.get_running_loop().time() < self._rest.until and machine.bytes < self._rest.until_bytes:
             return False
         mode = machine.objects.mode
         if mode != "on":
@@ -197,7 +204,7 @@ class Mover:
         end_round = self._end_draining if mode == "draining" else self._end_packing
         has_more_work = await end_round(ended)
         if not has_more_work:
-            self._rest()
+            self._begin_rest()
 
     async def _pack_next_batch(self) -> None:
         if self._mirror_is_out_of_reach:  # The mirror has the old packs, and would lack the new one.
@@ -213,12 +220,12 @@ class Mover:
                 self._round.cursor = cursor
             raise
 
-    def _rest(self) -> None:
+    def _begin_rest(self) -> None:
         """Pauses the search, which costs time for each key, until enough was written to fill a pack."""
         machine = self._machine()
-        self._rest_until = asyncio.get_running_loop().time() + REST_S_MIN + machine.keys * REST_S_PER_KEY
+        until = asyncio.get_running_loop().time() + REST_S_MIN + machine.keys * REST_S_PER_KEY
         growth_bytes = min(PACK_BYTES, self.marks.move // 8)  # A small quota has no room to wait for a pack.
-        self._rest_below = machine.bytes + growth_bytes + 1
+        self._rest = _Rest(until, until_bytes=machine.bytes + growth_bytes + 1)
 
     def _should_move(self, pressed: bool, found: Record) -> bool:
         """This runs for every key, so the checks that need no decoding come first."""
@@ -233,7 +240,11 @@ class Mover:
         return reference is not None and not reference.large and reference.object not in self._lost
 
     async def _gather(self, wanted: Callable[[Record], bool], bytes_max: int) -> _Batch:
-        """Advances the cursor until the batch is full or the round ends."""
+        """Advances the cursor until the batch is full or the round ends.
+
+        A value whose write is still in the history can't move. The round notes its revision, so that the
+        history can be trimmed for it. Merely rewriting a sparse pack is not worth that.
+        """
         batch, current = _Batch(), self._round
         while current.cursor is not None:
             machine = self._machine()
@@ -247,7 +258,7 @@ class Mover:
                 elif draining or not record.is_reference(found):
                     current.blocked_revision = max(current.blocked_revision, revision)
                 if batch.is_full(bytes_max):
-                    current.cursor = key + b"\0"
+                    current.cursor = key + b"\0"  # the smallest key after this one
                     return batch
             await asyncio.sleep(0)
         return batch
@@ -269,33 +280,13 @@ class Mover:
         reserved = await self._propose(reserving(size, RESERVATION_MS, self._store.level))
         if not isinstance(reserved, ObjectReserved):  # The mode has changed.
             return
-        await self._write_and_commit(reserved.object, size, pairs, is_mirrored=is_mirrored)
+        await write_and_commit(
+            self._store, self._propose, reserved.object, size, pairs, is_mirrored=is_mirrored
+        )
         self._round.moved_bytes += size
         self._exhausted = False
         if skips_mirror:
             self._store.mirror.on_skipped(size)
-
-    async def _write_and_commit(
-        self, number: int, size: int, pairs: list[tuple[Key, Record]], *, is_mirrored: bool
-    ) -> None:
-        """Fills a reserved object and makes the keys refer to it. Otherwise, gives the reservation up."""
-        result = None
-        abandon = AbandonObject(number, size)
-        try:
-            pack, moves = await self._store.background.submit(partial(_write, number, pairs))
-            if is_mirrored:
-                await self._store.mirror.write_pack(number, pack)
-            result = await self._propose(MoveValues(number, size, moves))
-        except StoreUnavailable as error:
-            # A full store is cleaned up at once. Otherwise an attempt each second would take what room is
-            # left, and count its whole pack as garbage.
-            if is_full(error) and self._store.level >= AbandonUpload.since:
-                await self._store.background.submit(lambda objects: objects.remove(number, size))
-                abandon = AbandonUpload(number, 0)
-            raise
-        finally:
-            if not isinstance(result, ObjectsChanged):
-                self._propose(abandon)  # If this fails, the reservation expires.
 
     async def _end_packing(self, ended: _Round) -> bool:
         """Returns whether the next round should start at once."""
@@ -315,7 +306,7 @@ class Mover:
             await self._propose(TrimHistory(revision))
             log.info("history_trimmed revision=%d reason=values_in_store", revision)
 
-    async def _with_values(self, pairs: list[tuple[Key, Record]]) -> list[tuple[Key, Record]]:
+    async def _with_values(self, pairs: Pairs) -> Pairs:
         """Reads the cold values among the records, with one read per pack. Leaves out those that are lost."""
         packs: dict[int, list[Reference]] = {}
         for _, found in pairs:
@@ -353,22 +344,6 @@ class Mover:
         return False
 
 
-def _write(
-    number: int, pairs: Sequence[tuple[Key, Record]], objects: Objects
-) -> tuple[bytes, tuple[Move, ...]]:
-    """Writes a pack and reads it back. Returns it, and the position of each value. Runs in a thread."""
-    values = [_value_view(found) for _, found in pairs]
-    pack = b"".join(values)
-    objects.write(number, pack)
-    if objects.read(number, 0, len(pack)) != pack:
-        raise StoreUnavailable("the store returned other bytes than were written", reason="damaged")
-    offsets = accumulate(map(len, values), initial=0)
-    return pack, tuple(
-        Move(key, record.mod_revision(found), offset, len(value), hashlib.sha256(value).digest())
-        for (key, found), value, offset in zip(pairs, values, offsets, strict=False)
-    )
-
-
 def _middle_revision(history: History) -> int:
     """Returns the revision that splits the history's changes in half, or 0 if it has none."""
     segments = [segment.revisions for segment in history.after(history.floor)]
@@ -378,9 +353,3 @@ def _middle_revision(history: History) -> int:
             return revisions[position]
         position -= len(revisions)
     return 0
-
-
-def _value_view(found: Record) -> memoryview:
-    """Returns a record's value without copying it."""
-    *_, value_offset = record.fields(found)
-    return memoryview(found)[value_offset:]
