@@ -4,6 +4,10 @@ A `Catalogue` is the content of the register `<cluster>.catalogue`. A decision t
 the next one. `store.change` writes it, and decides again if another writer has changed the register. The
 decisions are in `publishing.py`, `retention.py` and `stretches.py`.
 
+It lists two things. Each snapshot is an `Upload`, which may share `Run`s of chunks with earlier ones. The log
+is one or more `Stretch`es, with gaps between them. A stretch is stored as ranges (`ranges.py`), which are too
+many to list, so the catalogue has only a `Section` for each group of them.
+
 **Damage.** Whoever finds a snapshot or a part of the log unreadable records that here. From then on it is not
 offered, not shared, and replaces nothing. `repair.py` restores it from another copy, and the leader sends a
 snapshot from after it (`Catalogue.damaged_index`).
@@ -35,6 +39,7 @@ from raftkv.snapshot.codec import (
 
 T = TypeVar("T")
 
+# How earlier releases describe a snapshot whose format they don't know. See `_without_false_damage`.
 _TOO_NEW: Final = re.compile(r"the manifest (has|is of) format 6, this release reads")
 OBJECT_BYTES_MAX: Final = 8 << 20  # a larger chunk is stored in parts; part of the format
 NO_END: Final = 1 << 62  # above every log index, for a part of the log whose end is not known

@@ -73,7 +73,7 @@ class Scanned(NamedTuple):
 
 
 class LogReader:
-    """Its methods block, so call them on executor threads.
+    """Finds and reads ranges. Its methods block, so call them on executor threads.
 
     The log may grow while it is being read. A caller therefore reads `newest` once, and passes it to the
     other methods.

@@ -25,6 +25,7 @@ from raftkv.backup.timeline import Timeline
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
 from raftkv.kv.machine import Machine
 from raftkv.kv.tokens import TokenTable
+from raftkv.levels import FIRST_LEVEL
 from raftkv.snapshot.codec import Manifest, time_of
 
 LATEST: Final = "latest"
@@ -59,7 +60,7 @@ class Recovered:
     target: Target  # reproduces this state, even after the store has grown
     # The protocol level and the revision that the old cluster is known to have reached, even after this
     # state.
-    source_level: int = 1
+    source_level: int = FIRST_LEVEL
     source_revision: int = 0
 
 

@@ -30,7 +30,10 @@ _REST: Final = 0  # the scrub's number for the ranges that are in no section
 
 
 class Repair:
-    """Its methods block, and raise StoreUnavailable. `step` is called before each transfer."""
+    """Verifies and rewrites the backups of one cluster in `store`.
+
+    Its methods block, and raise StoreUnavailable. `step` is called before each transfer.
+    """
 
     def __init__(self, store: BackupStore, cluster: str, step: Callable[[], None] = lambda: None) -> None:
         self._store = store

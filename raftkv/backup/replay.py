@@ -75,7 +75,10 @@ class Replay:
     def run(self, log_range: Range, changes: Changes | None = None) -> None:
         """Applies those entries of the range that lead up to the goal. Raises SnapshotDamaged."""
         machine = self.machine
-        if log_range.head.first <= machine.applied_index + 1 and machine.applied_index > FOUNDED_INDEX:
+        # A range knows the terms of its entries and of the one before them. A replay from the founding entry
+        # has no snapshot, and so no term to compare.
+        knows_last_term = log_range.head.first <= machine.applied_index + 1
+        if knows_last_term and machine.applied_index > FOUNDED_INDEX:
             self._check_same_history(log_range)
         self.ranges += 1
         for index, written in enumerate(log_range.times(), log_range.head.first):

@@ -51,7 +51,7 @@ class Pruned:
 
 
 class PublishedSnapshots(SnapshotReader):
-    """Its methods block. Several threads and processes may call them at once."""
+    """Adds and removes snapshots. Its methods block. Several threads and processes may call them at once."""
 
     def publish(
         self,

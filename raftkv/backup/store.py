@@ -73,13 +73,18 @@ class _Superseded(msgspec.Struct, frozen=True):
 
 
 class BackupStore:
-    """Its methods block, so call them on an executor thread. `clock` returns Unix time in seconds."""
+    """Reads and changes the registers of the store in `bucket`.
+
+    No register is cached, because other nodes and commands write them too. The methods block, so call them
+    on an executor thread. `clock` returns Unix time in seconds.
+    """
 
     def __init__(self, bucket: Bucket, clock: Callable[[], float] = time.time) -> None:
         self.bucket = bucket
         self._clock = clock
         self._has_record = False  # whether a record was seen, after which the store never has format 1 again
-        # The findings that a full store had no room for, by cluster and by what was read.
+        # A *finding* says whether a snapshot or a part of the log could be read back. These are the ones
+        # that a full store had no room to record, by cluster and by what was read.
         self._unrecorded: dict[str, dict[Hashable, Decision]] = {}
 
     @property

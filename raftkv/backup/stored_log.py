@@ -59,7 +59,10 @@ class Addition:
 
 
 class StoredLog(LogReader):
-    """Its methods block, so call them on executor threads. Only one thread may write at a time."""
+    """Extends the log. Its methods block, so call them on executor threads.
+
+    Only one thread may write at a time.
+    """
 
     def begin(self, newest: Newest | None, index: int, term: int, log_time_ms: int = 0) -> Newest:
         """Starts the log after (index, term), for the first time or after a gap. Seals the newest range

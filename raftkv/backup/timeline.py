@@ -18,6 +18,7 @@ from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
+from raftkv.levels import FIRST_LEVEL
 from raftkv.snapshot.codec import time_of
 
 
@@ -65,7 +66,7 @@ class Timeline:
 
     def last_level(self) -> int:
         """Returns the highest protocol level in the readable part of the store."""
-        level, index = 1, FOUNDED_INDEX
+        level, index = FIRST_LEVEL, FOUNDED_INDEX
         for upload in reversed(self.catalogue.snapshots):
             with suppress(SnapshotDamaged, SnapshotMissing):
                 level, index = self.snapshots.manifest(upload.snapshot).membership.level, upload.index

@@ -47,7 +47,9 @@ class _Attempt(NamedTuple):
 
 
 class Replica:
-    """It remembers what `store` has, so replace it once it `is_stale`, and after an error of the store.
+    """Fills and repairs one store.
+
+    It remembers what `store` has, so replace it once it `is_stale`, and after an error of the store.
 
     `origin` is the store whose backups it gets, if any. Without `trusts_listing`, a part counts only once it
     was read, as it must before another store is given up. The methods raise StoreUnavailable or StoreFenced.

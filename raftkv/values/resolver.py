@@ -63,7 +63,9 @@ class _Tie(NamedTuple):
 
 
 class Resolver:
-    """`cache` is None on a node without a store. The coroutines raise StoreUnavailable at their deadline, and
+    """Fetches the cold values that records, changes or results refer to.
+
+    `cache` is None on a node without a store. The coroutines raise StoreUnavailable at their deadline, and
     ValueLost. For `keep`, see `Cache.fetch`."""
 
     def __init__(self, cache: Cache | None = None) -> None:

@@ -84,7 +84,9 @@ class _Copy:
 
 
 class Scrub:
-    """Its methods block, and raise StoreUnavailable if the store fails. A failing mirror only prevents
+    """One round: `plan` chooses objects, the caller finds their keys, and `carry_out` reads them.
+
+    Its methods block, and raise StoreUnavailable if the store fails. A failing mirror only prevents
     repairs. `step` is called before each transfer, and aborts the round by raising.
 
     `repairs_mirror` is asked once, and only if something is due. If it says no, the mirror is only read. It

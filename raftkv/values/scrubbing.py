@@ -43,7 +43,10 @@ class _Listing:
 
 
 class Scrubbing:
-    """Call `round` regularly, on every node. `mirroring` is None without `--mirror`."""
+    """Keeps what the rounds have found, for the status and for the next round.
+
+    Call `round` regularly, on every node. `mirroring` is None without `--mirror`.
+    """
 
     def __init__(
         self,
@@ -93,7 +96,7 @@ class Scrubbing:
         assert membership.store is not None
         cluster, identity = membership.cluster, membership.store
         store, scrub = values.stores.of(identity), self._scrub_for(membership)
-        listing, self._listing = self._listing, None  # After an error, the store may be another.
+        previous, self._listing = self._listing, None  # After an error, the store may be another.
 
         await job.call(partial(store.check, cluster, identity))
         values.check_history()
@@ -101,12 +104,12 @@ class Scrubbing:
         if job.term is None or not values.may_delete() or self._move.is_finishing:
             return False
 
-        lists = False
+        listing = previous
         if listing is None or not self._can_trust(listing, store, identity):
-            lists = True
             listing = _Listing(
                 Replica(store, cluster, self._member, job), job.term, identity, values.setbacks
             )
+        lists = listing is not previous
         has_more_values = has_values and await self._scrub_values(scrub, store, cluster, lists=lists)
         has_more_backups = await self._scrub_backups(listing.replica, identity)
         self._listing = listing
