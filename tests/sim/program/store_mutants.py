@@ -86,7 +86,7 @@ MUTANTS: tuple[Mutant, ...] = (
             ),
         ),
         episode="forget_the_mirror",
-        seed=104,
+        seed=133,
     ),
     Mutant(
         "one-node-moves-the-cluster",
