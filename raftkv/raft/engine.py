@@ -400,11 +400,13 @@ class Engine:
 
         1. A new role comes first, so that a deposed leader rejects the writes that it has queued.
         2. Committed entries are applied. That can complete a new leader's no-op, or a membership change.
+           A follower starts its sync before this, so that its disk works meanwhile.
         3. A new leader appends its first commands, which must precede every write of its term.
-        4. Queued writes become an entry. While a sync runs they wait, and so share the next one.
+        4. Queued writes are forwarded or, on the leader, become an entry. While a sync runs they wait, and so
+           share the next one. A leadership transfer appends them at once.
         5. Reads go on. They need the applied index of step 2, and their round trip can carry the new entries.
         6. What is still unsent goes to the followers.
-        7. The sync starts last, so that it covers all new entries. The followers write theirs in
+        7. A leader's sync starts last, so that it covers all new entries. The followers write theirs in
            parallel (thesis §10.2.1).
 
         It needs no loop: a finished sync and a message are new inputs, and a paused apply schedules another

@@ -15,7 +15,8 @@ SILENT_ELECTIONS = 3
 
 
 class Liveness:
-    """`reachable` is `Replication.reachable`, and is called only on a leader."""
+    """Tracks when each peer was last heard. `reachable` is `Replication.reachable`, and is called only on
+    a leader."""
 
     def __init__(
         self,
