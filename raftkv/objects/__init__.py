@@ -12,7 +12,10 @@ application code, and their access control, encryption and backups apply as to a
 forever, and whoever can write the prefix must not be able to run code in its readers, as with pickle. The
 methods are the application's code, so copies can diverge; that must never go unnoticed.
 
-    replica.py         `Replica`: sends this process's calls, applies the log, and writes checkpoints
+    replica.py         `Replica`: starts and stops the next three, which share `monitor.py` and `sizes.py`
+    appender.py        appends this process's calls to the log
+    follower.py        watches the log, which `player.py` applies
+    checkpointer.py    writes checkpoints, and disputes those that differ from this process's state
     log.py             the keys of the log and of checkpoints, and why a repeated append does no harm
     consumers.py       the objects of a replica; only `pysyncobj_adapter.py` imports PySyncObj
     interceptor.py     catches each call to a `@replicated` method, and sends it or runs it on the spot

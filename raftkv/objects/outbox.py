@@ -42,20 +42,20 @@ class Applied:
 
 @dataclass(slots=True)
 class Batch:
-    """The calls that the sender is appending. It is finished when none is left."""
+    """The calls that the appender is appending. It is finished when none is left."""
 
     calls: list[Outgoing] = field(default_factory=list)
     token: str = field(default_factory=new_token)  # identifies its entry
-    segment: int = NO_SEGMENT  # where the sender last tried to append it
+    segment: int = NO_SEGMENT  # where the appender last tried to append it
 
 
 class Outbox:
     """`add` may be called on any thread, and everything else on the replica's event loop."""
 
-    def __init__(self, queued_max: int, wake_sender: Callable[[], object]) -> None:
+    def __init__(self, queued_max: int, wake_appender: Callable[[], object]) -> None:
         self.batch = Batch()
         self._queued_max = queued_max
-        self._wake_sender = wake_sender
+        self._wake_appender = wake_appender
         self._queue: deque[Outgoing] = deque()
         # The hooks' calls in the queue and the batch, by origin. One that is missing here must not be sent.
         self._unapplied: dict[str, Call] = {}
@@ -76,8 +76,8 @@ class Outbox:
                 self._queue.append(outgoing)
                 if outgoing.origin is not None:
                     self._unapplied[outgoing.origin] = outgoing.call
-                if len(self._queue) <= 1:  # otherwise the sender has been woken already
-                    self._wake_sender()
+                if len(self._queue) <= 1:  # otherwise the appender has been woken already
+                    self._wake_appender()
                 return
         if self._why_closed is None:
             outgoing.call.fail(CallFailed(QUEUE_FULL, f"{queued} calls are already waiting for the cluster"))

@@ -15,6 +15,7 @@ from pysyncobj.batteries import ReplDict
 
 from raftkv.client import Client
 from raftkv.objects import Replica
+from raftkv.objects.checkpointer import Checkpointer
 from raftkv.objects.checkpoints import Checkpoints
 
 ENTRIES = 640  # five segments, and so at least two checkpoints
@@ -43,7 +44,11 @@ async def test_digests_cost_at_most_a_tenth(client: Client, monkeypatch, in_flig
 
         return run
 
-    for kind, name in ((Checkpoints, "_verify"), (Checkpoints, "difference"), (Replica, "_begin_comparison")):
+    for kind, name in (
+        (Checkpoints, "_verify"),
+        (Checkpoints, "difference"),
+        (Checkpointer, "begin_comparison"),
+    ):
         monkeypatch.setattr(kind, name, timed(getattr(kind, name)))
     async with (
         Replica(client, "app", {"it": (writer := ReplDict())}),

@@ -192,17 +192,17 @@ class Process:
 
     @property
     def is_paused(self) -> bool:
-        return self.replica._follower.done()
+        return self.replica._follower._task.done()
 
     async def pause(self) -> None:
-        self.replica._follower.cancel()
-        await asyncio.wait([self.replica._follower])
+        self.replica._follower._task.cancel()
+        await asyncio.wait([self.replica._follower._task])
 
     def resume(self, *, missed_history: bool) -> None:
         """Without a revision to continue from, the watch begins with a listing."""
         if missed_history:
-            self.replica._revision = None
-        self.replica._follower = self.replica._tasks.create_task(self.replica._follow())
+            self.replica._player.revision = None
+        self.replica._follower.start()
 
 
 class Case:
@@ -267,7 +267,9 @@ class Case:
         self.processes[number] = await self.start()
 
     async def check(self) -> None:
-        await until(lambda: not any(process.replica._checkpoints for process in self.processes))
+        await until(
+            lambda: not any(process.replica._checkpointer._saves_running for process in self.processes)
+        )
         for process in self.processes:
             await process.replica.refresh()
             assert picture(process.objects) == picture(self.plain)
@@ -279,9 +281,10 @@ class Case:
         victim, writer = self.random.choice(self.processes), self.random.choice(self.processes)
         victim.objects["late"].b = "corrupt"
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(replica, "DISPUTE_S", 3600)
+            for process in self.processes:
+                patch.setattr(process.replica._checkpointer, "_dispute_s", 3600)
             with contextlib.suppress(CallFailed):
-                while not writer.replica._checkpoints:
+                while not writer.replica._checkpointer._saves_running:
                     await writer.objects["late"].tick()
             await until(lambda: victim.replica.stopped.done() and writer.replica.stopped.done())
         for process in {victim, writer}:

@@ -122,10 +122,10 @@ def test_a_callback_can_neither_deadlock_nor_end_the_client(raftkv_node, caplog)
 
 
 async def test_an_awaited_call_has_its_timeout(client: Client, monkeypatch) -> None:
+    monkeypatch.setattr(replica, "WATCH_TIMEOUT_S", 0.01)
     async with Replica(client, "app", {"it": (counter := ReplCounter())}):
         assert await counter.inc(timeout=HANG_S) == 1
         with monkeypatch.context() as patch:
-            patch.setattr(replica, "WATCH_TIMEOUT_S", 0.01)
             patch.setattr(Log, "append", lambda *_: asyncio.sleep(0))
             with pytest.raises(CallFailed, match="no result within") as raised:
                 await counter.inc(timeout=0.01)

@@ -13,12 +13,15 @@ import signal
 import tomllib
 import traceback
 from collections.abc import Generator, Iterator
+from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
+
+from raftkv.objects import Replica
 
 EXCEPTIONS = tomllib.loads(Path(__file__).resolve().with_name("exceptions.toml").read_text())
 PUBLIC_MODULES = ("raftkv.client", "raftkv.embedded", "raftkv.objects", "raftkv.testing")
@@ -110,6 +113,18 @@ def pytest_runtest_call() -> Generator[None, object, object]:
 @pytest.fixture(scope="session", autouse=True)
 def _without_the_users_contexts(tmp_path_factory: pytest.TempPathFactory) -> None:
     os.environ["XDG_CONFIG_HOME"] = str(tmp_path_factory.mktemp("config"))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _with_moved_fields_of_replica() -> None:
+    """Tests of public behaviour read these private fields to wait for a checkpoint."""
+    moved = {
+        "_checkpoints": "_checkpointer._saves_running",
+        "_log_bytes": "_player._log_bytes",
+        "_segment": "_player.segment.number",
+    }
+    for name, path in moved.items():
+        setattr(Replica, name, property(attrgetter(path)))
 
 
 @pytest.fixture(autouse=True)
