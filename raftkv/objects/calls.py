@@ -13,7 +13,7 @@ import logging
 import types
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from functools import lru_cache, wraps
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from raftkv.objects.codec import Codec
@@ -41,6 +41,8 @@ class LoggedCall(NamedTuple):
     method_name: str  # with its version
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
+    # Whether the arguments are known to have fitted the method in the calling process. If they did, and don't
+    # fit here, the code has changed and the replica stops. Otherwise such a call is skipped with a warning.
     fitted_in_writer: bool
 
     @property
@@ -96,7 +98,7 @@ class Call(Result[Any]):
     def __init__(self, name: str, home: Home, timeout_s: float | None = None) -> None:
         super().__init__(home)
         self._name = name
-        self._retrieved = False
+        self._retrieved = False  # whether anyone has asked for the outcome
         self._timeout_s = timeout_s
         self._deadline = None if timeout_s is None else now_s() + timeout_s
 
@@ -104,12 +106,14 @@ class Call(Result[Any]):
         return super().__await__() if self._deadline is None else self._until(self._deadline).__await__()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        if timeout is None and self._deadline is not None:
+        """An explicit `timeout` replaces the call's deadline, and raises TimeoutError as for any future."""
+        if timeout is not None or self._deadline is None:
+            error = super().exception(timeout)
+        else:
             try:
-                return self.exception(self._deadline - now_s())
+                error = super().exception(self._deadline - now_s())
             except TimeoutError:
                 raise self._timed_out() from None
-        error = super().exception(timeout)
         self._retrieved = True
         return error
 
@@ -129,13 +133,14 @@ class Call(Result[Any]):
     async def _until(self, deadline: float) -> Any:
         with suppress(TimeoutError):
             async with asyncio.timeout(deadline - now_s()):
-                return await self._wait()
-        if not self.done():
+                return await self._without_deadline()
+        if not self.done():  # Otherwise the TimeoutError may be the method's own.
             raise self._timed_out()
         return self.result()
 
     @types.coroutine
-    def _wait(self) -> Generator[Any, None, Any]:
+    def _without_deadline(self) -> Generator[Any, None, Any]:
+        """Awaits as the base class does. `await self` would lead back to `_until`."""
         return (yield from super().__await__())
 
     def _timed_out(self) -> CallFailed:
@@ -144,25 +149,3 @@ class Call(Result[Any]):
     def __del__(self) -> None:
         if not self._retrieved and self.done() and (error := self.exception()) is not None:
             log.warning("call_failed method=%s reason=%r", self._name, error)
-
-
-def awaitable_lock_method(manager: Any, method: str, home: Home) -> Callable[..., Any]:
-    """ReplLockManager's methods return None unless they block. This wraps one to return a Call."""
-    original = getattr(manager, method)
-
-    @wraps(original)
-    def awaitable(lockID: Any, callback: Any = None, sync: bool = False, timeout: Any = None) -> Any:
-        if sync or callback is not None:
-            return original(lockID, callback, sync, timeout)
-        call = Call(method, home, timeout)
-
-        def done(result: Any, error: Any) -> None:
-            if error == SUCCESS:
-                call.complete(result)
-            else:
-                call.fail(error if isinstance(error, Exception) else CallFailed(error, f"{method} failed"))
-
-        original(lockID, done)
-        return call
-
-    return awaitable

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 from raftkv.objects.applier import Applier, CodeVersion
 from raftkv.objects.attributes import Attributes
-from raftkv.objects.calls import awaitable_lock_method
 from raftkv.objects.checkpoints import Checkpoints
 from raftkv.objects.codec import Codec
 from raftkv.objects.interceptor import Interceptor, Sender
+from raftkv.objects.lock_manager import awaitable_lock_method
 from raftkv.objects.nesting import OwnCode
 from raftkv.objects.pysyncobj_adapter import (
     NOT_STARTED,

@@ -1,11 +1,16 @@
-"""Whether the entries of a process have hooks. No I/O.
+"""Decides whether the calls that hooks make go through the log. No I/O.
 
-A method's own code runs in every process, so its nested calls are applied on the spot. A function that the
-method finds in a variable may be a *hook* of one process, or an entry of a table that all of them have. No
-process can know which, and none needs to: such a call goes through the log, which takes it once.
-`nesting.py` defines a method's own code, and `origins.py` when two calls are the same.
+A *hook* is a function that a replicated method finds in a variable, and that only some processes may have:
 
-In an entry without hooks, all calls are nested.
+    settings.on_change = lambda name: jobs.put(name)  # `jobs` is replicated too
+
+A method's own code runs in every process, so the replicated calls that it makes are applied on the spot, as
+*nested* calls. If `jobs.put` were applied like that, only the processes with the hook would have the job. So
+a hook's call goes through the log, which takes it once, however many processes make it. `nesting.py` tells
+hooks from a method's own code, and `origins.py` says when two calls are the same.
+
+All processes must treat an entry alike, so its writer marks whether it *has hooks*. In an entry without that
+mark, all calls are nested. Release 0.2.0 wrote only such entries.
 """
 
 from __future__ import annotations
@@ -19,46 +24,51 @@ log = logging.getLogger("raftkv.objects")
 
 
 class HookRule:
-    """Decides whether this process's entries have hooks. Unless the program has `chosen`, they follow the
-    log, which keeps an upgraded program's results, and agrees with its older processes.
+    """Decides whether the entries that this process writes have hooks. The first of these applies:
 
-    Neither the code nor an empty log shows whether a program was written for release 0.2.0, which had no
-    hooks. Only `RAFTKV_COMPAT` does. Without it, this class warns where such a program gets other results.
+    1. The program's choice, which is the `hooks` argument of its Replica.
+    2. The last entry of the log. An upgraded program thus keeps its results, and agrees with older processes.
+    3. A new log has hooks, unless `RAFTKV_COMPAT` says that the program was written for release 0.2.0.
     """
 
     def __init__(self, prefix: str, chosen: bool | None) -> None:
         self._prefix = prefix
         self._chosen = chosen
-        self._log_has_hooks = not Compat.LIVE_RESULTS.enabled()  # until an entry says otherwise
-        self._log_has_calls_of_hooks = False
-        self._warned: set[str] = set()  # of these events
+        self._log_has_hooks = not Compat.LIVE_RESULTS.enabled()  # the result of rules 2 and 3
+        # Whether any entry so far held a call that a hook made, which shows that the program uses hooks.
+        self._hooks_are_in_use = False
+        self._warned: set[str] = set()  # the log events, each of which is written once
 
     @property
     def has_hooks(self) -> bool:
         return self._log_has_hooks if self._chosen is None else self._chosen
 
     def note_entry(self, entry: Entry) -> None:
-        self._log_has_calls_of_hooks |= bool(entry.origins)
-        is_from_0_2_0 = entry.version is None
-        if not is_from_0_2_0 or not self._log_has_calls_of_hooks:
-            self._log_has_hooks = entry.has_hooks
-        # Following 0.2.0 now would not undo what it has applied twice, and would make real hooks diverge.
-        elif self._is_first("hooks_unsupported"):
+        """Call this for each entry, before it is applied."""
+        if entry.origins:
+            self._hooks_are_in_use = True
+        writer_lacks_hooks = entry.version is None  # Only release 0.2.0 writes no version.
+        if writer_lacks_hooks and self._hooks_are_in_use:
+            # The exception to rule 2: following this writer would make the processes with hooks diverge.
+            self._warn_of_old_writer()
+            return
+        self._log_has_hooks = entry.has_hooks
+
+    def _warn_of_old_writer(self) -> None:
+        if "hooks_unsupported" not in self._warned:
+            self._warned.add("hooks_unsupported")
             reason = (
                 "a process of 0.2.0 writes here, and repeats the calls of any hook that it has; upgrade it"
             )
             log.warning("hooks_unsupported prefix=%r reason=%s", self._prefix, reason)
 
     def note_call_of_hook(self) -> None:
-        if self._chosen is None and self._is_first("call_deferred"):
+        """Warns a program that has made no choice, because it may expect the call to be nested."""
+        if self._chosen is None and "call_deferred" not in self._warned:
+            self._warned.add("call_deferred")
             advice = (
                 "a replicated method made a call through a hook, a table or an alias, so that call runs "
                 "afterwards and returns a future. Pass hooks=True to the Replica if that is meant, or "
                 "hooks=False to run it as part of the method"
             )
             log.warning("call_deferred prefix=%r advice=%s", self._prefix, advice)
-
-    def _is_first(self, event: str) -> bool:
-        is_first = event not in self._warned
-        self._warned.add(event)
-        return is_first
