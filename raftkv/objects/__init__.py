@@ -20,15 +20,15 @@ methods are the application's code, so copies can diverge; that must never go un
     consumers.py       the objects of a replica; only `pysyncobj_adapter.py` imports PySyncObj
     interceptor.py     catches each call to a `@replicated` method, and sends it or runs it on the spot
     applier.py         runs the calls of the log, and decides which exceptions stop the replica
-    calls.py           a call in the log, and the future that its caller gets
+    calls.py           a call in the log, and the future that its caller gets; also `lock_manager.py`
     hooks.py           what a change hook is, and whether this process's entries have any
     nesting.py         tells a method's own code from a hook
     origins.py         names a hook's call, so that it takes effect once, however many processes make it
     outbox.py          this process's calls, until they have their results
     results.py         futures that raise where waiting could only hang
     attributes.py      which attributes of an object are its state; `descriptors.py` watches their use
-    checkpoints.py     saves, loads and compares the state of all objects; also `checkpoint_format.py`
-    comparisons.py     holds the state until the checkpoint to compare it with has arrived
+    checkpoints.py     saves and loads objects; also `checkpoint_format.py`, `round_trip.py`, `collector.py`
+    comparisons.py     holds the state until a checkpoint has arrived; `differences.py` compares the two
     fingerprints.py    a hash of a value that is the same in every process
     codec.py           arguments and state as JSON, restricted to plain data and registered types
 """

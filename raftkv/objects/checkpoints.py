@@ -1,27 +1,20 @@
 """Turns the state of all objects into a checkpoint and back, and compares it with another process's. No I/O.
 
 A checkpoint replaces the log, so whatever it misses is lost for good. It is therefore decoded again and
-compared with the objects before it is written. `checkpoint_format.py` has its layout.
+compared with the objects before it is written (`round_trip.py`). `checkpoint_format.py` has its layout.
 
 Each object is encoded separately, but two objects may hold the same list, and must do so again after a
 restore. The first object that has a value is its *owner*, and the later ones refer to it.
 
-Equal digests settle a comparison. Equal states can still have different digests, so those are decoded and
-compared by their fingerprints.
+Not every attribute is state (`attributes.py`). One that PySyncObj would not save, for example because it is
+set before `super().__init__()`, is *undecided*: it stays out of checkpoints until a replicated method changes
+it. It is *individual* if processes start with different values in it, such as their own names.
 """
 
 from __future__ import annotations
 
-import gc
 import logging
-import os
-import sys
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from functools import lru_cache
-from types import FunctionType
-from typing import Any
+from collections.abc import Mapping, Sequence
 
 from raftkv.objects.attributes import Attributes
 from raftkv.objects.checkpoint_format import (
@@ -33,13 +26,19 @@ from raftkv.objects.checkpoint_format import (
     encode_checkpoint,
 )
 from raftkv.objects.codec import Codec, Decoded, positional_fields
+from raftkv.objects.collector import collector_paused
+from raftkv.objects.differences import Differences, moved_field
 from raftkv.objects.log import ReplicaError
+from raftkv.objects.round_trip import EncodedObject, check_copy, encode_object
 
 log = logging.getLogger("raftkv.objects")
 
 
 class Checkpoints:
-    """Create it while the objects are in their initial state, which it records."""
+    """Saves and restores the objects of one replica.
+
+    It must be created while they are in their initial state, because checkpoints leave that state out.
+    """
 
     def __init__(self, objects: Mapping[str, Attributes], codec: Codec) -> None:
         self._objects = objects
@@ -49,7 +48,7 @@ class Checkpoints:
             kind.__qualname__: names for kind in codec.types if (names := positional_fields(kind))
         }
         self._initial = self.capture()
-        self._warned: set[tuple[str, str]] = set()  # about these attributes of these objects
+        self._differences = Differences(objects, codec, self._initial, self._positions)
 
     def capture(self) -> Capture:
         """Returns the state of all objects, for a comparison. An attribute that can't be encoded, such as one
@@ -64,7 +63,8 @@ class Checkpoints:
             _warn_not_saved(name, attributes.leave_unsavable_local())
 
     def create(self) -> bytes:
-        """Returns a checkpoint that has been decoded again and found equal. Raises if there is none."""
+        """Returns a checkpoint that has been decoded again and found equal. Raises if the state can't be
+        encoded, or comes back changed."""
         needed = self._without_initial(self._encode())
         saved = self._save(needed)
         self._verify(needed, saved)
@@ -79,7 +79,7 @@ class Checkpoints:
         saved = {} if checkpoint is None else decode_checkpoint(self._codec, checkpoint).objects
         if unknown := saved.keys() - self._objects.keys():
             raise ReplicaError(f"the log has an object named {min(unknown)!r}, but this Replica has none")
-        if moved := self._moved_field(saved):
+        if moved := moved_field(saved, self._positions):
             raise ReplicaError(f"the checkpoint can't be loaded: {moved}")
         try:
             initial, states = self._decode(self._initial), self._decode(saved)
@@ -97,73 +97,20 @@ class Checkpoints:
         """Says how another process's checkpoint differs from this one's state at the same position, if it
         does. `own` is the error if that state could not be captured."""
         theirs, has_digests = decode_checkpoint(self._codec, checkpoint)
-        if not has_digests:
+        if not has_digests:  # Checkpoints of release 0.2.0 are not compared.
             return None
         if isinstance(own, Exception):
             return f"one of them can't save its state: {own}"
-        if unknown := theirs.keys() - own.keys():
-            return f"only one of them has the object {min(unknown)!r}"
-        if moved := self._moved_field(theirs):
-            return moved
-        for name, mine in own.items():
-            if reason := self._difference_in(name, mine, theirs.get(name, self._initial[name])):
-                return reason
-        return None
+        return self._differences.first(own, theirs)
 
-    def _difference_in(self, name: str, mine: Saved, other: Saved) -> str | None:
-        """Compares one object. An attribute that may belong to one process causes only a warning."""
-        if mine.digest == other.digest and mine.deleted == other.deleted:
-            return None
-        try:
-            different = sorted(self._different_attributes(name, mine, other))
-        except (TypeError, ValueError) as error:
-            return f"their copies of {name} can't be compared: {error}"
-        for attribute in different:
-            if attribute not in (*self._objects[name].possibly_local, *mine.unsavable):
-                return f"they have different values in {name}.{attribute}"
-            self._warn_of_difference(name, attribute)
-        return None
-
-    def _warn_of_difference(self, name: str, attribute: str) -> None:
-        if (name, attribute) not in self._warned:
-            self._warned.add((name, attribute))
-            advice = "if it belongs to one process, list it in `local_attributes`, so that it is not saved"
-            log.warning("attribute_differs attribute=%s.%s advice=%s", name, attribute, advice)
-
-    def _moved_field(self, saved: Capture) -> str | None:
-        """Says which field would get another one's value, if any. A field that is renamed in its place, or
-        added at the end, moves none."""
-        for each in saved.values():
-            for kind, stored in each.positions.items():
-                for position, name in enumerate(self._positions.get(kind, ())):
-                    if name in stored and stored.index(name) != position:
-                        return (
-                            f"{kind} is stored by position as ({', '.join(stored)}), but its field {name} "
-                            "has moved; keep that order, and add new fields at the end"
-                        )
-        return None
-
-    def _different_attributes(self, name: str, mine: Saved, other: Saved) -> Iterator[str]:
-        """An attribute that only one side knows is no difference while it has its initial value. That is how
-        a new version of a class looks before its new methods are used."""
-        attributes = self._objects[name]
-        defaults = {**other.defaults, **attributes.defaults}
-
-        def fingerprints(saved: Saved) -> dict[str, str]:
-            present = attributes.fingerprints(self._codec.decode(saved.line))
-            return defaults | present | dict.fromkeys(saved.deleted, "deleted")
-
-        here, there = fingerprints(mine), fingerprints(other)
-        return (attribute for attribute in here | there if here.get(attribute) != there.get(attribute))
-
-    def _encode(self, *, partial: bool = False) -> dict[str, _Encoded]:
+    def _encode(self, *, partial: bool = False) -> dict[str, EncodedObject]:
         """Encodes all objects. It starts again whenever that shows more attributes to be state."""
         while True:
-            encoded = {name: _encode_object(each, partial=partial) for name, each in self._objects.items()}
+            encoded = {name: encode_object(each, partial=partial) for name, each in self._objects.items()}
             if not self._adopt_shared(encoded):
                 return encoded
 
-    def _adopt_shared(self, encoded: Mapping[str, _Encoded]) -> list[str]:
+    def _adopt_shared(self, encoded: Mapping[str, EncodedObject]) -> list[str]:
         """Adds the undecided attributes that share a mutable value with the state, and returns them."""
         if not any(attributes.may_share for attributes in self._objects.values()):
             return []
@@ -174,7 +121,7 @@ class Checkpoints:
 
         return [name for attributes in self._objects.values() for name in attributes.adopt_shared(is_state)]
 
-    def _without_initial(self, encoded: Mapping[str, _Encoded]) -> dict[str, _Encoded]:
+    def _without_initial(self, encoded: Mapping[str, EncodedObject]) -> dict[str, EncodedObject]:
         """Leaves out the objects in their initial state, unless they share a mutable value with another."""
         needed = {
             name: each
@@ -187,13 +134,15 @@ class Checkpoints:
                     needed |= {name: encoded[name], shared.owner: encoded[shared.owner]}
         return needed
 
-    def _save(self, encoded: Mapping[str, _Encoded]) -> Capture:
+    def _save(self, encoded: Mapping[str, EncodedObject]) -> Capture:
         shared = _shared_values(encoded)
         return {
             name: self._save_object(self._objects[name], each, shared[name]) for name, each in encoded.items()
         }
 
-    def _save_object(self, attributes: Attributes, encoded: _Encoded, shared: list[SharedValue]) -> Saved:
+    def _save_object(
+        self, attributes: Attributes, encoded: EncodedObject, shared: list[SharedValue]
+    ) -> Saved:
         present = attributes.by_name(encoded.state)
         return Saved(
             encoded.line,
@@ -206,7 +155,7 @@ class Checkpoints:
             unsavable=encoded.unsavable,
         )
 
-    def _positions_in(self, encoded: _Encoded) -> dict[str, Sequence[str]]:
+    def _positions_in(self, encoded: EncodedObject) -> dict[str, Sequence[str]]:
         if not self._positions:  # This saves a pass over the state.
             return {}
         kinds = {kind.__qualname__ for kind in set(map(type, encoded.numbered))}
@@ -222,61 +171,11 @@ class Checkpoints:
             decoded[name] = self._codec.decode_numbered(each.line, existing)
         return decoded
 
-    def _verify(self, originals: Mapping[str, _Encoded], saved: Capture) -> None:
-        with _collector_paused():
+    def _verify(self, originals: Mapping[str, EncodedObject], saved: Capture) -> None:
+        with collector_paused():
             copies = self._decode(saved)
             for name, original in originals.items():
-                self._check_copy(name, original, copies.pop(name))
-
-    def _check_copy(self, name: str, original: _Encoded, decoded: Decoded) -> None:
-        """Raises ValueError if saving and loading has changed the object's state."""
-        copy, numbered = decoded
-        attributes, kinds = self._objects[name], set(map(type, numbered))
-        # `==` is much faster than encoding again, but only exact for plain data, and can't follow cycles.
-        is_plain_tree = kinds <= {list, dict, set} and b'["ref",' not in original.line
-        if is_plain_tree and copy == original.state:
-            return
-        if self._codec.encode(copy) != original.line:
-            before, after = attributes.fingerprints(original.state), attributes.fingerprints(copy)
-            for attribute in before:
-                if before[attribute] != after.get(attribute):
-                    raise ValueError(f"{name}.{attribute} has another value after it is saved and loaded")
-        # What a class leaves out when it is saved is in neither encoding. Only its own `==` can miss it.
-        selective = {kind for kind in kinds if _chooses_what_is_saved(kind)}
-        if not selective:
-            return
-        for value, loaded in zip(original.numbered, numbered, strict=True):
-            with suppress(RecursionError):  # `==` can't follow a cycle
-                if type(value) in selective and (value == loaded) is False:
-                    raise ValueError(
-                        f"a {type(value).__name__} in {name} differs after it is saved and loaded"
-                    )
-
-
-@dataclass(frozen=True, slots=True)
-class _Encoded:
-    """An object's live state, and its encoding. Unlike `Saved`, it is valid only until the next call."""
-
-    state: Any
-    line: bytes
-    numbered: list[Any]  # see `codec.Encoded`
-    unsavable: Sequence[str] = ()
-
-
-def _encode_object(attributes: Attributes, *, partial: bool) -> _Encoded:
-    """With `partial`, an attribute that can't be encoded is left out, rather than being an error."""
-    state = attributes.state()
-    unsavable: list[str] = []
-    try:
-        line, numbered = attributes.encode(state)
-    except (TypeError, ValueError):
-        if partial:
-            unsavable = list(attributes.unsavable(state))
-        if not unsavable:
-            raise
-        state = {name: value for name, value in state.items() if name not in unsavable}
-        line, numbered = attributes.encode(state)
-    return _Encoded(state, line, numbered, unsavable)
+                check_copy(name, self._objects[name], self._codec, original=original, copy=copies.pop(name))
 
 
 def _warn_not_saved(name: str, attributes: Sequence[str]) -> None:
@@ -284,35 +183,7 @@ def _warn_not_saved(name: str, attributes: Sequence[str]) -> None:
         log.warning("attribute_not_saved attribute=%s.%s", name, attribute)
 
 
-# One item for each pause in progress. Unlike a counter, a list can be changed by any thread without a lock.
-_pauses: list[None] = []
-
-
-@contextmanager
-def _collector_paused() -> Iterator[None]:
-    """A copy of a large state is thrown away at once. Building it would make the garbage collector walk the
-    application's whole heap, which takes longer than decoding."""
-    if gc.isenabled():
-        _pauses.append(None)
-        gc.disable()
-        try:
-            yield
-        finally:
-            _resume_collector()
-    else:
-        yield
-
-
-def _resume_collector() -> None:
-    if _pauses:
-        gc.enable()
-        _pauses.pop()
-
-
-os.register_at_fork(after_in_child=_resume_collector)  # another thread may fork during a pause
-
-
-def _shared_values(encoded: Mapping[str, _Encoded]) -> dict[str, list[SharedValue]]:
+def _shared_values(encoded: Mapping[str, EncodedObject]) -> dict[str, list[SharedValue]]:
     """Returns for each object the values that an earlier one owns."""
     shared: dict[str, list[SharedValue]] = {name: [] for name in encoded}
     if len(encoded) == 1:  # This saves a pass over the state.
@@ -329,15 +200,3 @@ def _shared_values(encoded: Mapping[str, _Encoded]) -> dict[str, list[SharedValu
 def _is_constant(value: object) -> bool:
     """Values that are hashed by their content, such as a Decimal, are not changed in place."""
     return type(value).__hash__ not in (None, object.__hash__)
-
-
-@lru_cache(maxsize=1024)
-def _chooses_what_is_saved(kind: type) -> bool:
-    """Returns whether the class has both an `==` and a way of saving that is not the standard library's."""
-    has_equality = any("__eq__" in vars(base) for base in kind.__mro__ if base is not object)
-    methods = (getattr(kind, name, None) for name in ("__getstate__", "__reduce__", "__reduce_ex__"))
-    return has_equality and any(
-        isinstance(method, FunctionType)
-        and method.__module__.partition(".")[0] not in sys.stdlib_module_names
-        for method in methods
-    )

@@ -115,6 +115,11 @@ class Codec:
             raise ValueError(f"can't decode a value: {type(error).__name__}: {error}") from error
 
 
+def may_have_references(encoded: bytes) -> bool:
+    """Returns False only if no value occurs twice in the encoding, which also rules out cycles."""
+    return b'["ref",' in encoded
+
+
 def take_apart(instance: Any) -> Parts:
     """Raises TypeError if the instance can't be rebuilt from its class alone."""
     kind = type(instance)
