@@ -12,10 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from concurrent.futures import Future
-from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,12 +21,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cluster.commands.connection import describe, exit_code_of, report_retries
-from cluster.commands.exit_codes import EXIT_OTHER, EXIT_UNKNOWN, EXIT_USAGE
+from cluster.commands.exit_codes import EXIT_OTHER, EXIT_USAGE
 from cluster.commands.import_plan import Plan
-from cluster.commands.output import escaped, print_json
-from cluster.commands.progress import Progress
+from cluster.commands.import_report import ImportReport
+from cluster.commands.output import escaped
 from cluster.commands.transfers import upload_progress
-from cluster.formats.records import Damaged, Doubt, FormatError, Record, is_claim
+from cluster.formats.records import Damaged, FormatError, Record, is_claim
 from raftkv.client import (
     BadRequest,
     Client,
@@ -46,7 +44,6 @@ if TYPE_CHECKING:
 
 # No cluster accepts a longer value without a store. If such a file is rejected, even a partial import ends.
 INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum
-MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
 TRANSACTION_KEYS_MAX = 1024  # Few clusters allow more, so a longer file is not worth an attempt.
 TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
 UNREACHABLE_REVISION = 2**53 - 1  # no key ever has it, so a write that requires it changes nothing
@@ -60,41 +57,27 @@ class _Stopped(Exception):
         self.exit_code = exit_code
 
 
-@dataclass(slots=True)
-class Counts:
-    """What became of the records so far. Those of the rehearsal count only if they are refused."""
-
-    sent: int = 0  # In the batch, or in a transaction that is not known to have failed.
-    written: int = 0  # The cluster has acknowledged them.
-    refused: int = 0
-    leased: int = 0  # They had a lease, and are imported without it.
-    claims: int = 0  # They were skipped, because a lock without a lease would never be released.
-    warnings: int = 0
-
-
 class FileImport:
     """Sends records as a transaction or a batch. With a plan it is a dry run, which only reads each key."""
 
     def __init__(self, prefix: str, plan: Plan | None, *, partial: bool | None, strict: bool) -> None:
-        self.counts = Counts()
+        self.report = ImportReport(plan, strict=strict)
+        self.counts = self.report.counts
         self._prefix = prefix
         self._plan = plan  # None unless this is a dry run.
         self._partial = partial  # If None, `_send` decides once the format is known.
-        self._strict = strict  # Whether a `Doubt` is an error instead of a warning.
         self._in_flight: dict[int, Record] = {}  # The batch's lines without a result, by number.
-        self._progress = Progress("import")
-        self._started_at = time.monotonic()
 
     def run(self, name: str, read: Callable[[], Source], connect: Callable[[], Client]) -> int:
         """Returns an exit code, after explaining any failure on stderr."""
         shown = "stdin" if name == "-" else name
         streamed = False
         try:
-            with self._progress, report_retries():
+            with self.report.progress, report_retries():
                 source = read()
                 streamed = not source.repeatable
                 if source.description:
-                    self._progress.report(escaped(f"raftkv: reading {shown} as {source.description}"))
+                    self.report.progress.report(escaped(f"raftkv: reading {shown} as {source.description}"))
                 asyncio.run(self._send(source, connect))
         except Damaged as error:
             reason, code = str(error), EXIT_OTHER
@@ -108,28 +91,11 @@ class FileImport:
             reason, code = "interrupted", EXIT_OTHER
         else:
             return 0
-        message = self._explain_failure(shown, reason, code, streamed=streamed)
+        message = self.report.explain_failure(
+            shown, reason, code, streamed=streamed, has_unanswered=bool(self._in_flight)
+        )
         click.echo(escaped(f"raftkv: {message}"), err=True)
         return code
-
-    def _explain_failure(self, name: str, reason: str, code: int, *, streamed: bool) -> str:
-        """Says what may have been written. A pipe is `streamed`, so it is never all or nothing."""
-        if self._plan is not None:
-            return f"the dry run failed: {reason}"
-        counts = self.counts
-        may_be_half_done = streamed or counts.written or self._in_flight
-        if not may_be_half_done:
-            if counts.sent:  # The transaction's outcome is unknown.
-                return (
-                    f"the import failed: {reason}. Either all keys were written or none; importing again is "
-                    "safe"
-                )
-            if code != EXIT_UNKNOWN:  # Otherwise the upload of a long file may have succeeded.
-                return f"cannot import {name}: {reason}. Nothing was written"
-        message = f"the import failed after {counts.written} lines were written: {reason}"
-        if self._in_flight:
-            message += ". Later lines may have been written; importing the same puts again is safe"
-        return message
 
     async def _send(self, source: Source, connect: Callable[[], Client]) -> None:
         if self._partial is None:
@@ -164,7 +130,7 @@ class FileImport:
         def on_result(result: LineResult) -> None:
             location, error = locations.pop(result.number), result.error
             if isinstance(error, BadRequest):
-                self._refused(location, error)
+                self.report.refuse(location, error)
             elif error is not None and not isinstance(error, PreconditionFailed):
                 raise _Stopped(f"{location}: {describe(error)}", exit_code_of(error))
 
@@ -230,7 +196,7 @@ class FileImport:
         except BadRequest as error:
             if not self._partial or error.problem.fields.get("size", 0) > INLINE_BYTES_MAX:
                 raise FormatError(f"{record.location}: {describe(error)}") from None
-            self._refused(record.location, error)
+            self.report.refuse(record.location, error)
         else:
             self.counts.written += 1
 
@@ -242,40 +208,11 @@ class FileImport:
         elif error is None:
             self.counts.written += 1
         elif isinstance(error, BadRequest | PreconditionFailed):
-            self._refused(record.location, error)
+            self.report.refuse(record.location, error)
         else:
             raise _Stopped(f"{record.location}: {describe(error)}", exit_code_of(error))
         del self._in_flight[result.number]
-        self._progress.show(result.number)
-
-    def warn(self, warning: str) -> None:
-        """Receives the warnings of the file's reader. With `--strict`, raises FormatError for a `Doubt`."""
-        if self._strict and isinstance(warning, Doubt):
-            raise FormatError(warning)
-        self.counts.warnings += 1
-        if self.counts.warnings <= MESSAGES_MAX:
-            self._progress.report(escaped(f"raftkv: {warning}"))
-
-    def _refused(self, location: str, error: ClientError) -> None:
-        self.counts.refused += 1
-        if self.counts.refused <= MESSAGES_MAX:
-            self._progress.report(escaped(f"{location}: {describe(error)}"))
-
-    def report(self, *, as_json: bool, failed: bool) -> None:
-        written, refused = self.counts.written, self.counts.refused
-        seconds = time.monotonic() - self._started_at
-        if self._plan is not None:
-            if not failed:
-                self._plan.show(as_json=as_json)
-        elif as_json:
-            print_json({"written": written, "refused": refused, "seconds": round(seconds, 3)})
-        else:
-            suffix = f", {refused} refused" if refused else ""
-            click.echo(f"{written} written{suffix} in {seconds:.1f} s ({written / seconds:.0f}/s)")
-        if leased := self.counts.leased:
-            click.echo(f"{leased} keys had a lease where they were exported; they no longer expire", err=True)
-        if claims := self.counts.claims:
-            click.echo(f"skipped {claims} claims on locks and queue jobs, which are free again", err=True)
+        self.report.progress.show(result.number)
 
 
 async def _next_in_thread(batches: Iterator[Iterable[Record]]) -> Iterable[Record] | None:

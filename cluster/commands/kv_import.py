@@ -112,10 +112,10 @@ def import_(
         job = FileImport(prefix or "", Plan() if dry_run else None, partial=partial, strict=strict)
         code = job.run(
             file,
-            lambda: read(source, file, format, job.warn, dialect=dialect, document=document),
+            lambda: read(source, file, format, job.report.warn, dialect=dialect, document=document),
             lambda: Client(endpoints, timeout_s=timeout_s, **settings),
         )
-    job.report(as_json=as_json, failed=code != 0)
+    job.report.summarize(as_json=as_json, failed=code != 0)
     if code == 0 and job.counts.refused:  # A partial import ran to its end, but without some keys.
         code = EXIT_USAGE
     sys.exit(code)
