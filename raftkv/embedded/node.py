@@ -76,7 +76,8 @@ class Node(Generic[ClientT]):
         self._client_options = client_options or {}
         self._settings = settings
         self._run: _Run | None = None  # the latest, which may have ended
-        self._client: Any = None
+        self._client: Any = None  # of the latest run
+        self._block = ExitStack()  # cancels the body of `async with` if the node fails
 
     @property
     def client(self) -> ClientT:
@@ -134,7 +135,6 @@ class Node(Generic[ClientT]):
         except BaseException:
             await run.stop_and_wait()
             raise
-        self._block = ExitStack()
         self._block.enter_context(raising_in_block(run.stopped))
         return self  # type: ignore[return-value]  # `with` or `async with` decides the client type
 

@@ -112,9 +112,8 @@ def _founding_ports(data_dir: Path, name: str) -> tuple[int, int]:
         if (data_dir / identity.FILE).exists():
             founding = identity.load_or_create(data_dir, name).founding
             if founding is not None and (member := founding.member(name)) is not None:
-                return urlsplit(member.client_url).port or _ANY_PORT, urlsplit(
-                    f"//{member.peer}"
-                ).port or _ANY_PORT
+                api, raft = urlsplit(member.client_url), urlsplit(f"//{member.peer}")
+                return api.port or _ANY_PORT, raft.port or _ANY_PORT
     return _ANY_PORT, _ANY_PORT
 
 
