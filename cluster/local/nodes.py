@@ -16,8 +16,6 @@ if the parent dies for any reason.
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import http.client
 import json
 import os
 import secrets
@@ -26,35 +24,26 @@ import ssl
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
-from urllib.parse import urlsplit
+from typing import Any
 
+from cluster.local.launcher import Launcher
 from cluster.local.ports import PORTS_PER_NODE
+from cluster.local.probe import Reply, get
 from cluster.private_files import write_private
 from raftkv.access.secret import new_token
 from raftkv.net.tls.contexts import client_context
 from raftkv.system.text_files import read_text, strip_comments
 
 POLL_SECONDS = 0.05
-STATUS_TIMEOUT_SECONDS = 5.0  # a starved node is slow, not down
 STOP_TIMEOUT_SECONDS = 30.0  # until SIGKILL; a node exits within 10 s of SIGTERM unless the machine is busy
 READY_TIMEOUT_SECONDS = 120.0  # guards against hangs; startup takes a second or two
 LOG_TAIL_BYTES = 64 << 10
-NO_RESPONSE = 0  # in place of an HTTP status
-_PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class NodeFailed(Exception):
     """A node's process ended unexpectedly, or was not ready in time."""
-
-
-class Reply(NamedTuple):
-    status: int  # or NO_RESPONSE
-    body: bytes
 
 
 class LocalCluster:
@@ -96,12 +85,9 @@ class LocalCluster:
         self.auth = auth
         self._context: ssl.SSLContext | None = None  # for `client_tls`, created on first use
         # The image sets RAFTKV_OPS_LISTEN for a single node, so here the ports would collide.
-        self._environment = {**os.environ, "RAFTKV_OPS_LISTEN": "", **(env or {})}
+        self._launcher = Launcher({**os.environ, "RAFTKV_OPS_LISTEN": "", **(env or {})})
         self._processes: dict[str, subprocess.Popen[bytes]] = {}  # the latest of each node, alive or not
         self._paused: set[str] = set()  # These are not queried, since that would only time out.
-        # A parent-death signal fires when the *thread* that forked ends, so one thread forks them all
-        # and lives as long as this object.
-        self._forker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftkv-forker")
 
     def __enter__(self) -> LocalCluster:
         return self
@@ -215,8 +201,8 @@ class LocalCluster:
     def start(self, name: str) -> None:
         """Starts the process without waiting for it to be ready."""
         assert not self.alive(name), f"{name} runs already"
-        self._make_directories(name)
-        self._processes[name] = self._forker.submit(self._fork, name).result()
+        self._prepare_files(name)
+        self._processes[name] = self._launcher.start(self.command(name), self.log_path(name))
         self._paused.discard(name)
 
     def start_all(self) -> None:
@@ -279,7 +265,7 @@ class LocalCluster:
     def close(self) -> None:
         """Kills every process that still runs."""
         self.kill_all()
-        self._forker.shutdown()
+        self._launcher.close()
 
     def status(self, name: str) -> dict[str, Any] | None:
         """Returns the node's /v1/status, or None if it does not respond."""
@@ -333,7 +319,7 @@ class LocalCluster:
             time.sleep(POLL_SECONDS)
         return name
 
-    def _make_directories(self, name: str) -> None:
+    def _prepare_files(self, name: str) -> None:
         self.node_dir(name).mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError):
             write_private(self.secret_path, f"{secrets.token_hex(32)}\n".encode())
@@ -351,65 +337,9 @@ class LocalCluster:
             self.data_dir.mkdir(parents=True, exist_ok=True)
             make_all(self.tls_dir, [(name, (*LOCAL_HOSTS, self.host(name))) for name in new])
 
-    def _fork(self, name: str) -> subprocess.Popen[bytes]:
-        with self.log_path(name).open("ab") as log:
-            return subprocess.Popen(
-                self.command(name),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                env=self._environment,
-                start_new_session=True,
-                preexec_fn=_die_with_parent(os.getpid()),
-            )
-
     def _signal(self, name: str, number: signal.Signals) -> None:
         if self.alive(name):
             self._processes[name].send_signal(number)
 
     def _log_tail(self, name: str) -> str:
         return "\n".join(self.last_log_lines(name, 20)) or f"({self.log_path(name)} is empty)"
-
-
-def _die_with_parent(parent: int) -> Callable[[], None] | None:
-    """Returns a hook that runs in the child between fork and exec. It uses SIGKILL, because a paused node
-    would never act on SIGTERM, and a node must tolerate SIGKILL anyway. Returns None without prctl, as on
-    macOS, where the nodes outlive a killed parent."""
-    if not hasattr(_libc, "prctl"):
-        return None
-
-    def prepare() -> None:
-        _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != parent:  # the parent died before the line above
-            os._exit(1)
-
-    return prepare
-
-
-def get(
-    url: str,
-    timeout_s: float = STATUS_TIMEOUT_SECONDS,
-    *,
-    tls: ssl.SSLContext | None = None,
-    token: str | None = None,
-) -> Reply:
-    """Sends a GET and never raises."""
-    parts = urlsplit(url)
-    assert parts.hostname is not None
-    if parts.scheme == "https":
-        connection: http.client.HTTPConnection = http.client.HTTPSConnection(
-            parts.hostname, parts.port, timeout=timeout_s, context=tls
-        )
-    else:
-        connection = http.client.HTTPConnection(parts.hostname, parts.port, timeout=timeout_s)
-    try:
-        headers = {"Connection": "close"}
-        if token is not None:
-            headers["Authorization"] = f"Bearer {token}"
-        connection.request("GET", parts.path, headers=headers)
-        response = connection.getresponse()
-        return Reply(response.status, response.read())
-    except (OSError, http.client.HTTPException):
-        return Reply(NO_RESPONSE, b"")
-    finally:
-        connection.close()

@@ -24,7 +24,8 @@ from typing import Any
 
 import click
 
-from cluster.local.nodes import NO_RESPONSE, LocalCluster
+from cluster.local.nodes import LocalCluster
+from cluster.local.probe import NO_RESPONSE
 
 POLL_SECONDS = 0.5
 RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # per consecutive crash; the last one repeats

@@ -26,7 +26,7 @@ from cluster.diagnosis.checks import node_checks
 from cluster.diagnosis.health import assess_health
 from cluster.diagnosis.survey import survey
 from cluster.local import find_base_port
-from cluster.local.nodes import get
+from cluster.local.probe import get
 from raftkv.access.secret import new_token
 from raftkv.client import Client, tls_context
 from raftkv.config.load import load
