@@ -16,7 +16,7 @@ simulation replays any failure from its seed.
     election_timer.py     when a member campaigns, and when it helps another one to
     guards.py             a small function for each bug of PySyncObj that must not fire
     pysyncobj_adapter.py  PySyncObj behind a typed interface; the only module that knows its private names
-    engine.py             the core together with its journal, state machine and snapshots
+    engine.py             the core with its journal, state machine and snapshots; also `leadership.py`
     messages.py           the messages between members
     durability_gate.py    holds votes and acknowledgements back until they are on disk
     membership.py         who is a member, and the effect of each change

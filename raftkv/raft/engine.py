@@ -19,7 +19,7 @@ import math
 import random
 from collections.abc import Callable, Sequence
 
-from raftkv.errors import Draining, Fatal, NoLeader, NotLeader, NotReady, RaftkvError
+from raftkv.errors import Draining, Fatal, NotReady, RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.levels import WITH_ANNOUNCEMENTS, WITH_FORWARDING
 from raftkv.model import Membership, StoreList
@@ -38,6 +38,7 @@ from raftkv.raft.forwarding import Forwarder
 from raftkv.raft.full_journal import FullJournal
 from raftkv.raft.hooks import NO_HOOKS, Hooks
 from raftkv.raft.journal_syncs import JournalSyncs
+from raftkv.raft.leadership import Leadership
 from raftkv.raft.lease_deadlines import Deadlines
 from raftkv.raft.log_catch_up import LogCatchUp
 from raftkv.raft.membership import Change
@@ -72,7 +73,7 @@ from raftkv.snapshot.codec import Manifest
 
 log = logging.getLogger("raftkv.raft")
 
-
+# Most messages are of these types. `_dispatch` looks for them first, since each `case` costs a type check.
 _REPLICATION = frozenset((AppendEntries, AppendReply, Commit, Echo, Heartbeat))
 
 
@@ -84,8 +85,8 @@ class Engine:
     """
 
     __slots__ = (  # see docs/profile.md
-        "__dict__", "_advance_is_due", "_auth_switches", "_first_commands", "_led_term", "_log_catch_up",
-        "_member_of", "_membership_changed", "_ports", "_role_changed", "_snapshot_sender", "_sync_timer",
+        "__dict__", "_advance_is_due", "_first_commands", "_leadership", "_log_catch_up",
+        "_membership_changed", "_ports", "_role_changed", "_snapshot_sender", "_sync_timer",
         "agreement", "applier", "catch_up", "changes", "compaction", "core", "deadlines", "draining",
         "fitness", "forwarder", "full_journal", "machine", "name", "on_applied", "on_membership", "on_role",
         "proposals", "reads", "receiver", "stopped", "syncs", "transfer", "transitions", "wal",
@@ -112,10 +113,7 @@ class Engine:
         self.on_applied = hooks.on_applied
         self.on_role = hooks.on_role
         self.on_membership = hooks.on_membership
-        self._member_of = hooks.member_of
         self._ports = ports
-        self._auth_switches = 0  # `AuthState.switches` when the role last changed.
-        self._led_term = 0  # The latest term in which this node's no-op was applied.
         self._advance_is_due = False  # A call of `_advance_now` is scheduled.
         # The core reports these in the middle of its work, so they are handled by the `_advance` after it.
         self._role_changed = self._membership_changed = False
@@ -208,6 +206,14 @@ class Engine:
         self.agreement = Agreement(core, machine, core.clock)
         self.deadlines = Deadlines(machine, self._propose_for_leases, core.clock)
         self._first_commands = FirstCommands(machine, core, self.proposals, settings, hooks.unix_time)
+        self._leadership = Leadership(
+            core,
+            machine=machine,
+            proposals=self.proposals,
+            deadlines=self.deadlines,
+            transfer=self.transfer,
+            member_of=hooks.member_of,
+        )
 
     def _current_machine(self) -> Machine:
         return self.machine
@@ -232,19 +238,17 @@ class Engine:
         self.handle(lambda: self._dispatch(peer, instance, message))
 
     def part_received(self, peer: str) -> None:
-        """Call it for each piece of an incomplete message; see `Core.part_received`."""
+        """Call it for each piece of an incomplete message; see `Core.part_received`.
+
+        This is no input: it only shows that the peer is alive, which gives `_advance` nothing to do.
+        """
         if not self.stopped:
             self.core.part_received(peer)
             self.catch_up.bytes_arrived(peer)
 
     def peer_connected(self, peer: str) -> None:
         """Reports a new outbound connection to `peer`, on which messages arrive in order."""
-        self._snapshot_sender.forget_offer(peer)
-        self.catch_up.peer_connected(peer)
-        self.fitness.report_soon()
-        if not self.stopped:
-            self.forwarder.peer_connected(peer)
-        self.handle(lambda: self.core.peer_connected(peer))
+        self.handle(lambda: self._on_peer_connected(peer))
 
     def peer_disconnected(self, peer: str) -> None:
         self.handle(lambda: self.core.peer_disconnected(peer))
@@ -330,6 +334,31 @@ class Engine:
         self._first_commands.repeat()
         self._advance_soon()
 
+    def discard_state(self, on_done: Callable[[], None]) -> None:
+        """Stops applying entries until `replace_state`, frees the keys and values, and calls `on_done`."""
+        self.applier.discard_state(on_done)
+
+    def replace_state(self, machine: Machine, manifest: Manifest) -> None:
+        """Replaces the state with a snapshot from the leader that is durable and newer than it."""
+        core = self.core
+        index, term = manifest.index, manifest.term
+        # If the log has the snapshot's last entry, the entries after it stay (Raft §7).
+        if core.term_at(index) == term:
+            self.wal.compact(index, term)
+        else:
+            self.wal.reset(index, term, NO_OP)
+        machine.advance(index)
+        replaced, self.machine = self.machine, machine
+        self._ports.run("snapshot", replaced.discard, lambda _: None)  # freeing a million keys is slow
+        self.deadlines.restart(leads=False)
+        self.applier.state_replaced()
+        self._first_commands.entries_applied()
+        core.installed(index, manifest.membership)
+        self.agreement.state_replaced()
+        self.on_applied()
+        self.proposals.skipped_to(index)
+        self.forwarder.skipped_entries()
+
     def fail(self, error: BaseException) -> None:
         """Stops the engine for good. A node that cannot trust its own data must not continue."""
         if self.stopped:
@@ -367,23 +396,8 @@ class Engine:
         """Raises Draining, NotLeader or NoLeader if this node does not accept writes."""
         if self.stopped or self.draining:
             raise Draining(f"{self.name} is stopping and accepts no new writes")
-        if not self.core.is_leader:
-            raise self._not_leader_error()
-        if self.transfer.to is not None:
-            raise NoLeader(f"{self.name} is transferring leadership to {self.transfer.to}; try again at once")
-
-    def _not_leader_error(self) -> RaftkvError:
-        leader = self.core.leader
-        member = None
-        if leader is not None and leader != self.name:
-            member = self._member_of(leader) or self.membership.member(leader)
-        if member is not None:
-            return NotLeader(
-                f"{leader} leads the cluster; {self.name} does not",
-                leader=member.name,
-                leader_url=member.client_url,
-            )
-        return NoLeader(self.core.liveness.why_no_leader())
+        if not self.core.is_leader or self.transfer.to is not None:
+            raise self._leadership.refusal()
 
     def _advance_soon(self) -> None:
         if not self._advance_is_due:
@@ -398,47 +412,49 @@ class Engine:
     def _advance(self) -> None:
         """Does everything that has become possible, in a fixed order.
 
-        1. A new role comes first, so that a deposed leader rejects the writes that it has queued.
-        2. Committed entries are applied. That can complete a new leader's no-op, or a membership change.
-           A follower starts its sync before this, so that its disk works meanwhile.
-        3. A new leader appends its first commands, which must precede every write of its term.
-        4. Queued writes are forwarded or, on the leader, become an entry. While a sync runs they wait, and so
-           share the next one. A leadership transfer appends them at once.
-        5. Reads go on. They need the applied index of step 2, and their round trip can carry the new entries.
-        6. What is still unsent goes to the followers.
-        7. A leader's sync starts last, so that it covers all new entries. The followers write theirs in
-           parallel (thesis §10.2.1).
-
         It needs no loop: a finished sync and a message are new inputs, and a paused apply schedules another
-        round.
+        round. The steps are not methods of their own, because they run after every message.
         """
         core = self.core
         try:
+            # 1. A new role comes first, so that a deposed leader rejects the writes that it has queued.
             if self._role_changed:
                 self._handle_role_change()
+
+            # 2. Apply committed entries. That can complete a new leader's no-op, or a membership change.
             if core.last_applied < core.commit_index and not self.applier.suspended:
-                if self.machine.level >= WITH_ANNOUNCEMENTS and not core.is_leader:
-                    self.syncs.start()  # Appends often bring a commit, so apply while the disk works.
                 self._apply_batch()
+
+            # 3. Act on those two. A leader's first commands must precede every write of its term.
             leading = core.leading
-            if leading and self._led_term != core.term:
-                self._begin_to_lead()
+            if leading and self._leadership.term != core.term:
+                self._leadership.begin()
             if leading and self._first_commands.term != core.term:
                 self._first_commands.append()
             if self._membership_changed:
                 self._handle_membership_change()
+
+            # 4. Queued writes are forwarded or, on the leader, become an entry. While a sync runs they wait,
+            # and so share the next one.
             self.forwarder.advance()
             if self.transfer.to is not None:
                 self._continue_transfer(leading)
-            elif leading and not self._sync_timer.running and self.proposals.flush():
-                core.replication.broadcast_due = True
+            elif leading and not self._sync_timer.running:
+                self.proposals.flush()
+
+            # 5. Reads need the applied index of step 2, and their round trip can carry the new entries.
             self.reads.advance()
+
+            # 6. What is still unsent goes to the followers.
             if leading:
                 self.agreement.send_hash()
             if core.replication.broadcast_due:
                 core.replication.broadcast()
             elif core.replication.commit_due:
                 core.replication.broadcast_commit()
+
+            # 7. A leader's sync starts last, so that it covers all new entries. The followers write theirs in
+            # parallel (thesis §10.2.1).
             self.syncs.start()
         except Exception as error:  # noqa: BLE001 (as in `handle`)
             self.fail(error)
@@ -446,7 +462,7 @@ class Engine:
     def _continue_transfer(self, leading: bool) -> None:
         """Appends all accepted writes without waiting for a sync, so that the successor inherits them."""
         while leading and self.proposals.flush():
-            self.core.replication.broadcast_due = True
+            pass
         self.transfer.send_timeout_now()
 
     def _on_tick(self) -> None:
@@ -467,8 +483,16 @@ class Engine:
         if self._sync_timer.needs_probe:
             self.wal.repeat_term()
 
+    def _on_peer_connected(self, peer: str) -> None:
+        """Whatever was sent on the previous connection may be lost, so each part that sends is told."""
+        self._snapshot_sender.forget_offer(peer)
+        self.catch_up.peer_connected(peer)
+        self.fitness.report_soon()
+        self.forwarder.peer_connected(peer)
+        self.core.peer_connected(peer)
+
     def _dispatch(self, peer: str, instance: str, message: Message) -> None:
-        if type(message) in _REPLICATION:  # most messages; each `case` below costs an isinstance check
+        if type(message) in _REPLICATION:
             self.core.receive(peer, instance, message)
             return
         match message:
@@ -518,26 +542,10 @@ class Engine:
 
     def _handle_role_change(self) -> None:
         self._role_changed = False
-        self._auth_switches = self.machine.tokens.state.switches
-        core = self.core
         self.transitions.log_role()
         self.on_role()
         self.reads.role_changed()
-        if not core.is_leader:
-            self.deadlines.restart(leads=False)
-            self.transfer.cancel()
-            self.proposals.reject_queued(self._not_leader_error())
-
-    def _begin_to_lead(self) -> None:
-        """Called once per term, when the leader's no-op and so all earlier entries are applied."""
-        self._led_term = self.core.term
-        if self.machine.tokens.state.switches != self._auth_switches:
-            # The queued writes were admitted before this node had applied `auth enable`, as after a restart.
-            self.proposals.reject_queued(
-                NoLeader(f"{self.name} was still applying its log; try again at once")
-            )
-        self.proposals.lead(self.machine.log_time_ms)
-        self.deadlines.restart(leads=True)
+        self._leadership.role_changed()
 
     def _on_membership(self) -> None:
         self._membership_changed = True
@@ -552,7 +560,11 @@ class Engine:
         self.on_membership()
 
     def _apply_batch(self) -> None:
-        """The parts and the owner learn of the new state first, and only then the writers."""
+        """Applies committed entries. The parts and the owner learn of that first, and then the writers."""
+        # A follower often gets the commit index together with new entries, so its disk can work while it
+        # applies. Either order is safe; clusters at older levels apply first, as their releases did.
+        if self.machine.level >= WITH_ANNOUNCEMENTS and not self.core.is_leader:
+            self.syncs.start()
         applied = self.applier.apply_batch()
         self.deadlines.entries_applied()
         self._first_commands.entries_applied()
@@ -576,28 +588,3 @@ class Engine:
         """The peer lacks entries that have left memory. They come from the journal, or else as a snapshot."""
         if not self._log_catch_up.replicate(peer):
             self._snapshot_sender.offer(peer, sequence)
-
-    def discard_state(self, on_done: Callable[[], None]) -> None:
-        """Stops applying entries until `replace_state`, frees the keys and values, and calls `on_done`."""
-        self.applier.discard_state(on_done)
-
-    def replace_state(self, machine: Machine, manifest: Manifest) -> None:
-        """Replaces the state with a snapshot from the leader that is durable and newer than it."""
-        core = self.core
-        index, term = manifest.index, manifest.term
-        # If the log has the snapshot's last entry, the entries after it stay (Raft §7).
-        if core.term_at(index) == term:
-            self.wal.compact(index, term)
-        else:
-            self.wal.reset(index, term, NO_OP)
-        machine.advance(index)
-        replaced, self.machine = self.machine, machine
-        self._ports.run("snapshot", replaced.discard, lambda _: None)  # freeing a million keys is slow
-        self.deadlines.restart(leads=False)
-        self.applier.state_replaced()
-        self._first_commands.entries_applied()
-        core.installed(index, manifest.membership)
-        self.agreement.state_replaced()
-        self.on_applied()
-        self.proposals.skipped_to(index)
-        self.forwarder.skipped_entries()

@@ -58,7 +58,6 @@ class FirstCommands:
         self.term, self._level = core.term, level
         for entry in self.entries(level, int(self._unix_time() * 1000)):
             self._proposals.append_commands(list(map(encode, entry)))
-        core.replication.broadcast_due = True
 
     def repeat(self) -> None:
         """Makes the first commands due again in the current term."""

@@ -91,7 +91,6 @@ class MembershipChanges:
         self.departures.before_change(after)
         self._proposals.append_alone(encode_membership(after), done, timeout_s)
         log.info("membership_proposed node=%s change=%s index=%d", name, change, after.index)
-        self._core.replication.broadcast_due = True
         return after
 
     def _must_wait(self) -> bool:
