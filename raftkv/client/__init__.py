@@ -25,10 +25,10 @@ error's `outcome` says whether the write may have been applied.
 
 The request path (start with `requests.py` to follow a `put`):
 
-    requests.py        sends a request and retries it until its deadline
+    requests.py        sends a request until its deadline; `failover.py` is the retry loop
     batch.py           does the same for the lines of a batch
     uploads.py         does the same for a file; `downloads.py` reads a value like a file
-    retry.py           decides whether to retry                                 PURE
+    retry.py           decides whether to retry, and `timeouts.py` when         PURE
     nodes.py           chooses the next node                                    PURE
     connections.py     makes one attempt, and tracks whether it was sent; `sessions.py` sets up aiohttp
     race.py            keeps an overdue attempt open beside the next

@@ -27,7 +27,7 @@ import msgspec
 from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.encoding import Json, from_json, key_of, to_json
 from raftkv.client.errors import ClientError, not_a_raftkv
-from raftkv.client.requests import ANSWER_SECONDS, ATTEMPT_SECONDS_FIRST, Request, Requests
+from raftkv.client.requests import ANSWER_SECONDS, ATTEMPT_SECONDS_FIRST, Request, Requests, Stream
 from raftkv.client.responses import Response
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, Step
 
@@ -145,13 +145,14 @@ class Batch:
         attempt_timeout_s = ATTEMPT_SECONDS_FIRST if len(nodes.endpoints) > 1 else math.inf
         while await self._more_to_send():
             settled_before = self._numbers.settled
-            response, step = await self._requests.open_stream(
+            opened = await self._requests.open_once(
                 attempts, request, self._body(), origin, timeout_s=min(attempt_timeout_s, self._patience_s())
             )
-            if response is not None and isinstance(step, Accept):
-                with contextlib.suppress(aiohttp.ClientError):  # raised if the response ends before the body
-                    async with response:
-                        step = await self._match_responses(response, attempts)
+            if isinstance(opened, Stream):
+                step = await self._receive(opened.response, attempts)
+            else:
+                step = opened
+                attempt_timeout_s *= 2
             self._requeue(refused=attempts.last_outcome == "not_applied")
             if self._numbers.settled > settled_before:  # Progress resets the backoff.
                 attempts = Attempts(write=True, keyed=True, random=self._requests.random)
@@ -159,8 +160,6 @@ class Batch:
                 case Fail(error):
                     raise error
                 case Again(delay_s):
-                    if response is None:
-                        attempt_timeout_s *= 2
                     nodes.skip_node(origin)
                     origin = nodes.choose(to_leader=True)
                     await asyncio.sleep(delay_s)
@@ -191,6 +190,14 @@ class Batch:
                 self._sent.append(line)
                 chunk += line.body
             yield bytes(chunk)
+
+    async def _receive(self, response: aiohttp.ClientResponse, attempts: Attempts) -> Step:
+        """Reads a stream to its end, closes it, and returns the next step."""
+        step: Step = Accept()
+        with contextlib.suppress(aiohttp.ClientError):  # raised if the response ends before the body
+            async with response:
+                step = await self._match_responses(response, attempts)
+        return step
 
     async def _match_responses(self, response: aiohttp.ClientResponse, attempts: Attempts) -> Step:
         """Matches each response to its line. Returns Accept if the stream ended cleanly."""

@@ -8,8 +8,8 @@ from contextlib import AbstractAsyncContextManager
 
 import aiohttp
 
-from raftkv.client.requests import Query, Request, Requests
-from raftkv.client.retry import Attempts, Step
+from raftkv.client.requests import Query, Request, Requests, Stream
+from raftkv.client.retry import Accept, Attempts, Step
 
 
 def _warn(name: str, advice: str) -> None:
@@ -68,4 +68,5 @@ class DeprecatedCalls:
         _warn("open_stream", "use Client.batch or Client.export")
         headers = {} if body is None else {"Content-Type": "application/x-ndjson"}
         request = Request(method, path, query, headers=headers)
-        return await self._requests.open_stream(course, request, body, origin)
+        opened = await self._requests.open_once(course, request, body, origin)
+        return (opened.response, Accept()) if isinstance(opened, Stream) else (None, opened)

@@ -83,11 +83,15 @@ class Attempts:
         """Returns the next step after a response."""
         if response.status < 300 or response.status == 304:
             return Accept()
+        return self.unsuccessful(response)
+
+    def unsuccessful(self, response: Response) -> Again | Fail:
+        """Returns the next step after a redirect or an error response."""
         if response.status < 400:
             return Fail(_redirected(response))
         return self.refused(problem_of(response, write=self._write), response.headers)
 
-    def refused(self, problem: Problem, headers: Mapping[str, str]) -> Step:
+    def refused(self, problem: Problem, headers: Mapping[str, str]) -> Again | Fail:
         """Returns the next step after a rejection."""
         # A rejection that says "not applied" speaks only for its own attempt.
         hides_earlier_attempt = self.in_doubt and problem.outcome != "unknown"
@@ -96,14 +100,14 @@ class Attempts:
             return Fail(error_of(problem, headers))
         return self._retry(problem, _retry_after(problem, headers))
 
-    def not_sent(self, detail: str) -> Step:
+    def not_sent(self, detail: str) -> Again | Fail:
         """Handles a failure to connect: no node received the request."""
         last = self._last
         if last is not None and last.code == "unreachable" and detail.endswith(CUT_OFF):
             return self._retry(last)  # the earlier error is more informative than a timeout
         return self._retry(transient("unreachable", detail))
 
-    def lost(self, detail: str) -> Step:
+    def lost(self, detail: str) -> Again | Fail:
         """Handles a request that may have been sent, but got no complete response."""
         outcome: Outcome = "unknown" if self._write else "not_applied"
         return self._retry(Problem(NO_STATUS, "connection_lost", detail, outcome, retryable=True))
@@ -128,7 +132,7 @@ class Attempts:
             return Unavailable(replace(no_leader, detail=f"{no_leader.detail} (last attempt: {last.detail})"))
         return deadline_exceeded() if last is None else Unavailable(last)
 
-    def _retry(self, problem: Problem, delay_s_min: float = 0) -> Step:
+    def _retry(self, problem: Problem, delay_s_min: float = 0) -> Again | Fail:
         """Records a failed attempt. Returns a backoff with jitter, or Fail if the request must not be sent
         again."""
         self._last = problem

@@ -171,7 +171,7 @@ def test_a_watch_fails_over_within_the_timeout(raftkv_node, frozen_url: str, mon
 async def test_a_watch_that_is_polled_leaves_a_frozen_node(
     client: Client, frozen_url: str, monkeypatch
 ) -> None:
-    monkeypatch.setattr("raftkv.client.requests.SUSPECT_SECONDS", 0)
+    monkeypatch.setattr("raftkv.client.failover.SUSPECT_SECONDS", 0)
     await client.put("app/colour", "blue")
     async with (
         Client([frozen_url, *client.endpoints]) as reading,
