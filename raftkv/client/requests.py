@@ -215,7 +215,7 @@ class Requests:
         *,
         timeout_s: float = math.inf,
     ) -> Stream | Again | Fail:
-        """Makes one attempt at a streaming request. Only the caller can retry, since that takes a new body."""
+        """Makes one attempt at a streaming request. Only the caller can retry, with a new body."""
         try:
             return await self._open_at(attempts, request, body, origin, timeout_s)
         except NoResponse as failure:
@@ -331,7 +331,9 @@ def _timeouts(
 
 
 def _checked_timeout(timeout_s: float) -> float:
-    if not 0 < timeout_s <= TIMEOUT_SECONDS_MAX:
+    if timeout_s <= 0 or math.isnan(timeout_s):
+        raise ValueError(f"timeout_s must be positive and at most {TIMEOUT_SECONDS_MAX:g}, not {timeout_s}")
+    if timeout_s > TIMEOUT_SECONDS_MAX:
         raise ValueError(
             f"timeout_s must be at most {TIMEOUT_SECONDS_MAX:g}, not {timeout_s}, so that retries end "
             "before the idempotency key expires"

@@ -40,7 +40,10 @@ class Timeouts:
         return min(self.attempt_s, remaining_s)
 
     def double(self) -> None:
-        self.attempt_s = min(2 * self.attempt_s, ATTEMPT_SECONDS_MAX)
+        """Allows the next attempt more time. A timeout that began above the limit, as for a large body,
+        stays as it is."""
+        if self.attempt_s < ATTEMPT_SECONDS_MAX:
+            self.attempt_s = min(2 * self.attempt_s, ATTEMPT_SECONDS_MAX)
 
     def is_nearly_over(self, now: float) -> bool:
         """Whether the deadline would probably cut off an attempt that begins now."""
