@@ -15,7 +15,7 @@ From SAVING on, the node keeps one snapshot and takes the next one early. From R
 cut the history. Deletes are accepted at every stage, and values that replace others while the room `holds`
 them. If the journal still finds the disk full, it waits (`full_journal.py`).
 
-`node/disk_space.py` takes the readings. It, `service/capacity.py` and `service/history_cut.py` act on them.
+`node/disk_space.py` takes the readings. It, `service/disks.py` and `service/history_cut.py` act on them.
 """
 
 from __future__ import annotations

@@ -110,7 +110,7 @@ class NodeHandlers:
                 "refusing": list(cast(Iterable[schemas.Resource], refusing)),
                 "quota_bytes": capacity.quota_bytes,
                 "disk_free_bytes": capacity.reading.disk_free,
-                "disk_free_bytes_min": capacity.disk_free_bytes_min,
+                "disk_free_bytes_min": capacity.disks.free_bytes_min,
                 "memory_available_bytes": capacity.reading.memory_available,
                 "memory_available_bytes_min": capacity.memory_available_bytes_min,
                 "memory_resident_bytes": capacity.reading.memory_resident,

@@ -16,11 +16,11 @@ from raftkv.node.raft_node import RaftNode
 from raftkv.raft.disk_stages import Disk, cut_delay_s
 from raftkv.raft.status import Room
 from raftkv.service import resources
-from raftkv.service.capacity import Reading
 from raftkv.service.history_cut import HistoryCut
 from raftkv.service.kv_service import KVService
 from raftkv.service.memory import memory_of
 from raftkv.service.outcome_expiry import OutcomeExpiry
+from raftkv.service.readings import Reading
 
 CAPACITY_POLL_S: Final = 1.0
 TIGHT_POLL_S: Final = 0.1  # a second of batches can take 20 MB, the whole minimum of a small node
@@ -49,7 +49,7 @@ class CapacityCheck:
         self._outcome_expiry.check(self._raft.log_time_ms())
         if (engine := self._raft.engine_if_formed()) is not None:
             engine.compaction.memory_is_tight = capacity.memory_is_tight
-        is_tight = capacity.memory_is_tight or capacity.disk_is_tight
+        is_tight = capacity.memory_is_tight or capacity.disks.are_tight
         return TIGHT_POLL_S if is_tight or space is None else CAPACITY_POLL_S
 
     async def _measure(self, space: DiskSpace | None) -> None:
@@ -63,7 +63,7 @@ class CapacityCheck:
             reading = replace(reading, memory_reserved=RESERVED_BYTES_PER_KEY * service.machine.keys)
         try:
             if space is not None:
-                room = await space.measure(capacity.room_bytes_min)
+                room = await space.measure(capacity.disks.room_bytes_min)
                 reading = _with_others(replace(reading, room=room, gauge=space), space)
                 self._measured = space
         finally:  # a reserve that can't be kept must not turn off the other checks
@@ -71,8 +71,10 @@ class CapacityCheck:
 
     def _check_history(self, space: DiskSpace) -> None:
         capacity, usage = self._service.capacity, space.usage()
-        disk = Disk(Room(capacity.least_room_bytes()), capacity.room_bytes_min, usage)
-        delay_s = cut_delay_s(capacity.stage, disk, space.low_rooms_of_others, space.spaces_of_full_members)
+        disk = Disk(Room(capacity.disks.least_room_bytes()), capacity.disks.room_bytes_min, usage)
+        delay_s = cut_delay_s(
+            capacity.disks.stage, disk, space.low_rooms_of_others, space.spaces_of_full_members
+        )
         self._history_cut.check(
             capacity.reading.taken_at, delay_s=delay_s, spare_bytes=usage.spare_history_bytes
         )

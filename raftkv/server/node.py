@@ -276,9 +276,9 @@ def surroundings(service: KVService, security: Security) -> Condition:
     return Condition(
         stopping=service.retiring,
         lacks_room=list(service.capacity.own_shortages(service.machine.bytes).values()),
-        low_room_bytes=service.capacity.low_room_bytes,
+        low_room_bytes=service.capacity.disks.low_room_bytes,
         successor_room_bytes_min=service.capacity.successor_room_bytes_min(service.machine.bytes),
-        room_bytes=None if service.capacity.reading.room is None else service.capacity.room_bytes,
+        room_bytes=None if service.capacity.reading.room is None else service.capacity.disks.room_bytes,
         expired_api_certificates=() if security.api is None else security.api.expired_files(),
         expired_peer_certificates=() if security.peer is None else security.peer.expired_files(),
     )

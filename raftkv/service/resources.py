@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from raftkv.service.capacity import Reading
+from raftkv.service.readings import Reading
 from raftkv.system import cgroups
 
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from raftkv.config.limits import Limits
-from raftkv.service.capacity import Reading
+from raftkv.service.readings import Reading
 from tests.contract.conftest import Node, start_node
 
 
@@ -98,7 +98,7 @@ async def test_each_batch_line_is_checked_separately(full_node: Node) -> None:
 async def test_the_error_names_the_exhausted_resource(full_node: Node) -> None:
     capacity = full_node.service.capacity
     capacity.quota_bytes = 0
-    capacity.disk_free_bytes_min = capacity.memory_available_bytes_min = 100
+    capacity.disks.free_bytes_min = capacity.memory_available_bytes_min = 100
     for reading, code, flag in (
         (Reading(disk_free=9, memory_available=999), "disk_space_low", "--disk-free-bytes-min"),
         (Reading(disk_free=999, memory_available=9), "memory_low", "--memory-available-bytes-min"),

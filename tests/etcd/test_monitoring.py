@@ -8,7 +8,7 @@ from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import PUT, RANGE, WATCH
 from raftkv.etcd.metrics import API_VERSIONS_MAX, EtcdMetrics
-from raftkv.service.capacity import Reading
+from raftkv.service.readings import Reading
 from tests.contract.conftest import start_node
 from tests.etcd.peers import Caller
 
@@ -35,7 +35,7 @@ async def test_probes_accept_the_parameters_and_paths_of_etcd(node):
 
 async def test_health_fails_on_an_alarm_unless_it_is_excluded(node):
     capacity = node.api.service.capacity
-    capacity.disk_free_bytes_min = 100
+    capacity.disks.free_bytes_min = 100
     capacity.read(Reading(disk_free=0))
     assert (await node.http("GET", "/health")).json == {"health": "false", "reason": "ALARM NOSPACE"}
     assert await statuses(node, "/health?exclude=CORRUPT", "/health?exclude=NOSPACE") == [503, 200]

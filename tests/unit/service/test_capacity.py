@@ -29,7 +29,8 @@ from raftkv.kv.operations.operation import Sizes
 from raftkv.raft.disk_stages import RECLAIMING_S_MAX, Stage, Usage
 from raftkv.raft.status import Room
 from raftkv.service import resources
-from raftkv.service.capacity import Capacity, Reading
+from raftkv.service.capacity import Capacity
+from raftkv.service.readings import Reading
 from tests.unit.kv.test_machine_model import Commands
 
 MIB = 1 << 20

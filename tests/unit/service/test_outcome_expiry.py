@@ -7,10 +7,11 @@ from raftkv.errors import Overloaded
 from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.operations import Put
 from raftkv.raft.status import Room
-from raftkv.service.capacity import Capacity, Reading
+from raftkv.service.capacity import Capacity
 from raftkv.service.idempotency import keyed
 from raftkv.service.kv_service import KVService
 from raftkv.service.outcome_expiry import OutcomeExpiry
+from raftkv.service.readings import Reading
 from raftkv.system.clock import deadline_in
 from tests.contract.local import LocalConsensus
 from tests.waiting import HANG_S, until
