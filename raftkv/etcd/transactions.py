@@ -34,9 +34,9 @@ from raftkv.kv.operations.compare import CompareOperator, RangeTarget
 from raftkv.kv.operations.get import GotRange
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import Item
+from raftkv.service.admission import response_too_large
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.scans import KEYS_PER_STEP
-from raftkv.service.writes import response_too_large
 from raftkv.wire.responses import Response
 
 # etcd limits only each path through nested transactions, so a few levels could hold a million operations.
@@ -141,7 +141,7 @@ async def _read_past(request: Request, reads: Sequence[RangeRequest]) -> Past:
     """Reads the ranges that name a revision, as etcd's `concurrency.STM` sends them. The past doesn't change,
     so they need not be read together with the writes."""
     past: Past = {}
-    size_bytes, bytes_max = 0, request.service.writes.etcd_response_bytes_max
+    size_bytes, bytes_max = 0, request.service.admission.etcd_response_bytes_max
     for read in reads:
         selection, count = await select(request, read)
         size_bytes += sum(selection.sizes(keys_only=read.keys_only))

@@ -29,6 +29,7 @@ from raftkv.model import Applied, Result
 from raftkv.raft.membership import Change
 from raftkv.raft.quorum import Quorum, quorum_of
 from raftkv.raft.status import Leadership
+from raftkv.service.admission import Admission
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
 from raftkv.service.exports import Exports
@@ -57,7 +58,7 @@ class Changed:
 
 
 class KVService:
-    """`name` is the node's name. `response_bytes_max` limits the response to one write or transaction."""
+    """What one node offers to its clients, whichever protocol they speak."""
 
     def __init__(
         self,
@@ -79,7 +80,8 @@ class KVService:
         progress_s: float = math.inf,
         has_peer_tls: bool = False,
     ) -> None:
-        """With `requires_token`, the node is not ready until the cluster has a token."""
+        """`name` is the node's name. `response_bytes_max` limits the response to one write or transaction.
+        With `requires_token`, the node is not ready until the cluster has a token."""
         self.name = name
         self.consensus = consensus
         self.values = values  # None if the node has no store
@@ -91,19 +93,20 @@ class KVService:
         self._requires_token = requires_token
         self._extends_history = False  # whether a `MakeHistoryLast` is in flight
         self.capacity = capacity or Capacity()
-        self.writes = Writes(
+        keys = IdempotencyKeys(
+            consensus, outcome_bytes_max=idempotency_bytes_max, outcomes_max=idempotency_records_max
+        )
+        self.admission = Admission(
             consensus,
-            IdempotencyKeys(
-                consensus, outcome_bytes_max=idempotency_bytes_max, outcomes_max=idempotency_records_max
-            ),
+            keys,
             self.capacity,
-            name=name,
             in_flight_max=writes_in_flight_max,
             bytes_in_flight_max=write_bytes_in_flight_max,
             response_bytes_max=response_bytes_max,
-            resolver=self.resolver,
-            stall_bytes=marks.stall,
             expects_room=lambda: self.stored_values.makes_room(),
+        )
+        self.writes = Writes(
+            consensus, keys, self.admission, name=name, resolver=self.resolver, stall_bytes=marks.stall
         )
         self.stored_values: StoredValues = StoredValues(
             consensus, self.writes, self.capacity, values, name=name, marks=marks
@@ -121,7 +124,7 @@ class KVService:
             progress_s=progress_s,
         )
         consensus.on_applied(self.watches.applied)
-        # Nearly every request calls these.
+        # Nearly every request calls these, so they are bound here instead of being wrapped.
         self.check_leads = self.writes.check_leads
         self.write_soon = self.writes.write_soon
         self.read_barrier = self.reads.read_barrier
@@ -167,7 +170,7 @@ class KVService:
     async def read(self, command: Command, deadline: Deadline) -> Result:
         """Runs a command that only reads on this node's state, without the log. Pass a read barrier first."""
         machine = self.machine
-        self.writes.check_response_size(command, command.response_bytes(Incoming(machine)))
+        self.admission.check_response_size(command, command.response_bytes(Incoming(machine)))
         if machine.level < WITH_UNLIMITED_KEYS or command.range_keys(machine) <= RANGE_KEYS_MAX:
             command = await self._with_cold_values(command, deadline)
             result = command.apply(self.machine, self.machine.revision)  # A snapshot may have replaced it.

@@ -1,8 +1,8 @@
 """Admits or rejects each write immediately, proposes or forwards it, and tracks it to its outcome.
 
-The number and size of writes in flight are limited. Nothing awaits between `write_soon` and the handoff to
-consensus, so a caller's writes are proposed in call order. The leader admits forwarded writes by the same
-rules as those of its own clients.
+`admission.py` decides how many writes there is capacity for, by the same rules for forwarded writes as for
+those of the leader's own clients. Nothing awaits between `write_soon` and the handoff to consensus, so a
+caller's writes are proposed in call order.
 
 Every write enters through `Writes.write_soon`, and takes one of three paths:
 
@@ -25,22 +25,17 @@ from functools import partial
 from itertools import accumulate, takewhile
 
 from raftkv.errors import (
-    BadRequest,
     Draining,
     InternalErrorOnWrite,
     NoLeader,
     NotLeader,
-    Overloaded,
     RaftkvError,
 )
-from raftkv.kv.operations import Command, Forwarded, Idempotency, Put, RangeTransaction, RenewLeases
-from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
-from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
-from raftkv.levels import WITH_UNLIMITED_KEYS
+from raftkv.kv.operations import Command, Forwarded, Idempotency, Put, RenewLeases
 from raftkv.model import Applied
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership
-from raftkv.service.capacity import Capacity
+from raftkv.service.admission import Admission
 from raftkv.service.cold_writes import Attempt, ColdWrites, Throttle, may_need_values
 from raftkv.service.consensus import Consensus
 from raftkv.service.idempotency import IdempotencyKeys, keys_of
@@ -61,40 +56,37 @@ Origin = tuple[int, int]  # of forwarded commands: their session, and the number
 
 
 class Writes:
-    """The writes of one node. `in_flight_max` and `bytes_in_flight_max` bound those in flight, and
-    `response_bytes_max` bounds the response to one of them."""
+    """Takes each write of a node to its outcome. `name` is the node's name. `resolver` and `stall_bytes`
+    matter only while values are in the store: see `cold_writes.py`."""
 
     def __init__(
         self,
         consensus: Consensus,
         keys: IdempotencyKeys,
-        capacity: Capacity,
+        admission: Admission,
         *,
         name: str,
-        in_flight_max: int,
-        bytes_in_flight_max: int,
-        response_bytes_max: int,
         resolver: Resolver,
         stall_bytes: int,
-        expects_room: Callable[[], bool],
     ) -> None:
-        # Each is the sum over all `_Pending` that have begun and are not released.
-        self.in_flight = 0  # commands
-        self.bytes_in_flight = 0
-        self.response_bytes_in_flight = 0  # of the items that their responses will hold
         self.draining = False  # Once set, this node proposes nothing new. It still forwards.
         self.keys = keys
+        self.admission = admission
         self._consensus = consensus
-        self._capacity = capacity
         self._name = name
-        self._in_flight_max = in_flight_max
-        self._bytes_in_flight_max = bytes_in_flight_max
-        self._response_bytes_max = response_bytes_max
-        self.etcd_response_bytes_max = max(response_bytes_max, min(bytes_in_flight_max, RESPONSE_BYTES_MAX))
-        self.cold = ColdWrites(lambda: consensus.machine, keys, resolver, bytes_max=bytes_in_flight_max)
-        self._expects_room = expects_room  # whether values are leaving memory
+        self.cold = ColdWrites(
+            lambda: consensus.machine, keys, resolver, bytes_max=admission.bytes_in_flight_max
+        )
         self.throttle = Throttle(lambda: consensus.machine, stall_bytes)
         consensus.on_applied(self.throttle.applied)
+
+    @property
+    def in_flight(self) -> int:
+        return self.admission.in_flight
+
+    @property
+    def bytes_in_flight(self) -> int:
+        return self.admission.bytes_in_flight
 
     def check_leads(self, *, keyed: bool = False) -> None:
         """Checks a write before its body is read. Raises NotLeader with the leader's URL, NoLeader or
@@ -119,10 +111,13 @@ class Writes:
     ) -> int:
         """Proposes as many leading commands as fit in one batch, and returns their number.
 
-        If the first command's idempotency key is known, it completes alone, before this returns. `size_bytes`
-        is the total of all commands. `owner` is the id of the caller's token, if any. With `forward`, a
-        follower sends the first command to the leader if it can, instead of raising NotLeader. A
-        command that is `pipelined` must not be overtaken, so it is not proposed again if it is `Cold`.
+        If the first command's idempotency key is known, it completes alone, before this returns.
+
+        - `size_bytes` is the total of all commands.
+        - `owner` is the id of the caller's token, if any.
+        - With `forward`, a follower sends the first command to the leader instead of raising NotLeader.
+        - `origin` is set on the leader, for commands that a follower has forwarded.
+        - A `pipelined` command must not be overtaken, so it is not proposed again if it needs cold values.
 
         `done` is called once and must not raise. It gets the results in order, or one error for all of them:
         CommitTimeout, LeaderChanged, InFlight (unknown), NotLeader, NoLeader, Overloaded (not applied). On a
@@ -130,7 +125,8 @@ class Writes:
 
         Raises if the first command is rejected immediately: NotLeader, NoLeader, NotReady, Overloaded,
         Draining, NoRoom, BadRequest (not applied), or InFlight (unknown)."""
-        if origin is None and self._consensus.machine.objects.mode != "off":  # see `cold_writes.py`
+        # Cold values are handled by the node that has the client, so not again after forwarding.
+        if origin is None and self._consensus.machine.objects.mode != "off":
             if not pipelined and any(map(may_need_values, commands)):
                 commands, done = self._isolate_cold(commands, done, deadline, owner, forward)
                 size_bytes = sum(command.size_bytes for command in commands)
@@ -240,8 +236,8 @@ class Writes:
         if outcome is not None:
             done((outcome,))
             return
-        if type(command) is not RenewLeases:  # as in `_admit`
-            self._free_slots(size_bytes)  # raises Overloaded
+        if type(command) is not RenewLeases:  # as in `Admission.count_admitted`
+            self.admission.free_slots(size_bytes)  # raises Overloaded
         pending = _Pending(self, (), 1, size_bytes, 0, done)
         pending.begin()
         try:
@@ -263,11 +259,13 @@ class Writes:
         """Proposes as many leading commands as there is capacity for. They count as in flight until they
         complete. `keys` are their idempotency keys. Raises if the first one is rejected."""
         try:
-            count = self._admit(commands, size_bytes, owner, keys)
+            if self.draining:
+                raise _draining()
+            count = self.admission.count_admitted(commands, size_bytes, owner, keys)
             first, response_bytes = commands[0], 0
             # The response to a plain put, the common case, holds no item.
             if count > 1 or type(first) is not Put or first.return_previous:
-                count, response_bytes = self._responses_that_fit(commands[:count])
+                count, response_bytes = self.admission.responses_that_fit(commands[:count])
             if count < len(commands):
                 commands = commands[:count]
                 keys = keys_of(commands)
@@ -283,7 +281,8 @@ class Writes:
             if keys and owner:
                 self.keys.charge(owner, keys, response_bytes)
         except RaftkvError as error:
-            # The rejection says "not applied". That must also be true of earlier attempts with this key.
+            # The rejection says "not applied". That must also be true of earlier attempts with this key. If
+            # that is uncertain, the rejection waits until it is known, or reports an unknown outcome.
             keys = keys_of(commands[:1])
             reported = self.keys.error_to_report(error, keys)
             if reported is error:
@@ -292,82 +291,6 @@ class Writes:
                 raise reported from error
             return 1
         return count
-
-    def check_response_size(self, command: Command, size_bytes: int) -> None:
-        """Raises BadRequest if the command's result may not be that large. etcd has no such limit, so from
-        level 5 on its transactions are bounded only by the memory for writes in flight."""
-        is_from_etcd = (
-            type(command) is RangeTransaction and self._consensus.machine.level >= WITH_UNLIMITED_KEYS
-        )
-        limit = self.etcd_response_bytes_max if is_from_etcd else self._response_bytes_max
-        if size_bytes > limit:
-            raise response_too_large(limit)
-
-    def _responses_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
-        """Returns how many leading commands have responses that fit together, and their size in bytes. The
-        size is computed before anything is built. Raises BadRequest or Overloaded."""
-        limit, total = self._response_bytes_max, 0
-        for number, command in enumerate(commands):
-            if type(command) is Put and not command.return_previous:  # the common case
-                continue
-            size = command.response_bytes(Incoming(self._consensus.machine))
-            if size > limit and number == 0:  # If it may be that large at all, it goes alone.
-                self.check_response_size(command, size)
-                total = size
-                commands = commands[:1]
-                break
-            if total + size > limit:
-                return number, total
-            total += size
-        exceeds_limit = total > 0 and self.response_bytes_in_flight + total > self._bytes_in_flight_max
-        if exceeds_limit and self.in_flight:  # A lone write passes, as in `_free_slots`.
-            raise Overloaded(
-                f"the responses to uncommitted writes take {self.response_bytes_in_flight} bytes "
-                f"already (--write-bytes-in-flight-max {self._bytes_in_flight_max}); try again shortly"
-            )
-        return len(commands), total
-
-    def _admit(
-        self, commands: Sequence[Command], size_bytes: int, owner: str, keys: Sequence[Idempotency]
-    ) -> int:
-        """Returns how many leading commands fit. Raises Draining, Overloaded or NoRoom if none does."""
-        if self.draining:
-            raise _draining()
-        if type(commands[0]) is RenewLeases:  # a lease that is renewed in time must survive an overload
-            return 1
-        free = self._free_slots(size_bytes)
-        admitted = commands if len(commands) <= free else commands[:free]
-        if keys and self.keys.has_no_room_for(owner):
-            admitted = list(takewhile(lambda command: command.idempotency is None, admitted))
-            if not admitted:
-                raise self.keys.refusal()
-        capacity = self._capacity
-        if not capacity.bounded:
-            return len(admitted)
-        machine = self._consensus.machine
-        count = capacity.fits(admitted, machine, self.bytes_in_flight, size_bytes)
-        if not count:
-            raise capacity.refusal(
-                admitted[0], machine, self.bytes_in_flight, values_leave=self._expects_room()
-            )
-        return count
-
-    def _free_slots(self, size_bytes: int) -> int:
-        """Returns how many more writes may be in flight. Raises Overloaded if none may.
-
-        A lone write always passes, or one above the limit on bytes would be told to retry for ever."""
-        free = self._in_flight_max - self.in_flight
-        if free <= 0:
-            raise Overloaded(
-                f"{self.in_flight} writes are already waiting to be committed (--writes-in-flight-max "
-                f"{self._in_flight_max}); try again shortly"
-            )
-        if self.bytes_in_flight + size_bytes > self._bytes_in_flight_max and self.in_flight:
-            raise Overloaded(
-                f"writes of {self.bytes_in_flight} bytes are already waiting to be committed "
-                f"(--write-bytes-in-flight-max {self._bytes_in_flight_max}); try again shortly"
-            )
-        return free
 
 
 def _leading_within(commands: Sequence[Command], bytes_max: int) -> tuple[Sequence[Command], int]:
@@ -382,6 +305,7 @@ def _draining() -> Draining:
 
 
 def _advanced(origin: Origin, count: int) -> Origin:
+    """Returns the origin of the commands that follow the first `count`."""
     session, first = origin
     return session, first + count
 
@@ -398,14 +322,6 @@ def not_leading(leadership: Leadership, name: str, explain: Callable[[], str]) -
         reason = explain() or "no leader is known to this node"
         return NoLeader(f"{reason}. The request was not applied; try again shortly")
     return NotLeader(f"{leader} is the leader; send writes to {url}", leader=leader, leader_url=url)
-
-
-def response_too_large(limit: int) -> BadRequest:
-    return BadRequest(
-        f"nothing was done: the response would have more than {limit:,} bytes of keys and values "
-        "(--list-bytes-max, or --write-bytes-in-flight-max for etcd's API), or, before all members are "
-        f"upgraded, its ranges have more than {RANGE_KEYS_MAX:,} keys; read less in one transaction"
-    )
 
 
 class _Group:
@@ -444,14 +360,15 @@ class _Pending:
         self.done = done
 
     def begin(self) -> None:
-        writes = self.writes
-        writes.in_flight += self.count
-        writes.bytes_in_flight += self.size_bytes
-        writes.response_bytes_in_flight += self.response_bytes
+        """Counts the writes and their keys as in flight. Exactly one `ended` or `release` must follow."""
+        admission = self.writes.admission
+        admission.in_flight += self.count
+        admission.bytes_in_flight += self.size_bytes
+        admission.response_bytes_in_flight += self.response_bytes
         if self.keys:
-            writes.keys.begin(self.keys)
+            self.writes.keys.begin(self.keys)
 
-    def ended(self, outcome: Sequence[Applied] | RaftkvError) -> None:
+    def ended(self, outcome: Outcome) -> None:
         """Reports the outcome, and then resumes the writes that have waited for the same keys."""
         self.release()
         if self.keys and isinstance(outcome, RaftkvError):
@@ -464,9 +381,9 @@ class _Pending:
 
     def release(self) -> None:
         """Undoes `begin`."""
-        writes = self.writes
-        writes.in_flight -= self.count
-        writes.bytes_in_flight -= self.size_bytes
-        writes.response_bytes_in_flight -= self.response_bytes
+        admission = self.writes.admission
+        admission.in_flight -= self.count
+        admission.bytes_in_flight -= self.size_bytes
+        admission.response_bytes_in_flight -= self.response_bytes
         if self.keys:
-            writes.keys.end(self.keys)
+            self.writes.keys.end(self.keys)

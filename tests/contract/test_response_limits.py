@@ -89,7 +89,7 @@ async def test_a_batch_reads_large_values_a_few_at_a_time(node: Node) -> None:
     request = asyncio.create_task(node.http("POST", "/v1/batch", "\n".join(lines).encode()))
     while not node.service.writes.in_flight:  # noqa: ASYNC110
         await asyncio.sleep(0)
-    assert node.service.writes.response_bytes_in_flight <= 64 * MIB
+    assert node.service.admission.response_bytes_in_flight <= 64 * MIB
     node.consensus.release()
     statuses = [line["status"] for line in (await request).lines]
     assert set(statuses) <= {200, 429}

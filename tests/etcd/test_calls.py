@@ -138,7 +138,7 @@ async def test_member_list_needs_a_leader_only_if_linearizable(node: Node) -> No
 
 async def test_a_transaction_reads_a_bounded_number_of_bytes_from_the_past(node: Node) -> None:
     """Each range alone is within the limit."""
-    node.service.writes.etcd_response_bytes_max = 50
+    node.service.admission.etcd_response_bytes_max = 50
     await node.http("PUT", "/v1/kv/a", b"123")
     caller = Caller(node.api.port)
     read = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", revision=2))
