@@ -18,7 +18,7 @@ error's `outcome` says whether the write may have been applied.
       bulk.py            batches and exports
       watching.py        watches; `mirror.py` keeps a local copy of a prefix
       coordination.py    leases, locks and elections
-      queues.py          job queues; `jobs.py` defines their keys, and `job_claims.py` claims a job
+      queues.py          job queues, with `jobs.py`, `job_claims.py` and `job_outcomes.py`
       administration.py  nodes, members, tokens and snapshots
       deprecated.py      methods of earlier releases
     synchronous.py     `SyncClient`, a wrapper around `Client`; `loop_thread.py` is its thread

@@ -1,7 +1,7 @@
 """A job queue with retries and dead letters, made of keys, leases and transactions.
 
-The cluster knows nothing about queues. `jobs.py` describes the keys, and `job_claims.py` how a worker claims
-a job. This module moves a job through its states:
+The cluster knows nothing about queues. `jobs.py` describes the keys, `job_claims.py` how a worker claims a
+job, and `job_outcomes.py` how its attempt ends. A job moves through these states:
 
     from      when                                       to
     ready     a worker claims it                         running
@@ -18,22 +18,18 @@ a dead letter: the next worker finds that it has no attempts left.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from random import Random
 from typing import Any, Final
 
 from raftkv.client.compat import Compat
 from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination
-from raftkv.client.encoding import Json, bytes_of, fields_of_key
+from raftkv.client.encoding import bytes_of, fields_of_key
 from raftkv.client.errors import (
-    NO_STATUS,
     ClientError,
     Compacted,
-    LockLost,
     NotFound,
     OutcomeUnknown,
     Problem,
@@ -43,8 +39,8 @@ from raftkv.client.errors import (
     transient,
 )
 from raftkv.client.job_claims import Claim, Claimer, list_folder
+from raftkv.client.job_outcomes import Outcomes, RetryPolicy
 from raftkv.client.jobs import (
-    BACKING_OFF,
     Job,
     JobKeys,
     JobState,
@@ -56,25 +52,17 @@ from raftkv.client.jobs import (
 )
 from raftkv.client.reads import Reads
 from raftkv.client.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN
-from raftkv.client.transactions import Compare, Delete, Operation, Put, Transactions
+from raftkv.client.transactions import Compare, Delete, Transactions
 from raftkv.client.watching import Watching
 from raftkv.client.writes import Writes
-
-log = logging.getLogger("raftkv.client")
 
 CLAIM_S: Final = 2 * ANSWER_SECONDS  # the silence that ends a `take` whose timeout has passed
 PROBES_PER_CLAIM: Final = 4  # Reads check for that silence this many times per CLAIM_S.
 ATTEMPTS_MAX: Final = 10
 BACKOFF_S: Final = 1.0
 BACKOFF_S_MAX: Final = 300.0
-ERROR_CHARACTERS_MAX: Final = 1000
 
-_TTL_S_MIN: Final = 0.1  # the shortest that a node accepts
-_TTL_S_MAX: Final = 365 * 86_400
-_DOUBLINGS_MAX: Final = 64  # of the backoff; with endless attempts, it would overflow a float
-_JITTER_MIN: Final = 0.8  # A delay is shortened at random, so that jobs that failed together drift apart.
 _DEFAULT: Final[Any] = ...  # stands for `default_attempts_max()`, since None means no limit
-_ABANDONED: Final = "the worker stopped before it had finished the job"
 
 
 def default_attempts_max() -> int | None:
@@ -132,18 +120,11 @@ class Queue:
     ) -> None:
         if attempts_max is _DEFAULT:
             attempts_max = default_attempts_max()
-        if attempts_max is not None and attempts_max < 1:
-            raise ValueError(f"attempts_max must be at least 1, or None, not {attempts_max}")
-        for parameter, seconds in (("backoff_s", backoff_s), ("backoff_s_max", backoff_s_max)):
-            if not 0 <= seconds <= _TTL_S_MAX:
-                raise ValueError(f"{parameter} must be between 0 and {_TTL_S_MAX}, not {seconds}")
+        policy = RetryPolicy(attempts_max, backoff_s, backoff_s_max)
         self._client = client
         self._name = name
         self._ttl_s = ttl_s
-        self._attempts_max = attempts_max
-        self._backoff_s = backoff_s
-        self._backoff_s_max = backoff_s_max
-        self._random = Random()
+        self._outcomes = Outcomes(name, policy, transactions=client)
         self._claimer = Claimer(name, reads=client, transactions=client)
 
     @property
@@ -177,7 +158,7 @@ class Queue:
         cancelled or interrupted, the attempt counts, but another worker may take the job at once. Raises
         LockLost at the end if the claim expired during the block.
         """
-        if timeout_s is not None and not timeout_s >= 0:  # also rejects NaN
+        if timeout_s is not None and (timeout_s < 0 or math.isnan(timeout_s)):
             raise ValueError(f"timeout_s must be at least 0, or None, not {timeout_s}")
         until = math.inf if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         while True:
@@ -186,21 +167,16 @@ class Queue:
             keepalive_task = asyncio.create_task(self._keep_alive(lease))
             is_late = False  # If the cluster is not responding, the release must not wait for it again.
             try:
-                try:
-                    async with self._silence_timeout(until):
-                        claim = await self._wait_for_job(lease, until)
-                except NotFound:  # this process was paused for so long that its lease expired
-                    continue
-                except (OutcomeUnknown, Unavailable):
-                    is_late = True
-                    raise
-                try:
+                async with self._silence_timeout(until):
+                    claim = await self._wait_for_job(lease, until)
+            except NotFound:  # this process was paused for so long that its lease expired
+                continue
+            except (OutcomeUnknown, Unavailable):
+                is_late = True
+                raise
+            else:
+                async with self._outcomes.attempt(claim):
                     yield claim.job
-                except Exception as error:
-                    with suppress(ClientError):  # then the claim ends with the lease
-                        await self._fail(claim, f"{type(error).__name__}: {error}")
-                    raise
-                await self._finish(claim)
                 return
             finally:
                 keepalive_task.cancel()
@@ -223,7 +199,8 @@ class Queue:
     async def retry(self, id: int) -> None:
         """Moves a dead letter back into the queue, with all of its attempts ahead. Raises NotFound."""
         keys = self._keys(id)
-        if (dead := await self._client.get(keys.dead, None)) is not None:
+        dead = await self._client.get(keys.dead, None)
+        if dead is not None:
             unchanged = Compare(keys.dead, "mod_revision", "==", dead.revision)
             forget = map(Delete, (keys.dead, keys.attempts, keys.error))
             if (await self._client.txn([unchanged], [put_job(keys.job, dead.value), *forget])).succeeded:
@@ -290,11 +267,9 @@ class Queue:
             claim = await self._claimer.claim_oldest(free, rivals, lease)
             if claim is None:
                 continue
-            earlier_attempts = claim.job.attempt - 1
-            if not self._is_last(earlier_attempts):
+            if self._outcomes.may_run(claim):
                 return claim
-            reason = _ABANDONED if claim.previous_error is None else claim.previous_error
-            await self._make_dead_letter(claim, earlier_attempts, reason)
+            await self._outcomes.give_up(claim)
 
     async def _wait_for_change(self, revision: int | None, until: float) -> None:
         """Waits a while for a change after the revision, if one is known. Raises QueueEmpty after `until`."""
@@ -307,45 +282,6 @@ class Queue:
                     f"{self._name}/", after=revision, timeout_s=min(WAIT_S, remaining_s)
                 )
 
-    async def _finish(self, claim: Claim) -> None:
-        """Deletes a job that is done. Raises LockLost."""
-        keys = claim.keys
-        if not await self._end_attempt(claim, [Delete(keys.job), Delete(keys.claim), Delete(keys.attempts)]):
-            detail = f"the job {keys.job} was given to another worker, or deleted"
-            raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "not_applied", retryable=False))
-
-    async def _fail(self, claim: Claim, error: str) -> None:
-        """Delays a job whose attempt has failed, or makes it a dead letter."""
-        keys, attempt = claim.keys, claim.job.attempt
-        reason = error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace")
-        if self._is_last(attempt):
-            await self._make_dead_letter(claim, attempt, reason)
-            return
-        delay_s = min(self._backoff_s * 2 ** min(attempt - 1, _DOUBLINGS_MAX), self._backoff_s_max)
-        ttl_s = max(_TTL_S_MIN, delay_s * self._random.uniform(_JITTER_MIN, 1.0))
-        release = Put(keys.claim, BACKING_OFF, ttl_s=ttl_s) if delay_s else Delete(keys.claim)
-        await self._end_attempt(claim, [Put(keys.error, reason), release])
-
-    async def _make_dead_letter(self, claim: Claim, attempts: int, reason: bytes | str) -> None:
-        keys = claim.keys
-        operations: list[Operation | Json] = [
-            put_job(keys.dead, claim.job.value),
-            Put(keys.attempts, str(attempts)),
-            Put(keys.error, reason),
-            Delete(keys.job),
-            Delete(keys.claim),
-        ]
-        if await self._end_attempt(claim, operations):
-            # The reason is not logged, because it may quote the job.
-            log.warning("dead_letter queue=%r id=%d attempts=%d", self._name, claim.job.id, attempts)
-
-    async def _end_attempt(self, claim: Claim, operations: list[Operation | Json]) -> bool:
-        """Runs the operations and removes the fence. Returns False, and changes nothing, if the job is no
-        longer this worker's."""
-        is_ours = Compare(claim.keys.claim, "lease", "==", claim.lease)
-        remove_fence = Delete(claim.keys.fence_prefix + claim.lease)
-        return (await self._client.txn([is_ours], [*operations, remove_fence])).succeeded
-
     async def _keep_alive(self, lease: str) -> None:
         """Renews the lease until cancelled. The interval counts from when the last renewal was sent, because
         a slow response has used up part of the TTL."""
@@ -356,9 +292,6 @@ class Queue:
             sent_at = clock()
             with suppress(ClientError):
                 await self._client.keep_lease(lease)
-
-    def _is_last(self, attempt: int) -> bool:
-        return self._attempts_max is not None and attempt >= self._attempts_max
 
     def _keys(self, id: int) -> JobKeys:
         return JobKeys(self._name, number_of(id))
