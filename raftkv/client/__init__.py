@@ -21,7 +21,7 @@ error's `outcome` says whether the write may have been applied.
       queues.py          job queues, with `jobs.py`, `job_claims.py` and `job_outcomes.py`
       administration.py  nodes, members, tokens and snapshots
       deprecated.py      methods of earlier releases
-    synchronous.py     `SyncClient`, a wrapper around `Client`; `loop_thread.py` is its thread
+    synchronous.py     `SyncClient`, with `wrappers.py`, `value_file.py` and its thread, `loop_thread.py`
 
 The request path (start with `requests.py` to follow a `put`):
 
@@ -70,8 +70,9 @@ if TYPE_CHECKING:
     from raftkv.client.jobs import Job, JobStatus
     from raftkv.client.mirror import Mirror, Snapshot
     from raftkv.client.queues import Queue
-    from raftkv.client.synchronous import SyncClient, ValueFile
+    from raftkv.client.synchronous import SyncClient
     from raftkv.client.transactions import Append, Compare, Delete, Get, Increment, Put
+    from raftkv.client.value_file import ValueFile
     from raftkv.client.watching import Change
 
 __all__ = [
@@ -128,7 +129,8 @@ _LAZY_IMPORTS = {
     **dict.fromkeys(("Mirror", "Snapshot"), "mirror"),
     **dict.fromkeys(("Job", "JobStatus"), "jobs"),
     "Queue": "queues",
-    **dict.fromkeys(("SyncClient", "ValueFile"), "synchronous"),
+    "SyncClient": "synchronous",
+    "ValueFile": "value_file",
     "ValueReader": "downloads",
     **dict.fromkeys(("Append", "Compare", "Delete", "Get", "Increment", "Put"), "transactions"),
     "Change": "watching",

@@ -1,0 +1,251 @@
+"""Turns asynchronous methods into blocking ones, as in `get = reading(Client.get)`.
+
+A wrapper becomes a method of a `Synchronous`, and runs the original on that object's thread. It keeps the
+signature for type checkers, and the docstring for `help()`, without its `await`s. It also says how long its
+caller may have to wait, so that `loop_thread.py` can tell a long call from a blocked loop:
+
+    the method returns    ends within the client's timeout    may take any time
+    a coroutine           reading, writing                    calling_back
+    an iterator           listing (for each batch)            watching
+    a context manager     opening                             entering
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import re
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
+from functools import wraps
+from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
+
+from raftkv.client.downloads import ValueReader
+from raftkv.client.loop_thread import Limit, LoopThread
+from raftkv.client.value_file import ValueFile
+
+BATCH_WINDOW_S: Final = 0.005  # the batching window for listings and exports; bounds latency and memory
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Synchronous:
+    """Wraps an asynchronous object and the thread that it runs on.
+
+    Its subclasses are public, so the methods that serve only the wrappers below have private names.
+    """
+
+    def __init__(self, asynchronous: Any, thread: LoopThread) -> None:
+        self._asynchronous = asynchronous
+        self._thread = thread
+
+    def run(self, call: Coroutine[Any, Any, T]) -> T:
+        return self._thread.run(call)
+
+    def _run_in_time(
+        self, call: Coroutine[Any, Any, T], timeout_s: float | None = None, *, writes: bool = False
+    ) -> T:
+        """Runs a call that has a timeout, by default the client's."""
+        return self._thread.run_within(
+            call, Limit(self._thread.timeout_s if timeout_s is None else timeout_s, writes)
+        )
+
+    def _iterate(
+        self, items: AsyncIterator[T], batch_window_s: float, limit: Limit | None = None
+    ) -> Iterator[T]:
+        """Fetches items on demand, batching those that arrive within `batch_window_s`. On a busy machine each
+        handoff between threads takes a millisecond or more."""
+
+        async def fetch(ready: list[T]) -> bool:
+            """Adds one batch to `ready`. Returns False once there are no more items."""
+            clock = asyncio.get_running_loop().time
+            until = clock() + batch_window_s
+            async for item in items:
+                ready.append(item)
+                if clock() >= until:
+                    return True
+            return False
+
+        more = True
+        while more:
+            ready: list[T] = []
+            try:
+                call = fetch(ready)
+                more = self.run(call) if limit is None else self._thread.run_within(call, limit)
+            except Exception:  # the items before an error are still valid
+                yield from ready
+                raise
+            yield from ready
+
+    @contextmanager
+    def _enter(self, block: AbstractAsyncContextManager[T], wait_s: float | None) -> Iterator[T]:
+        """Adapts an asynchronous context manager to a `with` block. Entering it takes up to `wait_s`, and
+        None means any time."""
+        wrapper = _Block(block)
+        try:
+            if wait_s is None:
+                yield self.run(wrapper.enter())
+            else:
+                yield self._run_in_time(wrapper.enter(), wait_s)
+            self._thread.finish(wrapper.leave(None))
+        except BaseException as error:
+            self._thread.finish(wrapper.leave(error), quietly=True)
+            raise
+
+
+class _Block(Generic[T]):
+    """Drives an asynchronous context manager from another thread. A signal such as Ctrl-C can interrupt that
+    thread at any moment, so it may not know whether the loop has entered the block. `leave` is always safe.
+    """
+
+    def __init__(self, block: AbstractAsyncContextManager[T]) -> None:
+        self._block = block
+        self._mutex = asyncio.Lock()  # makes `leave` wait until `enter` has succeeded or failed
+        self.entering: asyncio.Task[Any] | None = None
+        self._entered = False
+
+    async def enter(self) -> T:
+        self.entering = asyncio.current_task()
+        async with self._mutex:
+            inside = await self._block.__aenter__()
+            self._entered = True
+            return inside
+
+    async def leave(self, error: BaseException | None) -> None:
+        """Cancels an `enter` that is still waiting, or exits the block. A second call does nothing."""
+        if self.entering is not None and not self.entering.cancelling():
+            self.entering.cancel()
+        async with self._mutex:
+            if self._entered:
+                self._entered = False
+                await self._block.__aexit__(
+                    type(error) if error else None, error, getattr(error, "__traceback__", None)
+                )
+
+
+def _blocking(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, writes: bool
+) -> Callable[Concatenate[Synchronous, P], T]:
+    """Wraps a coroutine that has a timeout. With `writes`, an overdue call has an unknown outcome."""
+
+    def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return self._run_in_time(
+            method(self._asynchronous, *args, **kwargs), _timeout_of(kwargs), writes=writes
+        )
+
+    return _copy_metadata(method, call)
+
+
+def reading(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Synchronous, P], T]:
+    """Wraps a coroutine that has a timeout and changes nothing."""
+    return _blocking(method, writes=False)
+
+
+def writing(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Synchronous, P], T]:
+    """Wraps a coroutine that has a timeout and may change something."""
+    return _blocking(method, writes=True)
+
+
+def calling_back(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Synchronous, P], T]:
+    """Wraps a method that runs its caller's code on the loop, which may take any time."""
+
+    def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        self._thread.check_running()
+        return self.run(method(self._asynchronous, *args, **kwargs))
+
+    return _copy_metadata(method, call)
+
+
+def listing(
+    method: Callable[Concatenate[Any, P], AsyncIterator[T]],
+) -> Callable[Concatenate[Synchronous, P], Iterator[T]]:
+    """Wraps an iterator over items that exist already. They come in batches, each within the timeout."""
+
+    def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        limit = Limit(_timeout_of(kwargs) or self._thread.timeout_s, writes=False)
+        return self._iterate(method(self._asynchronous, *args, **kwargs), BATCH_WINDOW_S, limit)
+
+    return _copy_metadata(method, call)
+
+
+def watching(
+    method: Callable[Concatenate[Any, P], AsyncIterator[T]],
+) -> Callable[Concatenate[Synchronous, P], Iterator[T]]:
+    """Wraps an iterator over future events. Each is delivered at once, and may take any time to come unless
+    the call has a timeout of its own."""
+
+    def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        timeout_s = _timeout_of(kwargs)
+        limit = Limit(timeout_s, writes=False) if timeout_s else None
+        return self._iterate(method(self._asynchronous, *args, **kwargs), batch_window_s=0.0, limit=limit)
+
+    return _copy_metadata(method, call)
+
+
+def entering(
+    method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[T]],
+) -> Callable[Concatenate[Synchronous, P], AbstractContextManager[T]]:
+    """Wraps a context manager, such as a lock, that may wait for ever unless the call sets a limit."""
+
+    def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> AbstractContextManager[T]:
+        return self._enter(method(self._asynchronous, *args, **kwargs), _timeout_of(kwargs))
+
+    return _copy_metadata(method, call)
+
+
+def opening(
+    method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[ValueReader]],
+) -> Callable[Concatenate[Synchronous, P], AbstractContextManager[ValueFile]]:
+    """Wraps `Client.open`, so that its block gets an ordinary file."""
+
+    @contextmanager
+    def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[ValueFile]:
+        block = method(self._asynchronous, *args, **kwargs)
+        timeout_s = _timeout_of(kwargs) or self._thread.timeout_s
+        with self._enter(block, timeout_s) as reader, ValueFile(reader, self._thread) as file:
+            yield file
+
+    return _copy_metadata(method, call)
+
+
+def converting(
+    method: Callable[Concatenate[Any, P], Any], kind: Callable[[Any, LoopThread], T]
+) -> Callable[Concatenate[Synchronous, P], T]:
+    """Wraps a method that does no I/O but returns an asynchronous object, which `kind` makes blocking."""
+
+    def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return kind(method(self._asynchronous, *args, **kwargs), self._thread)
+
+    return _copy_metadata(method, call)
+
+
+def _timeout_of(kwargs: dict[str, Any]) -> float | None:
+    """Returns a call's own time limit, if it has one. The call itself rejects an invalid one."""
+    seconds = kwargs.get("timeout_s", kwargs.get("wait_s"))
+    return seconds if isinstance(seconds, int | float) and seconds >= 0 else None
+
+
+def _copy_metadata(method: Callable[..., Any], call: Callable[P, T]) -> Callable[P, T]:
+    """Copies the method's name, signature and docstring, removing `async` and `await` from the examples."""
+    call = wraps(method)(call)
+    signature = inspect.signature(method)
+    returned = str(signature.return_annotation).removeprefix("Async")
+    # `inspect` reads this attribute, which functions do not declare.
+    call.__signature__ = signature.replace(return_annotation=returned)  # type: ignore[attr-defined]
+    text = re.sub(r"(?<!\w)\(await (.*?\))\)", r"\1", method.__doc__ or "")  # (await f()).x becomes f().x
+    call.__doc__ = text.replace("await ", "").replace("async ", "")
+    return call
+
+
+def with_signature_of(
+    method: Callable[Concatenate[Any, P], None],
+) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
+    """Like `wraps`, but type checkers also see the parameters of `method`."""
+    return wraps(method)
