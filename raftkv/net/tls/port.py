@@ -114,7 +114,7 @@ class SecurePort:
         self._loop = asyncio.get_running_loop()
         self._handshakes = _Handshakes()
         self._ready: dict[asyncio.Future[None], None] = {}  # handshakes that are waiting to begin
-        self._next_scheduled = False  # `_next` will run
+        self._grant_is_scheduled = False  # `_grant_turns` will run
         self._throttled_log = ThrottledLog(log)
         self._resume: asyncio.TimerHandle | None = None  # accepts again after running out of files
         self._loop.add_reader(listening, self._accept)
@@ -165,7 +165,8 @@ class SecurePort:
     def _begin(self, connection: socket.socket, address: str) -> None:
         """Starts the handshake of a new connection. At a limit, another handshake must make room for it."""
         connection.setblocking(False)
-        if self._is_full() or self.handshakes >= self._handshakes_max:
+        self._forget_closed()
+        if len(self._open) >= self._connections_max or self.handshakes >= self._handshakes_max:
             oldest = self._handshakes.next_to_evict()
             if oldest is None:
                 self._refused(address, "too many connections are open")
@@ -181,8 +182,8 @@ class SecurePort:
         self._handshakes.add(task, address)
         task.add_done_callback(partial(self._ended, connection))
 
-    def _is_full(self) -> bool:
-        """Whether `connections_max` sockets are open.
+    def _forget_closed(self) -> None:
+        """Stops counting closed sockets against `connections_max`.
 
         The port is not told when a connection closes. So at the limit it sweeps `_open` for closed sockets.
         The longer a sweep takes, the more rarely it runs, and closed sockets count until the next one.
@@ -192,7 +193,6 @@ class SecurePort:
         if len(self._open) >= self._connections_max and waited:
             self._swept_at = now
             self._open -= {sock for sock in self._open if sock.fileno() < 0}
-        return len(self._open) >= self._connections_max
 
     def _ended(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
         self._handshakes.discard(task)
@@ -205,7 +205,7 @@ class SecurePort:
             if _has_hung_up(connection):
                 connection.close()
                 return
-            await self._turn()
+            await self._wait_for_turn()
             await self._loop.connect_accepted_socket(
                 self._protocol_factory,
                 connection,
@@ -230,26 +230,26 @@ class SecurePort:
             self._loop.remove_reader(connection)
         return max(until - self._loop.time(), SHORTEST_S)
 
-    async def _turn(self) -> None:
+    async def _wait_for_turn(self) -> None:
         """Returns when a handshake may begin."""
         turn: asyncio.Future[None] = self._loop.create_future()
         self._ready[turn] = None
-        if not self._next_scheduled:
-            self._next_scheduled = True
-            self._loop.call_soon(self._next)
+        if not self._grant_is_scheduled:
+            self._grant_is_scheduled = True
+            self._loop.call_soon(self._grant_turns)
         try:
             await turn
         finally:
             self._ready.pop(turn, None)  # a connection that was closed meanwhile gives up its turn
 
-    def _next(self) -> None:
+    def _grant_turns(self) -> None:
         """Lets the next few handshakes begin, and runs again in the next iteration if more are waiting."""
         for turn in list(islice(self._ready, HANDSHAKES_PER_ITERATION)):
             del self._ready[turn]
             wake(turn)
-        self._next_scheduled = bool(self._ready)
-        if self._next_scheduled:
-            self._loop.call_soon(self._next)
+        self._grant_is_scheduled = bool(self._ready)
+        if self._grant_is_scheduled:
+            self._loop.call_soon(self._grant_turns)
 
     def _refused(self, address: str, reason: str) -> None:
         self._credentials.refused += 1

@@ -132,7 +132,7 @@ def test_a_flood_from_one_address_does_not_evict_other_clients(loop: str, certif
         slow = socket.create_connection(port.address, source_address=("127.0.0.2", 0))
         await until(lambda: port.handshakes == 1)
         flood = []
-        with patch.object(port, "_next"):
+        with patch.object(port, "_grant_turns"):
             for count in range(1, 2 * CONNECTIONS_MAX):
                 flood.append(socket.create_connection(port.address))
                 flood[-1].sendall(b"\x16")
@@ -146,7 +146,7 @@ def test_a_flood_from_one_address_does_not_evict_other_clients(loop: str, certif
             assert not any(connection.done() for connection in port._ready)
             another = socket.create_connection(port.address, source_address=("127.0.0.2", 0))
             await until(lambda: port._credentials.refused == CONNECTIONS_MAX + 1)
-        port._next()
+        port._grant_turns()
         reader, writer = await asyncio.open_connection(sock=slow, ssl=tls, server_hostname="127.0.0.1")
         writer.write(b"x")
         assert await reader.read(1) == b"x"
