@@ -85,6 +85,10 @@ class Capacity:
         return disk_stages.successor_room_bytes_min(self.disks.own_disk())
 
     @property
+    def memory_is_low(self) -> bool:
+        return self._memory.is_low
+
+    @property
     def memory_is_tight(self) -> bool:
         """Whether writes could soon use up the memory, so that it should be read more often."""
         available = self.reading.memory_available

@@ -49,7 +49,12 @@ def keys_of(commands: Sequence[Command]) -> Sequence[Idempotency]:
 
 
 class IdempotencyKeys:
-    """New keys are rejected once the stored outcomes exceed `outcome_bytes_max` or `outcomes_max`."""
+    """What a leader knows about idempotency keys, beyond the outcomes that the state machine stores.
+
+    A key is *in flight* from `begin` to `end`. If its write ends with an unknown outcome, the key is *in
+    doubt* until the log decides. New keys are rejected once the stored outcomes exceed `outcome_bytes_max`
+    or `outcomes_max`.
+    """
 
     def __init__(self, consensus: Consensus, *, outcome_bytes_max: int, outcomes_max: int) -> None:
         self._consensus = consensus

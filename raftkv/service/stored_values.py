@@ -39,7 +39,11 @@ COLLECT_S: Final = 10.0
 
 
 class StoredValues:
-    """`store` is None on a node without one."""
+    """One node's part in keeping values in the store. `store` is None on a node without one.
+
+    `marks` are the sizes of the data in memory at which values begin to move, and at which writes wait for
+    them. `holds` keeps the garbage collector from deleting objects that this node's readers still need.
+    """
 
     def __init__(
         self,
@@ -64,8 +68,7 @@ class StoredValues:
     def propose(self, command: Command, deadline: Deadline | None = None) -> asyncio.Future[Result]:
         """Proposes or forwards a command on this node's own authority. The result may be ignored."""
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        # Retrieving the error keeps asyncio from logging it if nobody awaits the future.
-        future.add_done_callback(lambda _: future.cancelled() or future.exception())
+        future.add_done_callback(_retrieve_error)
 
         def ended(outcome: Sequence[Applied] | RaftkvError) -> None:
             callback_for(future)(outcome if isinstance(outcome, RaftkvError) else outcome[0].result)
@@ -133,7 +136,7 @@ class StoredValues:
             lambda: consensus.machine,
             self.propose,
             marks=self._marks,
-            memory_is_low=lambda: "memory" in self._capacity.refusing(0),
+            memory_is_low=lambda: self._capacity.memory_is_low,
         )
         collector = Collector(
             store, lambda: consensus.machine, self.propose, restorable=restorable, log_time_ms=log_time_ms
@@ -166,11 +169,13 @@ class StoredValues:
 
     def makes_room(self) -> bool:
         """Whether values are leaving memory, so that a write that does not fit now will fit soon."""
-        if (mover := self._mover) is None:
+        mover = self._mover
+        if mover is None:
             return False
-        works = self._is_responsible() and self._consensus.machine.objects.mode == "on"
-        will_move = mover.is_pressed or self._writes.bytes_in_flight > 0
-        return works and will_move and not mover.is_exhausted and "move" not in self._failures
+        should_move = self._is_responsible() and self._consensus.machine.objects.mode == "on"
+        can_move = not mover.is_exhausted and "move" not in self._failures
+        has_work = mover.is_pressed or self._writes.bytes_in_flight > 0
+        return should_move and can_move and has_work
 
     def _is_responsible(self) -> bool:
         """Whether this node should move and collect values now. Only a leader with a usable store does."""
@@ -207,3 +212,9 @@ class StoredValues:
         else:
             if self._failures.pop(job, None) is not None:
                 log.info("values_job_recovered job=%s", job)
+
+
+def _retrieve_error(future: asyncio.Future[Result]) -> None:
+    """Keeps asyncio from logging the error of a future that nobody awaits."""
+    if not future.cancelled():
+        future.exception()
