@@ -63,7 +63,8 @@ class _Line:
 
 
 class Batch:
-    """Calls `on_result` once per line, in order except for retried lines. If it raises, the batch stops."""
+    """One call of `Client.batch`. It calls `on_result` once per line, in order except for retried lines.
+    If `on_result` raises, the batch stops."""
 
     def __init__(self, requests: Requests, on_result: Callable[[LineResult], None]) -> None:
         self._requests = requests

@@ -55,7 +55,7 @@ class LoopThread:
         # The first call sets the next five fields.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None  # stays None under gevent
-        self._ident: int | None = None
+        self._ident: int | None = None  # the thread's id, which reveals a call from the thread itself
         self._pid: int | None = None  # owns the thread; `is_alive` can be wrong after a signal
         self._stop: Callable[[], object] = lambda: None
         self._closed = False
@@ -199,12 +199,12 @@ class _Runner:
     unused client from being garbage collected."""
 
     def __init__(self, client: Client) -> None:
-        self.loop: asyncio.AbstractEventLoop
+        self.loop: asyncio.AbstractEventLoop  # `_run` sets this and `ident` before `start` returns
         self.ident: int | None = None
         self._client = client
         self._pid = os.getpid()
-        self._error: Exception | None = None
-        self._stopped: Wakeup | None = None
+        self._error: Exception | None = None  # why the loop could not be created
+        self._stopped: Wakeup | None = None  # wakes the caller of `stop` once the loop is closed
 
     def start(self) -> threading.Thread | None:
         """Returns once the loop exists. Under gevent it belongs to the thread that creates it."""

@@ -109,14 +109,17 @@ class Mirror:
 
     def __init__(self, requests: Requests, prefix: str, *, wait: bool) -> None:
         self.prefix = prefix
-        self._error: Exception | None = None
-        self._pid: int | None = None  # of the process that keeps the mirror up to date
-        self._warned_of_fork = False
         self._requests = requests
         self._wait = wait
-        self._watch = OpenWatch()
-        self._current: Snapshot | None = None
-        self._last_contact_at = -math.inf
+
+        # Only `_follow` assigns these. Other threads may read them.
+        self._current: Snapshot | None = None  # None until the first listing is complete
+        self._last_contact_at = -math.inf  # the time of the latest update, by `now_s`
+        self._error: Exception | None = None  # why the watch has failed since that update
+
+        self._pid: int | None = None  # of the process that keeps the mirror up to date, during the block
+        self._warned_of_fork = False
+        self._watch = OpenWatch()  # lets `wait` move the watch away from a silent node
         self._task: asyncio.Task[None] | None = None  # runs `_follow`; it stays set after the block
         self._updated = asyncio.Event()  # set, and replaced, whenever there is something for waiters to check
 

@@ -150,15 +150,15 @@ class _Attempt:
         self._deadline = deadline
         self._sent_before = sent_before
         self.sent = 0  # the bytes handed to aiohttp; the node may have received fewer
-        self.progressed_at = 0.0
+        self.progressed_at = 0.0  # when the timeout was last reset, on the event loop's clock
         self._source = source
         self._attempts = attempts
         self._stall_s = stall_s
         self._timeout = asyncio.timeout(accept_s)
         self._digest = hashlib.sha256()
         self._is_running = True  # aiohttp reads `_body` in its own task, which may outlive `run`
-        self._body_ended = False
-        self._file_error: Exception | None = None
+        self._body_ended = False  # Once set, the node may have the whole value, and may apply it.
+        self._file_error: Exception | None = None  # from `_body`; `run` raises it instead of retrying
 
     async def run(
         self, connections: Connections, request: Request, origin: str
