@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv.api import turns
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest
 from raftkv.kv.operations import Command, Fenced, Transaction
@@ -51,16 +52,18 @@ async def check_work(
 
 async def range_turn(request: Request, command: Command) -> int:
     """Waits for the caller's turn if the write scans many keys, and returns their number, or else 0. Raises
-    like `check_work` and `Request.write_turn`."""
+    like `check_work` and `turns.take_for_write`."""
     keys = many_range_keys(request, command) if request.service.accepts_writes else 0
     if not keys:
         return 0
     keys = await check_work(request, command, keys)
-    await request.write_turn()
+    await turns.take_for_write(request)
     request.pipeline.turns.keep(keys * SECONDS_PER_KEY)
     return keys
 
 
 def charge(request: Request, *, keys: int, size_bytes: int = 0) -> None:
     """Charges the caller for an applied write of `size_bytes` that scanned `keys` keys."""
-    request.pipeline.turns.spent(request.charged_to, size_bytes * SECONDS_PER_BYTE + keys * SECONDS_PER_KEY)
+    request.pipeline.turns.spent(
+        turns.charged_to(request), size_bytes * SECONDS_PER_BYTE + keys * SECONDS_PER_KEY
+    )

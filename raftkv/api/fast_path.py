@@ -23,9 +23,10 @@ from typing import Any, Final, cast
 from raftkv.api import costs, writes
 from raftkv.api.admission import Admission
 from raftkv.api.at_leader import awaits_history, instead_of_relay, serve_or_relay
+from raftkv.api.authorization import audit_keys, authorize_route, permit
 from raftkv.api.relay.relay import Relay
 from raftkv.api.request import Lookup, Plan, Prefetch, Renewal, Request, Restarting, Steps, Streamed, Write
-from raftkv.api.steps import authorize_route, begin_span, encode_record, error_response, lookup_in_turn
+from raftkv.api.steps import begin_span, encode_record, error_response, lookup_in_turn
 from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.errors import NoLeader, NotLeader, Overloaded, RaftkvError
 from raftkv.kv.operations import Put
@@ -117,7 +118,7 @@ class FastPath:
         self._admission.check_rate(request.caller)
         authorize_route(request)
         if type(plan) is Lookup and plan.operation is not None:
-            request.permit(plan.operation)
+            permit(request, plan.operation)
 
     def _write(self, request: Request, plan: Write, *, is_checked: bool) -> None:
         self._service.writes.write_soon(
@@ -278,7 +279,7 @@ class FastPath:
                 cast(Restarting, request.connection).restart_in_task(request)
                 return
             if request.touched is not None:
-                request.audit_keys(response.status)
+                audit_keys(request, response.status)
             if response.status == 429 and "Raftkv-Forwarded-By" not in request.headers:
                 request.connection.throttle()  # a relaying node's connection also carries other clients
             request.response = response

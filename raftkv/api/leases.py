@@ -7,7 +7,8 @@ from contextlib import closing
 from functools import partial
 from typing import Final
 
-from raftkv.api import costs
+from raftkv.api import costs, turns
+from raftkv.api.authorization import permit
 from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
 from raftkv.api.writes import permit_lease, write
@@ -37,7 +38,7 @@ async def revoke(request: Request, lease: int) -> LeaseEnded:
     """With authentication, the leader serves this, since it must authorize and audit the lease's current
     keys. Without, it is a write like any other."""
     if request.admission.guard is not None:
-        request.permit(EndLease(lease))
+        permit(request, EndLease(lease))
         await leader_read(request)
         permit_lease(request, lease, ends=True)
     result = await write(request, EndLease(lease))
@@ -66,7 +67,7 @@ async def visible_leases(request: Request, after: int, count: int) -> list[Lease
             break
         visible += (lease for lease in page if _may_see(request, lease))
         after = page[-1].id
-        await request.turn()
+        await turns.take(request)
         request.admission.recheck_token(request.caller)
     return visible[:count]
 
@@ -89,5 +90,5 @@ async def visible_keys(request: Request, lease: int) -> list[Key]:
     with closing(request.service.machine.leases.keys_in_steps(lease, PER_STEP)) as steps:
         for keys in steps:
             visible += (key for key in keys if request.caller.may("read", key))
-            await request.next_turn()
+            await turns.take_next(request)
     return visible

@@ -2,7 +2,7 @@
 
     authenticate   finds the caller, and counts the request against its rate limit      `admission.py`
     decode         the protocol turns the request into a plan, such as a `Write`        `request.py`
-    authorize      the route, then each operation                                       `writes.py`
+    authorize      the route, then each operation                                       `authorization.py`
     admit          limits on what is in flight, quota, idempotency keys                 `service/`
     execute        proposes the write or forwards it, or waits for the read barrier     `service/`
     encode         the protocol turns the result into a response
@@ -25,13 +25,14 @@ from time import monotonic
 from raftkv.api import writes
 from raftkv.api.admission import Admission
 from raftkv.api.at_leader import serve_or_relay
+from raftkv.api.authorization import audit_request, authorize_route, permit
 from raftkv.api.fast_path import FastPath, Spawn
 from raftkv.api.inputs import refuse_conditions
 from raftkv.api.relay.relay import Relay
-from raftkv.api.request import DENIED, Lookup, Plan, Renewal, Request, RequestPipeline, Streamed, Write
+from raftkv.api.request import Lookup, Plan, Renewal, Request, RequestPipeline, Streamed, Write
 from raftkv.api.router import Router
 from raftkv.api.scheduler import Scheduler
-from raftkv.api.steps import authorize_route, begin_span, error_response, lookup_in_turn
+from raftkv.api.steps import begin_span, error_response, lookup_in_turn
 from raftkv.api.telemetry.causes import Causes
 from raftkv.api.telemetry.request_log import Ended, RequestLog
 from raftkv.config.limits import Limits
@@ -107,7 +108,7 @@ class Pipeline(RequestPipeline):
             raise
         except Exception as error:  # noqa: BLE001  # the edge: the client gets a response in any case
             response = error_response(request, error)
-        self._audit(request, response.head.status if isinstance(response, Streamed) else response.status)
+        audit_request(request, response.head.status if isinstance(response, Streamed) else response.status)
         if request.endpoint.render is not None and isinstance(response, Response):
             return request.endpoint.render(request, response)
         return response
@@ -162,24 +163,10 @@ class Pipeline(RequestPipeline):
         if not isinstance(plan, Lookup):
             return await plan()
         if plan.operation is not None:
-            request.permit(plan.operation)
+            permit(request, plan.operation)
         await self.service.read_barrier(plan.freshness, deadline=request.deadline)
         response = await lookup_in_turn(request, plan)
         return response if isinstance(response, Response) else await response()
-
-    def _audit(self, request: Request, status: int) -> None:
-        """Records an administrator's action, unless the leader has done so, and the keys that were used."""
-        route = request.endpoint.route
-        if route is not None and route.audited and not request.went_to_leader and status not in DENIED:
-            self.admission.audit.done(
-                request.caller.who,
-                request.log_name,
-                status=status,
-                revision=self.service.machine.revision,
-                request_id=request.request_id,
-                target=request.audit_target or (request.path_argument or b"").decode("ascii", "replace"),
-            )
-        request.audit_keys(status)
 
     def measure(self, request: Request, response: Response, now: float, *, streamed: bool = False) -> None:
         """Call this once for each request, when its response has been written."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from time import monotonic
 
+from raftkv.api import turns
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest
 from raftkv.kv.machine import Machine
@@ -27,7 +28,7 @@ async def read_barrier(request: Request, *, is_long: bool = True) -> None:
     request.add_header("Raftkv-Consistency", freshness.consistency)
     await request.service.read_barrier(freshness, deadline=request.deadline)
     if is_long:
-        await request.turn()
+        await turns.take(request)
     request.admission.recheck_token(request.caller)
     if stale:
         request.add_header("Raftkv-Applied-Revision", str(request.service.machine.revision))
@@ -61,7 +62,7 @@ async def has_changed(request: Request, start: bytes, end: bytes | None) -> bool
     request.waited(monotonic() - began)
     if changed:  # the change may have woken many requests
         request.base_deadline += LONG_POLL_GRACE_S
-        await request.turn()
+        await turns.take(request)
     request.admission.recheck_token(request.caller)
     return changed
 

@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from raftkv.access.audit import Touched
 from raftkv.access.caller import ANYONE, Caller
@@ -29,20 +29,17 @@ from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import AnySpan
 from raftkv.api.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
-from raftkv.errors import Overloaded
-from raftkv.kv.operations import Command, Get, GetRange
+from raftkv.kv.operations import Command, Get
 from raftkv.kv.record import Record
 from raftkv.levels import WITH_OWNED_KEYS
 from raftkv.metrics import RequestTimes
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import Freshness
-from raftkv.system.clock import Deadline, seconds_until
+from raftkv.system.clock import Deadline
 from raftkv.values.cache import Read
-from raftkv.wire.body import Body, Carrier, no_room
+from raftkv.wire.body import Body, Carrier
 from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import Response
-
-DENIED: Final = frozenset({401, 403, 429})  # These statuses have an audit event of their own.
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,8 +132,7 @@ Plan = Write | Lookup | Renewal | Steps
 @dataclass(frozen=True, slots=True)
 class Planned:
     """A handler in two parts. `receive` reads the body, which becomes `Request.whole_body`. `decode` must
-    have no
-    side effects: the pipeline may call it twice."""
+    have no side effects, because the pipeline may call it twice."""
 
     receive: Callable[[Request], Awaitable[bytes]]
     decode: Callable[[Request], Plan]
@@ -228,10 +224,13 @@ class Restarting(Protocol):
 
 
 class Request:
-    """One request and its context.
+    """What is known about one request, from its arrival until its response has been written.
 
-    It should be freed with its response, body and all, and not wait for the garbage collector. So nothing
-    that it refers to may refer back to it, except the connection, which drops it after the response.
+    The pipeline's steps are functions of other modules, such as `authorization.py` and `turns.py`. They keep
+    their state in this one flat object, since an object for each step would cost each request an allocation.
+
+    A request should be freed with its response, and not keep its body until the garbage collector runs. So
+    nothing that it refers to may refer back to it, except the connection, which drops it after the response.
     """
 
     __slots__ = (
@@ -299,7 +298,7 @@ class Request:
         self.timeout_s = timeout_s  # as the client has asked for it. Steps take `deadline`, never this.
         self.base_deadline = base_deadline  # `deadline` adds the time spent waiting for the body.
 
-        # Who asks, and what the audit log will say.
+        # Who asks, and what the audit log will say (`authorization.py`).
         self.caller: Caller = ANYONE  # until it is authenticated, and always if authentication is off
         self.audit_target = ""  # what an administrator acts on; empty if `path_argument` says that
         self.touched: Touched | None = None  # the keys that are yet to be audited, if keys are audited
@@ -418,64 +417,6 @@ class Request:
     def waited(self, seconds: float) -> None:
         """Excludes time that the client chose to wait from the request's measured duration."""
         self.measured_from += seconds
-
-    async def turn(self) -> None:
-        """Waits for the caller's turn. Call this right before blocking the event loop; see `scheduler.py`.
-
-        Raises Overloaded if the wait times out, or if the caller's unread responses fill the memory. Raises
-        ConnectionResetError if the client is gone."""
-        await self.write_turn()
-        server = self.connection.server
-        if server.memory.is_filled_by(self.charged_to):
-            raise no_room(server)
-
-    async def write_turn(self) -> None:
-        """Like `turn`, for a write that is expensive on every node but has a small response."""
-        try:
-            async with asyncio.timeout(seconds_until(self.deadline)):
-                await self.pipeline.turns.take(self.charged_to)
-        except TimeoutError:
-            raise Overloaded(
-                f"after {self.timeout_s:g} s, this request was still queued behind large ones; nothing was "
-                "done, try again shortly"
-            ) from None
-        if self.connection.gone:
-            raise ConnectionResetError("the client is gone")
-
-    async def next_turn(self) -> None:
-        """Like `turn`, for each further part of a large response. It has no timeout."""
-        await self.pipeline.turns.take(self.charged_to, continuation=True)
-
-    @property
-    def charged_to(self) -> str:
-        """Whose turns the request uses: the token's id, or without a token the client's address."""
-        return self.caller.id or self.connection.who
-
-    def permit(self, operation: Command | Get | GetRange) -> None:
-        """Authorizes an operation, and notes its keys for the audit log. Raises Forbidden, Unauthenticated or
-        NotAudited."""
-        admission = self.pipeline.admission
-        if admission.guard is not None:
-            admission.operation(self.caller, operation)
-        if self.touched is not None and self.route.access == "operations":  # else the route has the keys
-            touched, self.touched = self.touched, None  # nothing is recorded if this is denied
-            operation.permit(touched)
-            admission.audit.check_touched(touched)
-            self.touched = touched
-
-    def audit_keys(self, status: int) -> None:
-        """Records in the audit log which keys the request used. Denials have an event of their own."""
-        touched, self.touched = self.touched, None
-        if touched is None or self.went_to_leader or status in DENIED:
-            return
-        self.admission.audit.touched(
-            self.caller.who,
-            self.log_name,
-            touched,
-            status=status,
-            revision=self.service.machine.revision,
-            request_id=self.request_id,
-        )
 
     def add_header(self, name: str, value: str) -> None:
         """Adds a header to the response, even if that is an error response."""

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import logging
-from typing import Final
 
-from raftkv.api.inputs import key_of
+from raftkv.api import turns
 from raftkv.api.request import Lookup, Request, Steps
 from raftkv.api.telemetry.request_log import Spans
 from raftkv.api.telemetry.trace import trace_context
@@ -15,16 +14,6 @@ from raftkv.wire.problems import PROBLEM, problem, problem_headers
 from raftkv.wire.responses import Response, encode_json
 
 log = logging.getLogger("raftkv.http")
-
-ONE_KEY: Final = frozenset({"read_key", "write_key", "read_lock"})  # values of `Route.access`
-
-
-def authorize_route(request: Request) -> None:
-    """Authorizes the route and the query. `Request.permit` authorizes the operations in the body."""
-    admission, route = request.pipeline.admission, request.route
-    key = key_of(request) if route.access in ONE_KEY and admission.guard is not None else None
-    admission.admit(request.caller, route, key, request.query)
-    request.touched = admission.touched(route, key, request.query)
 
 
 def begin_span(request: Request, spans: Spans | None) -> None:
@@ -39,7 +28,7 @@ def begin_span(request: Request, spans: Spans | None) -> None:
 async def lookup_in_turn(request: Request, plan: Lookup) -> Response | Steps:
     """Reads the key after the read barrier. It may wait for the caller's turn, and for the store."""
     if request.service.has_long_value(plan.key):
-        await request.turn()
+        await turns.take(request)
     if not plan.needs_value:
         return encode_record(request, plan, request.service.machine.lookup(plan.key))
     return encode_record(request, plan, await request.service.lookup(plan.key, request.deadline))
@@ -47,9 +36,8 @@ async def lookup_in_turn(request: Request, plan: Lookup) -> Response | Steps:
 
 def encode_record(request: Request, plan: Lookup, record: Record | None) -> Response | Steps:
     """Responds with a record, which must be from the revision that this node has applied now."""
-    request.pipeline.admission.recheck_token(
-        request.caller
-    )  # the token may have been revoked during the wait
+    # The token may have been revoked during the wait.
+    request.pipeline.admission.recheck_token(request.caller)
     request.revision = request.pipeline.service.consensus.machine.revision
     return plan.encode(request, plan.key, record)
 

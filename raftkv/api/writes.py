@@ -18,8 +18,9 @@ import msgspec
 
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Guard
-from raftkv.api import costs
+from raftkv.api import costs, turns
 from raftkv.api.admission import Admission
+from raftkv.api.authorization import permit
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, Forbidden, NotReady
 from raftkv.kv.operations import Command, Condition, EndLease, Fenced, KeyWrites, Put
@@ -85,7 +86,7 @@ async def read_only(request: Request, command: Command, freshness: Freshness) ->
     command = prepare(request, command)
     await request.service.read_barrier(freshness, deadline=request.deadline)
     await costs.check_work(request, command, costs.many_range_keys(request, command), freshness)
-    await request.turn()
+    await turns.take(request)
     result = await request.service.read(command, request.deadline)
     request.admission.recheck_token(request.caller)
     return result_of(request, Applied(0, result))
@@ -104,11 +105,11 @@ def prepare(
 
     Every write of a client passes through here, alone or as a line of a batch. `extra` and `requested` are as
     for `keyed`. The hot path clears `is_checked` if it has just seen that there are neither tokens nor an
-    audit. Raises BadRequest, NotReady and the errors of `Request.permit`."""
+    audit. Raises BadRequest, NotReady and the errors of `permit`."""
     if request.parsed.values:
         command = fenced(request, command)
     if is_checked:
-        request.permit(command)
+        permit(request, command)
     if type(command) is not Put:  # Every release knows a put, and it names no lease.
         check_history_and_leases(request, command)
     return command if key is None else _under_key(request, command, key, extra, requested)
@@ -171,7 +172,7 @@ def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:
     key, since the caller may not be allowed to know it."""
     if request.admission.guard is None or not request.service.leads:
         return  # the leader checks again, with the newest state
-    check = request.permit if ends else partial(request.admission.operation, request.caller)
+    check = partial(permit, request) if ends else partial(request.admission.operation, request.caller)
     _check_lease_keys(
         request.service, request.caller, lease, check, per_key=ends and request.touched is not None
     )

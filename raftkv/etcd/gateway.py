@@ -20,6 +20,8 @@ import msgspec
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
+from raftkv.api import turns
+from raftkv.api.authorization import permit
 from raftkv.api.parameters import TIMEOUT
 from raftkv.api.request import Handler, Planned, Request, Streamed
 from raftkv.api.routes import Route
@@ -142,7 +144,7 @@ async def request_body(request: Request) -> bytes:
         return await request.body.read(ANONYMOUS_BODY_BYTES_MAX, _anonymous_body_too_large)
     body = await request.body.read(request.limits.body_bytes_max, partial(body_too_large, request.limits))
     if len(body) > LONG_BYTES:
-        await request.turn()  # 4 MiB of tiny parts take 100 ms
+        await turns.take(request)  # 4 MiB of tiny parts take 100 ms
     return body
 
 
@@ -161,7 +163,7 @@ async def _read_json(request: Request, kind: type[Message], count_max: int = 1) 
     parts_max = operations_total_max(request.limits) * PARTS_PER_OPERATION
     if parts > parts_max:
         raise BadRequest(f"body: too many parts; the limit is {parts_max} braces and commas")
-    await request.turn()
+    await turns.take(request)
     request.pipeline.turns.keep(parts * SECONDS_PER_PART)  # the thread competes with the event loop
     return await asyncio.to_thread(decode)
 
@@ -210,7 +212,7 @@ async def watch(request: Request) -> Streamed:
     needs_leader = _wants_leader(request)
     await wait_until_current(request.service, wants_leader=needs_leader)
     watching = WatchStream(
-        request.service, request.permit, partial(_check_client, request), wants_leader=needs_leader
+        request.service, partial(permit, request), partial(_check_client, request), wants_leader=needs_leader
     )
     for message in messages:
         watching.handle(message)

@@ -14,6 +14,7 @@ from typing import Final, Protocol, cast
 from urllib.parse import quote
 
 from raftkv.access.caller import ANYONE
+from raftkv.api import turns
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.api.steps import error_response
@@ -164,7 +165,7 @@ class UnaryCalls:
 
     async def _inflate(self, request: Request, stream: Stream) -> None:
         """A few kilobytes can inflate to megabytes, so this takes a turn, and the result counts as memory."""
-        await request.turn()
+        await turns.take(request)
         limits = request.limits
         too_large = partial(body_too_large, limits, None)
         request.whole_body = grpc.decompress(

@@ -15,6 +15,7 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
+from raftkv.api.authorization import audit_keys, permit
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, NotLeader, RaftkvError
@@ -125,11 +126,11 @@ class StreamingCalls:
         needs_leader = wants_leader(stream.headers.get("hasleader"))
         await wait_until_current(request.service, wants_leader=needs_leader)
 
-        def permit(operation: GetRange) -> None:
+        def permit_and_audit(operation: GetRange) -> None:
             """Authorizes a watch. Each is audited separately, since the response has already begun."""
             request.touched = request.admission.touched(request.route, None, {})
-            request.permit(operation)
-            request.audit_keys(200)
+            permit(request, operation)
+            audit_keys(request, 200)
 
         def reserve_slots(count: int) -> bool:
             """The stream keeps its connection slots until it ends."""
@@ -138,7 +139,7 @@ class StreamingCalls:
 
         watching = WatchStream(
             request.service,
-            permit,
+            permit_and_audit,
             lambda: request.admission.recheck_token(request.caller),
             reserve_slots=reserve_slots,
             wants_leader=needs_leader,
@@ -160,7 +161,7 @@ class StreamingCalls:
             return status
         request.touched = request.admission.touched(request.route, None, {})
         leaders = locks.observe(request, _decode(LeaderRequest, payload))
-        request.audit_keys(200)
+        audit_keys(request, 200)
         async for response in leaders:
             await stream.write(grpc.framed(response.SerializeToString()))
         return OK

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
-from raftkv.api import leases
+from raftkv.api import leases, turns
 from raftkv.api.reads import leader_read
 from raftkv.api.request import Renewal, Request
 from raftkv.api.writes import permit_renewal
@@ -84,7 +84,7 @@ async def list_leases(request: Request, message: pb.LeaseLeasesRequest) -> pb.Le
     by_expiry: list[tuple[float, int]] = []
     for at in range(0, len(visible), leases.PER_STEP):
         if at:
-            await request.next_turn()
+            await turns.take_next(request)
         # Time passes between the steps, so only absolute times can be compared.
         now_ms = asyncio.get_running_loop().time() * 1000
         by_expiry += (

@@ -12,6 +12,8 @@ from contextlib import suppress
 from typing import Final
 
 from raftkv.access.guard import Superseded
+from raftkv.api import turns
+from raftkv.api.authorization import permit
 from raftkv.api.leases import lock_client, lock_turn, random_lease_id
 from raftkv.api.request import Request
 from raftkv.api.writes import check_history_and_leases, write
@@ -84,7 +86,7 @@ async def _acquire(request: Request, name: bytes, lease: int, value: bytes | Non
         forwards=request.may_forward,
     )
     claim = LeasedPut(lock_request.key, lock_request.value, lease=lock_request.lease)
-    request.permit(Transaction((), (claim, _read_of(prefix)), ()))
+    permit(request, Transaction((), (claim, _read_of(prefix)), ()))
     try:
         if request.service.leadership.leader is not None:  # otherwise the request waits for one
             check_history_and_leases(request, claim)
@@ -97,9 +99,9 @@ async def _acquire(request: Request, name: bytes, lease: int, value: bytes | Non
 
 async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderResponse:
     prefix = lock_prefix(message.name)
-    request.permit(_read_of(prefix))
+    permit(request, _read_of(prefix))
     await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
-    await request.turn()
+    await turns.take(request)
     request.admission.recheck_token(request.caller)
     claim = claim_of(request.service.machine, prefix)
     if claim is None:
@@ -112,7 +114,7 @@ async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderRespon
 def observe(request: Request, message: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
     """Yields the leader and each successor, for as long as the client listens. Raises Forbidden at once."""
     prefix = lock_prefix(message.name)
-    request.permit(_read_of(prefix))
+    permit(request, _read_of(prefix))
     return _leaders(request, prefix)
 
 
@@ -123,7 +125,7 @@ async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[pb.LeaderR
     while not request.body.abandoned():
         if service.watches.closing:  # a stream that ends with OK would tell the client not to come back
             raise Draining("this node is shutting down; observe the election on another node")
-        await request.next_turn()
+        await turns.take_next(request)
         try:
             request.admission.recheck_token(request.caller)
         except Superseded as error:  # as for a watch

@@ -9,9 +9,12 @@ and is never in memory as a whole.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator
+from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
+from raftkv.api import turns
+from raftkv.api.authorization import permit
 from raftkv.api.request import Request
 from raftkv.etcd.conversions import check_readable, header, key_value
 from raftkv.etcd.encoding import Piece, key_values, key_values_size, range_stream_response
@@ -89,7 +92,7 @@ async def select(request: Request, message: RangeRequest) -> tuple[Selection, in
         lambda: service.machine,
         get_range(message),
         at,
-        request.next_turn,
+        partial(turns.take_next, request),
         lambda records: service.resolver.ranks(records, request.deadline),
     )
 
@@ -102,7 +105,7 @@ async def read_range(request: Request, message: RangeRequest) -> bytes | LargeMe
         return b"".join(chain([first], *[await part.encode(request.deadline) for part in parts]))
     size_bytes = len(first)
     for part in parts:  # gRPC sends a message's length first
-        await request.next_turn()
+        await turns.take_next(request)
         size_bytes += part.size_bytes()
     # If the store is down, fail before the response begins.
     head = b"".join(await parts[0].encode(request.deadline))
@@ -115,7 +118,7 @@ async def read_range(request: Request, message: RangeRequest) -> bytes | LargeMe
             yield head
             del head  # or the generator would keep it until the whole response is sent
             for part in parts[1:]:
-                await request.next_turn()
+                await turns.take_next(request)
                 request.admission.recheck_token(request.caller)
                 yield b"".join(await part.encode(stream_deadline()))
 
@@ -136,7 +139,7 @@ async def range_stream(request: Request, message: RangeRequest) -> AsyncGenerato
         deadline = request.deadline  # for the first message
         for part in parts[:-1]:
             yield range_stream_response(b"".join(await part.encode(deadline)))
-            await request.next_turn()
+            await turns.take_next(request)
             deadline = stream_deadline()
             request.admission.recheck_token(request.caller)
         last = await parts[-1].encode(deadline) if parts else []
@@ -185,12 +188,12 @@ class _Part(NamedTuple):
 
 async def _read(request: Request, message: RangeRequest) -> tuple[RangeResponse, list[_Part], int]:
     """Returns the response without its keys, those keys in parts, and the memory that the parts pin."""
-    request.permit(get_range(message))
+    permit(request, get_range(message))
     service = request.service
     freshness = Freshness("stale" if message.serializable else "linearizable")
     await service.read_barrier(freshness, deadline=request.deadline)
     if message.range_end or service.has_long_value(message.key):
-        await request.turn()
+        await turns.take(request)
     request.admission.recheck_token(request.caller)
     # Clients watch from the header's revision on, so it must not move while the keys are read.
     began = header(service)
@@ -204,7 +207,7 @@ async def _read(request: Request, message: RangeRequest) -> tuple[RangeResponse,
     for part in selection.parts(PART_BYTES, keys_only=message.keys_only):
         parts.append(_Part(request, selection, part, message.keys_only))
         if len(keys) > scans.KEYS_PER_STEP:
-            await request.next_turn()
+            await turns.take_next(request)
     return RangeResponse(header=began, more=more, count=count), parts, selection.memory_bytes
 
 

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from raftkv.api.authorization import permit
 from raftkv.api.request import Plan, Request, Write
 from raftkv.api.writes import read_only, write
 from raftkv.config.limits import Limits
@@ -89,7 +90,7 @@ async def _transact(request: Request, message: TxnRequest, translation: _Transla
     stale = _is_serializable(message)
     errors: dict[bool, RaftkvError] = {}  # of each branch that can't run, by the value of `succeeded`
     if translation.past_reads:
-        request.permit(translation.command)
+        permit(request, translation.command)
         if not stale:
             request.check_writable()
             await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from raftkv.access.audit import Touched
 from raftkv.api import costs
+from raftkv.api.authorization import audit_keys, permit
 from raftkv.api.inputs import refuse_media_type
 from raftkv.api.request import Request, Streamed
 from raftkv.api.writes import fence_of, prepare
@@ -226,7 +227,7 @@ class Batch:
             if admission.audit.writes:  # The line must be one that can be audited. `_audit` does that.
                 request.touched = Touched()
             if isinstance(operation, Get):
-                request.permit(operation)
+                permit(request, operation)
                 return line
             key = line.idempotency_key
             if key is None and self._key is not None:
@@ -340,7 +341,7 @@ class Batch:
         request.touched = request.admission.touched(request.route, None, {})
         if request.touched is not None and operation is not None:
             operation.permit(request.touched)
-            request.audit_keys(status)
+            audit_keys(request, status)
 
     def _add_part(self, lines: Sequence[Line], size: int = 0) -> Part:
         part = Part(lines, self._lines_read + 1, size)

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from functools import lru_cache, partial
 from typing import Any, Final
 
+from raftkv.api import turns
 from raftkv.api.inputs import key_of, no_body, refuse_encoding
 from raftkv.api.reads import has_changed, not_changed, read_barrier
 from raftkv.api.request import Lookup, Plan, Planned, Query, Request, Steps, Streamed, Write
@@ -159,7 +160,7 @@ async def _receive_write(request: Request) -> bytes:
     request.check_writable(keyed="Idempotency-Key" in request.headers)
     value = await request.body.read(maximum, too_large)
     if len(value) > LONG_BYTES:
-        await request.write_turn()
+        await turns.take_for_write(request)
     return value
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from raftkv.api.authorization import permit
 from raftkv.api.inputs import bounded, no_body, read_body
 from raftkv.api.leases import grant, revoke, visible_keys, visible_leases
 from raftkv.api.reads import read_barrier
@@ -28,7 +29,7 @@ class LeaseBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 async def grant_lease(request: Request) -> Response:
-    request.permit(GrantLease(0))  # before the body is read
+    permit(request, GrantLease(0))  # before the body is read
     body = await read_body(request, LeaseBody, '{"ttl": "30s"}')
     ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
     requested_id = 0 if isinstance(body.id, UnsetType) else lease_of(body.id, "body.id")

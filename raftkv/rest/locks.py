@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from raftkv.api.authorization import permit
 from raftkv.api.inputs import no_body, path_parameter, read_body
 from raftkv.api.leases import lock_client, lock_turn
 from raftkv.api.reads import linearizable_read, read_barrier
@@ -55,7 +56,7 @@ class LockBody(msgspec.Struct, forbid_unknown_fields=True):
 
 async def take_lock(request: Request) -> Response:
     prefix = _lock_prefix(request)
-    request.permit(Put(prefix, b""))
+    permit(request, Put(prefix, b""))
     body = await read_body(request, LockBody, '{"ttl": "10s", "wait": "30s", "value": "who I am"}')
     ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
     wait_s = parse_wait_s(body.wait, "body.wait", request.limits)
@@ -164,7 +165,7 @@ async def release_lock(request: Request) -> Response:
     await lock_turn(request, prefix)
     claim = claim_of(request.service.machine, prefix, token)
     if claim is not None:
-        request.permit(Put(claim.item.key, b""))
+        permit(request, Put(claim.item.key, b""))
         result = await write(request, _release(request.service, claim.item))
         assert isinstance(result, LeaseEnded | Deleted)
         if result.deleted:

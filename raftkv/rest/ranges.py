@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from typing import Any
 
+from raftkv.api import turns
 from raftkv.api.inputs import bounded, no_body
 from raftkv.api.reads import has_changed, not_changed, read_barrier
 from raftkv.api.request import Request, Streamed
@@ -54,7 +56,7 @@ async def list_keys(request: Request) -> Response | Streamed:
     page = await scan(
         lambda: service.machine,
         *key_range.bounds(query.get("cursor")),
-        pause=request.next_turn,
+        pause=partial(turns.take_next, request),
         revision=query.get("revision"),
         limit=limit,
         bytes_max=service.list_bytes_max,
@@ -120,7 +122,7 @@ async def _scheduled(request: Request, parts: Iterator[bytes]) -> AsyncIterator[
     """Builds each part only on demand, so a slow reader costs no more than it reads."""
     for part in parts:
         yield part
-        await request.next_turn()
+        await turns.take_next(request)
 
 
 async def delete_keys(request: Request) -> Response:

@@ -17,6 +17,7 @@ import msgspec
 
 from raftkv.access.caller import NEVER, Caller
 from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, split
+from raftkv.api.authorization import permit
 from raftkv.api.inputs import no_body, path_parameter, read_body
 from raftkv.api.reads import leader_read, linearizable_read
 from raftkv.api.request import Request
@@ -71,7 +72,7 @@ async def create_token(request: Request) -> Response:
     request.audit_target = token_id
     if body.identity is not None:
         return await _create_for(body.identity, token, request)
-    request.permit(CreateToken(token))
+    permit(request, CreateToken(token))
     request.service.check_leads()
     _check_token_count(request)
     await check_roles(request, token.grants)
@@ -146,7 +147,7 @@ async def _create_for(identity: IdentityBody, token: Token, request: Request) ->
     fields = msgspec.structs.asdict(token)
     record = IdentityToken(**fields, issuer=identity.issuer, subject=identity.subject)
     record = msgspec.structs.replace(record, salt=b"", cost=(0, 0, 0))
-    request.permit(CreateIdentityToken(record))
+    permit(request, CreateIdentityToken(record))
     request.service.check_leads()
     await check_roles(request, record.grants)
     result = await write(request, CreateIdentityToken(record))

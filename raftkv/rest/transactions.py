@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from raftkv.api import turns
 from raftkv.api.inputs import refuse_conditions, refuse_media_type
 from raftkv.api.request import Planned, Request, Write
 from raftkv.kv.operations import Transaction
@@ -25,7 +26,7 @@ async def _receive(request: Request) -> bytes:
         request.service.check_leads(keyed="Idempotency-Key" in request.headers)
     body = await request.body.read(maximum, too_large)
     if len(body) > LONG_BYTES:
-        await request.turn()
+        await turns.take(request)
     return body
 
 
