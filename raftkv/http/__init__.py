@@ -5,7 +5,7 @@
     app.py               the server: builds the pipeline, and owns what connections share
     listeners.py         the listening sockets
     connection.py        what both versions of HTTP have in common; `response_heads.py` has their headers
-    http1_connection.py  one HTTP/1.1 connection; it names its layers
+    http1_connection.py  one HTTP/1.1 connection; it names its parts
     http2_connection.py  one HTTP/2 connection; it names its parts
     http2_requests.py    an ordinary HTTP request on an HTTP/2 stream; `http2_transport.py` is for watches
 

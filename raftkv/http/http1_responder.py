@@ -12,79 +12,118 @@ Afterwards the connection continues with the next request, closes, or is handed 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import deque
 from functools import partial
 from time import monotonic
-from typing import Final
+from typing import Final, Protocol
 
+from raftkv.access.caller import ANYONE
+from raftkv.access.certificates import Certificate
 from raftkv.api.request import Request, Streamed
-from raftkv.http.connection import Server, Stall, send_streamed
+from raftkv.budget import Holder
+from raftkv.errors import Overloaded, RaftkvError
+from raftkv.http.connection import Server, send_streamed
 from raftkv.http.http1_socket import JOINED_BYTES_MAX, ClientSocket
 from raftkv.http.http1_states import (
     CLOSED,
+    CLOSING,
     LINGERING,
     MAY_FOLLOW,
     PARSING,
     READY,
     SKIPPING,
     TASK,
+    THROTTLED,
     WAITING,
     State,
 )
-from raftkv.wire.body import Body
+from raftkv.wire.body import Body, no_room
 from raftkv.wire.pause_detector import reset
-from raftkv.wire.request_head import CLOSES, PERSISTENT
+from raftkv.wire.request_head import CLOSES, NO_HEAD, NO_LINE, PERSISTENT, Head
 from raftkv.wire.responses import Response, fields_of
 
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+# How long the server does not read from a throttled client, whatever Retry-After says. Short,
+# because others may share the connection.
+THROTTLE_S = 0.1
 
 
-class Responder(ClientSocket):
-    """The middle layer of a connection. The layer above appends to `pending`, and implements `_resume` and
-    `_leave_to`."""
+class Owner(Holder, Protocol):
+    """What a responder needs of its `http1_connection.Connection`."""
+
+    def resume(self) -> None:
+        """Continues with the requests that have waited."""
+
+    def leave_to(self, protocol: asyncio.Protocol) -> None:
+        """Hands the connection over to `protocol`."""
+
+
+class Responder:
+    """The requests in progress on a connection, and its state. It is their `RequestConnection`."""
 
     __slots__ = (
-        "_body",
-        "_client_ended",
         "_in_deferred_step",
+        "_loop",
         "_ops",
+        "_owner",
         "_pipeline",
+        "_socket",
         "_task",
-        "_unparsed_since",
+        "body",
+        "caller",
+        "certificate",
         "pending",
+        "server",
         "state",
+        "who",
     )
 
-    def __init__(self, server: Server, *, ops: bool) -> None:
-        super().__init__(server)
-        self.state = READY  # Only `_enter` changes it.
+    def __init__(self, server: Server, socket: ClientSocket, owner: Owner, *, ops: bool) -> None:
+        self.server = server
+        self._socket = socket
+        self._owner = owner
+        self._ops = ops
+        self._pipeline = server.pipeline
+        self._loop = asyncio.get_running_loop()
+
+        self.certificate: Certificate | None = None
+        self.caller = ANYONE  # of the last request whose token was checked
+        self.who = ""  # whom the budgets charge: that token's id, or else the client's address
+
+        self.state = READY  # Only `enter` changes it.
         # The requests whose responses are not written yet, oldest first. The server's `requests_in_flight`
         # counts each of them. There are none in CLOSED.
         self.pending: deque[Request] = deque()
-        self._ops = ops
-        self._pipeline = server.pipeline
         # The task that serves the oldest request, if that needs one.
         self._task: asyncio.Task[None] | None = None
         # The body that gets the incoming bytes in TASK, SKIPPING and LINGERING.
-        self._body: Body | None = None
-        # Since when the client owes the rest of a request: of the one in `_unparsed`, or of a skipped body.
-        self._unparsed_since = 0.0
-        # Whether the client has sent EOF. It may still be reading.
-        self._client_ended = False
+        self.body: Body | None = None
         # Keeps a response from calling `flush` while `flush` itself is producing that response.
         self._in_deferred_step = False
 
-    def _resume(self) -> None:
-        """Continues with the requests that have waited."""
-        raise NotImplementedError
-
-    def _leave_to(self, protocol: asyncio.Protocol) -> None:
-        """Hands the connection over to `protocol`."""
-        raise NotImplementedError
-
-    def _enter(self, state: State) -> None:
+    def enter(self, state: State) -> None:
         assert state in MAY_FOLLOW[self.state], f"{self.state.name} -> {state.name}"
         self.state = state
+
+    def add_request(self, line: re.Match[bytes], head: Head) -> Request:
+        """Adds a request whose route is not known yet."""
+        server = self.server
+        request_id = head.request_id or server.new_request_id()
+        pipeline = self._pipeline
+        method, target = line.group(1, 2)
+        endpoint, query = pipeline.router.unmatched(method), pipeline.router.no_query
+        request = Request(pipeline, self, endpoint, head, target, query, request_id, self._socket.active_at)
+        request.ending = head.ending
+        self.pending.append(request)
+        server.requests_in_flight += 1
+        return request
+
+    def refuse(self, error: RaftkvError) -> None:
+        """Responds with an error instead of parsing a request, and closes the connection afterwards."""
+        request = self.add_request(NO_LINE, NO_HEAD)
+        self.enter(CLOSING)
+        self._pipeline.fast_path.fail(request, error)
 
     def responded(self, request: Request) -> None:
         requests = self.pending
@@ -101,12 +140,13 @@ class Responder(ClientSocket):
         """Writes the responses that are ready, in order. Small ones share a write.
 
         The write is bounded, so that backpressure takes effect before further responses are produced."""
+        socket = self._socket
         server, requests = self.server, self.pending
         now = monotonic()
         out: list[bytes] = []
         size = count = 0
         ending = PERSISTENT
-        if requests and self._stalled is None:
+        if requests and socket.stalled is None:
             no_more_follow = self._has_last_request()
             while requests and ending is not CLOSES and size < JOINED_BYTES_MAX:
                 response = requests[0].response or self._run_deferred(requests[0])
@@ -123,13 +163,13 @@ class Responder(ClientSocket):
                     size += len(response.body)
                 self._pipeline.measure(request, response, now)
         if count:
-            self._active_at = now
+            socket.active_at = now
             joined = b"".join(out)
             server.bytes_sent += len(joined)
             server.requests_in_flight -= count
-            self._transport.write(joined)
+            socket.transport.write(joined)
             if size >= JOINED_BYTES_MAX:
-                self._note_long_response(size)
+                socket.note_long_response(size)
             if ending is CLOSES:
                 self._close_after_body()
             elif self.state is TASK:
@@ -137,11 +177,11 @@ class Responder(ClientSocket):
             elif size >= JOINED_BYTES_MAX:
                 server.flush_soon(self)
         if self.state is WAITING:
-            self._loop.call_soon(self._resume)
+            self._loop.call_soon(self._owner.resume)
 
     def _has_last_request(self) -> bool:
         """Returns whether no more requests will follow those already started."""
-        return not self.server.keeps_alive or (self._client_ended and not self._unparsed)
+        return not self.server.keeps_alive or (self._socket.client_ended and not self._socket.unparsed)
 
     def _run_deferred(self, request: Request) -> Response | None:
         """Runs the step that was deferred until this request is first in line. Returns the response, if
@@ -159,16 +199,20 @@ class Responder(ClientSocket):
         return bool(self.pending) and self.pending[0] is request
 
     def resume_writing(self) -> None:
+        socket = self._socket
         if self.state is CLOSED:
-            return  # `check_timeouts` monitors the rest of the shutdown
-        if self._stalled is not None:  # The time that the client took to read does not count.
+            return  # `Connection.check_timeouts` monitors the rest of the shutdown
+        if socket.stalled is not None:  # The time that the client took to read does not count.
             for request in self.pending:
-                request.base_deadline += monotonic() - self._active_at
-        super().resume_writing()
+                request.base_deadline += monotonic() - socket.active_at
+        socket.resume_writing()
         self.flush()
 
-    def send_continue(self) -> None:
-        self._write(CONTINUE)
+    def start_task(self, request: Request, method: bytes, body: Body, *, chunked: bool) -> None:
+        """Serves the only pending request in a task. Incoming bytes go to its `body` from now on."""
+        request.body_reader = self.body = body
+        self.enter(TASK)
+        self._task = self._pipeline.spawn(self._respond(request, method, body, chunked=chunked))
 
     def restart_in_task(self, request: Request) -> None:
         """Only a task can stream a large value. The reads that are pipelined behind this one keep their
@@ -190,7 +234,7 @@ class Responder(ClientSocket):
                 await self._stream(request, response, chunked=chunked)
         except ConnectionError:  # the client is gone
             if self.state is not CLOSED:
-                self.abort()
+                self._socket.transport.abort()
         finally:
             body.release()
             # An error's traceback refers to the request. If the request kept its error as well, both would
@@ -206,12 +250,12 @@ class Responder(ClientSocket):
         ends_by_closing = not (chunked or response.has_content_length)  # as for an HTTP/1.0 client
         if is_last or ends_by_closing or response.then is not None:
             request.ending = CLOSES
-        self._stream_bytes = response.holds
+        self._socket.stream_bytes = response.holds
         try:
             send = partial(self._send_chunks, request, response, chunked=chunked)
             await send_streamed(self._pipeline, request, response, send)
         finally:
-            self._stream_bytes = 0
+            self._socket.stream_bytes = 0
         if self.state is not CLOSED:
             self._end_stream(request, response, chunked=chunked)
 
@@ -220,29 +264,30 @@ class Responder(ClientSocket):
         self.pending.popleft()
         self.server.requests_in_flight -= 1
         if response.then is not None and request.method != "HEAD":
-            self._leave_to(response.then(chunked))
+            self._owner.leave_to(response.then(chunked))
         elif request.ending is CLOSES or (not self.pending and self._has_last_request()):
             self._close_after_body()
         elif self.state is TASK:
             self._end_task()
-            self._loop.call_soon(self._resume)
+            self._loop.call_soon(self._owner.resume)
         else:  # See `restart_in_task`. The transfer does not count against the reads that have waited for it.
-            self._active_at = monotonic()
+            self._socket.active_at = monotonic()
             for later in self.pending:
                 later.restart_deadline(later.timeout_s)
             self.flush()
 
     async def _send_chunks(self, request: Request, response: Streamed, *, chunked: bool) -> None:
-        self._write(self._stream_head(request, response.head, chunked=chunked))
-        await self._drain()  # the next protocol would not learn that writing is paused
+        socket = self._socket
+        socket.write(self._stream_head(request, response.head, chunked=chunked))
+        await socket.drain()  # the next protocol would not learn that writing is paused
         if request.method != "HEAD":
             async for chunk in response.chunks:
                 if chunk:
-                    self._stream_bytes = max(0, self._stream_bytes - len(chunk))
-                    self._write(*(_framed(chunk) if chunked else (chunk,)))
-                    await self._drain()
+                    socket.stream_bytes = max(0, socket.stream_bytes - len(chunk))
+                    socket.write(*(_framed(chunk) if chunked else (chunk,)))
+                    await socket.drain()
             if chunked and response.then is None:
-                self._write(b"0\r\n\r\n")
+                socket.write(b"0\r\n\r\n")
 
     def _stream_head(self, request: Request, response: Response, *, chunked: bool) -> bytes:
         fields = fields_of(response, chunked=chunked)
@@ -250,18 +295,29 @@ class Responder(ClientSocket):
 
     def _end_task(self) -> None:
         """Called after a task's response. The rest of the request's body may still arrive."""
-        body = self._body
+        socket = self._socket
+        body = self.body
         assert body is not None
-        self._active_at = self._unparsed_since = monotonic()
+        socket.active_at = socket.unparsed_since = monotonic()
         if body.ended:
-            self._body = None
-            self._enter(WAITING)
+            self.body = None
+            self.enter(WAITING)
             if body.failed:  # a streamed response may have sent its head without `Connection: close`
-                self._close()
+                self.close()
         else:
             body.skip()
-            self._enter(SKIPPING)
-            self._transport.resume_reading()
+            self.enter(SKIPPING)
+            socket.transport.resume_reading()
+
+    def end_skipping(self) -> None:
+        """Closes, or continues with the next request, now that an unread body has been discarded."""
+        body, self.body = self.body, None
+        assert body is not None
+        if self.state is LINGERING or self._socket.client_ended or body.failed:
+            self.close()
+        else:
+            self.enter(WAITING)
+            self._owner.resume()
 
     def _close_after_body(self) -> None:
         """Called after the last response. Closing while a body still arrives would reset the connection,
@@ -269,47 +325,74 @@ class Responder(ClientSocket):
         if self.state is TASK:
             self._end_task()
         if self.state is SKIPPING:
-            self._enter(LINGERING)
+            self.enter(LINGERING)
         else:
-            self._close()
+            self.close()
 
-    @property
-    def gone(self) -> bool:
-        return self.state is CLOSED or self._transport.is_closing()
-
-    def leave(self) -> None:
-        """Does nothing, because HTTP/1.1 can announce the end of a connection only in a response."""
-
-    def close_if_idle(self) -> None:
-        if not self.pending and self.state is not CLOSED:
-            self._close()
-
-    def _close(self) -> None:
-        """Closes gracefully: buffered data is still delivered as long as the client keeps reading."""
-        if not self._transport.is_closing():  # after a second `close`, a TLS transport ignores `abort`
-            self._transport.close()
-        self._end()
-        self._stalled = Stall()
+    def close(self) -> None:
+        """Closes gracefully. Responses that have been written are still delivered."""
+        self._socket.close()
+        self.end()
 
     def drop(self) -> None:
         """Resets the connection. Its requests may be too old to execute: see `pause_detector.py`."""
-        self._end()
+        self.end()
         if self._task is not None:
             self._task.cancel()
             self._task = None
-        reset(self._transport)
+        reset(self._socket.transport)
 
-    def _end(self) -> None:
+    def end(self) -> None:
         """Enters CLOSED, and abandons the pending requests. The transport is left to the caller."""
         if self.state is CLOSED:
             return
-        self._enter(CLOSED)
+        self.enter(CLOSED)
         self.server.requests_in_flight -= len(self.pending)
         self.pending.clear()
-        self._unparsed = b""
-        if self._body is not None:
-            self._body.fail(ConnectionResetError("the client is gone"))
-        self._wake_stream()
+        if self.body is not None:
+            self.body.fail(ConnectionResetError("the client is gone"))
+        self._socket.abandon()
+
+    @property
+    def gone(self) -> bool:
+        return self.state is CLOSED or self._socket.transport.is_closing()
+
+    def identified(self, request: Request) -> None:
+        """Charges the connection to the request's token from now on, unless it comes from a node that
+        forwards for many clients."""
+        self.caller = request.caller
+        if "Raftkv-Forwarded-By" not in request.headers and request.caller.id != self.who:
+            self.who = request.caller.id
+            self._socket.charge_to(self.who)
+
+    def throttle(self) -> None:
+        """Briefly stops reading from a client that sends too many requests."""
+        if self.state in (READY, PARSING, WAITING):
+            self.enter(THROTTLED)
+            self._socket.transport.pause_reading()
+            self._loop.call_later(THROTTLE_S, self.unthrottle)
+
+    def unthrottle(self) -> None:
+        if self.state is THROTTLED:
+            self.enter(WAITING)
+            self._owner.resume()
+
+    def send_continue(self) -> None:
+        self._socket.write(CONTINUE)
+
+    def resume_body(self) -> None:
+        if self.state is TASK and not self._socket.unparsed:
+            self._socket.transport.resume_reading()
+
+    def no_room(self) -> Overloaded:
+        return no_room(self.server)
+
+    @property
+    def is_idle(self) -> bool:
+        return self._owner.is_idle
+
+    def evict(self) -> bool:
+        return self._owner.evict()
 
 
 def _framed(chunk: bytes) -> tuple[bytes, ...]:

@@ -1,8 +1,8 @@
-"""The socket below an HTTP/1.1 connection: backpressure, and its share of the server's limits.
+"""The socket of an HTTP/1.1 connection: its buffers, backpressure, and its share of the server's limits.
 
 A connection uses a connection slot, and memory for incomplete requests and for responses that the client has
 not read. Both come from budgets that all clients share (`raftkv/budget.py`), so it may be evicted for
-another.
+another. Nothing here knows the syntax of HTTP.
 """
 
 from __future__ import annotations
@@ -11,14 +11,9 @@ import asyncio
 from time import monotonic
 from typing import Final
 
-from raftkv.access.caller import ANYONE
-from raftkv.access.certificates import Certificate
-from raftkv.api.request import Request
-from raftkv.budget import Part
-from raftkv.errors import Overloaded
+from raftkv.budget import Budget, Holder, Part
 from raftkv.http.connection import Server, Stall
 from raftkv.net.tls.transports import bytes_taken, secured, unsent_mark
-from raftkv.wire.body import no_room
 
 JOINED_BYTES_MAX: Final = 64 << 10  # of responses that are joined into one write
 
@@ -26,114 +21,102 @@ JOINED_BYTES_MAX: Final = 64 << 10  # of responses that are joined into one writ
 class ClientSocket:
     """Writes to a client as fast as it reads, and charges the budgets for what the connection holds.
 
-    This is the base class of `Responder` and `Connection`, and not an object that they own, which would cost
-    each request further calls. They implement `gone`, `is_idle` and `evict`, and maintain these fields:
-
-        _transport, _slot   set once, in `connection_made`
-        _unparsed           call `_account_memory` when it has grown
-        _stream_bytes       positive only while a response is streamed
-        _active_at          moved whenever bytes arrive or a response is written
-        _stalled            set on closing, so that a client that never reads the rest times out
+    `holder` is the connection, which the budgets ask before they evict it. The connection's other parts use
+    the public fields directly, because accessors would cost each request several calls.
     """
 
     __slots__ = (
-        "_active_at",
+        "_abandoned",
+        "_charged_to",
         "_delivered",
         "_drained",
+        "_holder",
         "_long_response_bytes",
         "_loop",
-        "_memory",
+        "_server",
         "_slot",
-        "_stalled",
-        "_stream_bytes",
-        "_transport",
-        "_unparsed",
         "_unsent_bytes",
-        "caller",
-        "certificate",
-        "server",
-        "who",
+        "active_at",
+        "client_ended",
+        "memory",
+        "stalled",
+        "stream_bytes",
+        "transport",
+        "unparsed",
+        "unparsed_since",
     )
 
-    def __init__(self, server: Server) -> None:
-        self.server = server
-        self.certificate: Certificate | None = None
-        self.caller = ANYONE  # of the last request whose token was checked
-        self.who = ""  # whom the budgets charge: that token's id, or else the client's address
+    def __init__(self, server: Server, holder: Holder) -> None:
+        self._server = server
+        self._holder = holder
         self._loop = asyncio.get_running_loop()
-        self._transport: asyncio.Transport
-        self._active_at = monotonic()  # when the last bytes arrived, or the last response left
+        self.transport: asyncio.Transport  # asyncio provides it only after it has created the connection
+        self.active_at = monotonic()  # when the last bytes arrived, or the last response left
+        self._abandoned = False  # See `abandon`.
+
+        # Input.
+        self.unparsed = b""  # received, but not yet part of a request; `account_memory` charges for it
+        # Since when the client owes the rest of a request: of the one in `unparsed`, or of a skipped body.
+        self.unparsed_since = 0.0
+        self.client_ended = False  # The client has sent EOF. It may still be reading.
+
+        # Output.
+        self.stalled: Stall | None = None  # set while the write buffer is full, and after `close`
+        self.stream_bytes = 0  # held to produce the rest of a streamed response
+        self._unsent_bytes = 0  # held because the client has not read them, including `stream_bytes`
+        self._drained: asyncio.Future[None] | None = None  # wakes `drain`
+        # TLS hides a slow client behind a second buffer, so the periodic check has to look for one.
+        self._delivered = 0  # how many bytes the client had acknowledged at the last check
+        self._long_response_bytes = 0  # of a response that may still be in that buffer
+
+        # The shares of the budgets.
+        self._charged_to = ""  # a token's id or an address, from `take_slot` on
         self._slot: Part | None = None  # None if the connection has not been admitted
-        self._memory: Part | None = None  # the charge for `_unparsed` and `_unsent_bytes`, while there is one
-        self._unparsed = b""  # received bytes that have not been parsed yet
-        self._unsent_bytes = 0  # buffered response bytes that the client has not read
-        self._stream_bytes = 0  # bytes held to produce the rest of a streamed response
-        self._stalled: Stall | None = None  # set while the write buffer is full, and after closing
-        self._drained: asyncio.Future[None] | None = None  # a streamed response waits for the client
-        # TLS hides a slow client behind a second buffer, so the periodic check has to look for one. These are
-        # how much the client had received at the last check, and the length of a response that it may lack.
-        self._delivered = 0
-        self._long_response_bytes = 0
+        self.memory: Part | None = None  # the charge for `unparsed` and `_unsent_bytes`, while there is one
 
-    @property
-    def gone(self) -> bool:
-        """Whether the client no longer waits for responses."""
-        raise NotImplementedError
+    def take_slot(self, slots: Budget, address: str) -> bool:
+        """Admits the connection. Returns False if there is no room for it."""
+        self._charged_to = address
+        self._slot = slots.take(address, self._holder)
+        return self._slot is not None
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether the connection only waits for its client. Budgets evict such connections first."""
-        raise NotImplementedError
+    def charge_to(self, caller: str) -> None:
+        """Moves the connection's shares to another caller."""
+        self._charged_to = caller
+        for part in (self._slot, self.memory):
+            if part is not None:
+                part.move(caller)
 
-    def evict(self) -> bool:
-        """Gives up the connection for another client's sake. Returns whether it did."""
-        raise NotImplementedError
-
-    def abort(self) -> None:
-        self._transport.abort()
-
-    def identified(self, request: Request) -> None:
-        """Charges the connection to the request's token from now on, unless it comes from a node that
-        forwards for many clients."""
-        self.caller = request.caller
-        if "Raftkv-Forwarded-By" not in request.headers and request.caller.id != self.who:
-            self.who = request.caller.id
-            for part in (self._slot, self._memory):
-                if part is not None:
-                    part.move(self.who)
-
-    def no_room(self) -> Overloaded:
-        return no_room(self.server)
-
-    def _account_memory(self) -> None:
+    def account_memory(self) -> None:
         """Updates the memory that this connection is charged for, and evicts it if there is no room."""
-        size = len(self._unparsed) + self._unsent_bytes
-        if self._memory is None:
-            self._memory = Part(self.server.memory, self.who, self)
-        if not self._memory.resize(size):
-            self.evict()
+        size = len(self.unparsed) + self._unsent_bytes
+        if self.memory is None:
+            self.memory = Part(self._server.memory, self._charged_to, self._holder)
+        if not self.memory.resize(size):
+            self._holder.evict()
         elif not size:
-            self._memory = None
+            self.memory = None
 
-    def _release_shares(self) -> None:
+    def release_shares(self) -> None:
         """Call this only once nothing is left to send, since an unread response still takes up memory."""
         self._unsent_bytes = 0
-        for part in (self._slot, self._memory):
+        for part in (self._slot, self.memory):
             if part is not None:
                 part.release()
 
-    def _write(self, *parts: bytes) -> None:
-        if self.gone:
+    def write(self, *parts: bytes) -> None:
+        """Writes without waiting. Raises ConnectionResetError if the client is gone."""
+        if self._is_unusable:
             raise ConnectionResetError("the client is gone")
         size = sum(map(len, parts))
-        self.server.bytes_sent += size
-        self._transport.writelines(parts)
+        self._server.bytes_sent += size
+        self.transport.writelines(parts)
         if size >= JOINED_BYTES_MAX:
-            self._note_long_response(size)
+            self.note_long_response(size)
 
-    async def _drain(self) -> None:
+    async def drain(self) -> None:
         """Returns once the client has read enough to continue, or is gone."""
-        while self._stalled is not None and not self.gone:
+        while self.stalled is not None and not self._is_unusable:
             self._drained = self._loop.create_future()
             await self._drained
 
@@ -142,33 +125,51 @@ class ClientSocket:
             self._drained.set_result(None)
 
     def pause_writing(self) -> None:
-        self._stalled = Stall(unsent_mark(self._transport))
-        self._unsent_bytes = self._transport.get_write_buffer_size() + self._stream_bytes
-        self._loop.call_soon(self._account_memory)  # not now, since the transport is in the middle of a write
+        self.stalled = Stall(unsent_mark(self.transport))
+        self._unsent_bytes = self.transport.get_write_buffer_size() + self.stream_bytes
+        self._loop.call_soon(self.account_memory)  # not now, since the transport is in the middle of a write
 
     def resume_writing(self) -> None:
-        self._stalled = None
+        self.stalled = None
         self._unsent_bytes = 0
-        if self._memory is not None:
-            self._account_memory()
-        self._active_at = monotonic()
+        if self.memory is not None:
+            self.account_memory()
+        self.active_at = monotonic()
         self._wake_stream()
 
-    def _note_long_response(self, size: int) -> None:
+    def note_long_response(self, size: int) -> None:
         """With TLS, a long response waits in the layer below. Only the next one causes `pause_writing`."""
-        if secured(self._transport):
+        if secured(self.transport):
             self._long_response_bytes = size
 
-    def _account_long_response(self) -> None:
-        """Charges for the response of `_note_long_response` until the client has received it."""
-        if bytes_taken(self._transport) is None:
+    def account_long_response(self) -> None:
+        """Charges for the response of `note_long_response` until the client has received it."""
+        if not self._long_response_bytes:
+            return
+        if bytes_taken(self.transport) is None:
             self._unsent_bytes = self._long_response_bytes = 0
         else:
-            self._unsent_bytes = self._long_response_bytes + self._stream_bytes
-        self._account_memory()
+            self._unsent_bytes = self._long_response_bytes + self.stream_bytes
+        self.account_memory()
 
-    def _note_tls_progress(self, now: float) -> None:
+    def note_tls_progress(self, now: float) -> None:
         """Counts it as activity if a client with TLS has read more of its response since the last call."""
-        delivered = bytes_taken(self._transport)
+        delivered = bytes_taken(self.transport)
         if delivered is not None and delivered != self._delivered:
-            self._delivered, self._active_at = delivered, now
+            self._delivered, self.active_at = delivered, now
+
+    def close(self) -> None:
+        """Closes gracefully: buffered data is still delivered as long as the client keeps reading."""
+        if not self.transport.is_closing():  # after a second `close`, a TLS transport ignores `abort`
+            self.transport.close()
+        self.stalled = Stall()
+
+    def abandon(self) -> None:
+        """Discards the input, and fails further writes. The transport may live on with another protocol."""
+        self._abandoned = True
+        self.unparsed = b""
+        self._wake_stream()
+
+    @property
+    def _is_unusable(self) -> bool:
+        return self._abandoned or self.transport.is_closing()

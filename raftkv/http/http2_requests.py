@@ -181,7 +181,7 @@ class RequestStream(Stream):
         self.link.consumed(self, unconsumed)
 
     def identified(self, request: Request) -> None:
-        """See `http1_socket.py`. Each stream of a connection may have another token."""
+        """See `http1_responder.py`. Each stream of a connection may have another token."""
         self.caller = request.caller
         if "Raftkv-Forwarded-By" not in request.headers:
             self.who = request.caller.id
