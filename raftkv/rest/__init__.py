@@ -7,7 +7,7 @@ Each family of routes has a file, and `table.py` maps the routes of `api/routes/
 is the place to start. These files support the handlers:
 
     bodies.py          decodes operations from JSON, for `transaction_body.py` and `batch_lines.py`
-    line_splitting.py  cuts the body of a batch into lines
+    line_splitting.py  cuts the body of a batch into lines; `batch.py` names its other parts
     pages.py           the cursors of lists
     large_values.py    streams values to and from the store
     watch_stream.py    the connection of a watch

@@ -310,7 +310,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "batch-keys-by-part",
         "the idempotency keys of a batch's lines are numbered within each part of it",
-        (Edit(batch.Batch, "_take", "self._lines_read + len(together) + 1", "len(together) + 1"),),
+        (Edit(batch.Batch, "_start", "self._window.lines_added + len(together) + 1", "len(together) + 1"),),
         exposed_by=lambda shape: "PART_LINES_MAX" in shape.thresholds,
     ),
     # --- unfit nodes and planned work ---
