@@ -1,4 +1,10 @@
-"""The HTTP server: builds the pipeline, and owns the listeners, the connections and what they share."""
+"""The HTTP server: builds the pipeline, and owns the listeners, the connections and what they share.
+
+This is where the API is put together: the handlers of `rest/`, admission, and the pipeline of `api/`. No
+request passes through this module. Connections call the pipeline themselves, and see the server only as a
+`connection.Server`. What is left here concerns all connections at once: the periodic check of their
+timeouts, dropping them after the process was paused, and stopping.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +31,8 @@ from raftkv.api.telemetry.samples import access_samples, http_samples, samples, 
 from raftkv.budget import Budget
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady
-from raftkv.http.connection import AnyConnection, Flushable
+from raftkv.http.connection import AnyConnection
+from raftkv.http.flusher import Flusher
 from raftkv.http.http1_connection import Connection
 from raftkv.http.http2_connection import Http2Connection
 from raftkv.http.listeners import Listeners, explain_bind_errors
@@ -68,10 +75,8 @@ class ApiServer:
         close           whatever is left is cut off
     """
 
-    __slots__ = (  # see docs/profile.md
+    __slots__ = (  # Connections use several of these for each request.
         "__dict__",
-        "_flushes",
-        "_last_immediate",
         "_operations",
         "_tasks",
         "_timeout_check",
@@ -82,6 +87,7 @@ class ApiServer:
         "connections",
         "connections_accepted",
         "download_memory",
+        "flusher",
         "grpc",
         "guard",
         "hasher",
@@ -144,7 +150,7 @@ class ApiServer:
         self.metrics = Metrics(derive=None if other is None else other.derive_metrics)
         self.security = security or Security()
         self.requests = requests or RequestLog()
-        self.port = 0
+        self.port = 0  # `open` sets both ports to those that it has bound.
         self.ops_port: int | None = None
         self.listeners = Listeners(limits)
         # Each changes once, in this order, when the server stops.
@@ -164,19 +170,22 @@ class ApiServer:
         self.response_heads = ResponseHeads(service)
         self.last_client: str | None = None  # the client of the last fast-path request, for the scheduler
         self.connections_accepted = self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
-        # A per-process prefix and a counter. This form runs in C, since every request needs an ID.
-        self.new_request_id: Callable[[], str] = map(
-            f"{secrets.token_hex(6)}-%x".__mod__, itertools.count(1)
-        ).__next__
-        self._last_immediate: int | None = None  # the `id` of the connection with the last immediate response
-        self._flushes: dict[Flushable, None] = {}  # an ordered set; `_flush` is scheduled if it has any
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._timeout_check: asyncio.TimerHandle | None = None
+        self.new_request_id = _request_ids()
+        self.flusher = Flusher()
+        self._tasks: set[asyncio.Task[None]] = set()  # those from `start` that still run
+        self._timeout_check: asyncio.TimerHandle | None = None  # the next `check_timeouts`, once it is open
 
         self.hasher = Hasher()
         required = self.security.auth == "tokens"
         sites = AllowedSites(hosts, origins, any_host=required or self.security.api is not None)
-        self.guard = self._make_guard(issuers, notes, sign_ins)
+        self.guard = Guard(
+            lambda: service.machine.tokens,
+            self.hasher,
+            partial(_refresh_tokens, service),
+            issuers=issuers,
+            notes=notes,
+            sign_ins=sign_ins,
+        )
         self.admission = Admission(self.guard, service, sites, audit, notes, required=required)
         self.heads = Heads(limits, sites)
         self._operations = Operations()
@@ -184,17 +193,7 @@ class ApiServer:
         self.planned = {} if tasks_only else self.pipeline.router.planned()
         self.grpc = Grpc() if other is None else other.grpc(self)
 
-        self._register_metrics(node_samples)
-
-    def _register_metrics(self, node_samples: Source) -> None:
-        service = self.service
-        self.metrics.source(node_samples)
-        self.metrics.source(lambda: samples(service, VERSION, self.security, self.admission.audit))
-        self.metrics.source(lambda: values_samples(service.machine, service.resolver.cache))
-        self.metrics.source(lambda: http_samples(self))
-        self.metrics.source(self.pipeline.causes.samples)
-        self.metrics.source(lambda: tls_samples(self.security))
-        self.metrics.source(lambda: access_samples(self.admission.audit, service.machine.tokens.count))
+        _register_metrics(self, node_samples)
 
     def _make_pipeline(self, route: str, other: OtherApi | None) -> Pipeline:
         node_handlers = NodeHandlers(self.metrics, self.security)
@@ -340,6 +339,7 @@ class ApiServer:
         self.service.consensus.on_tunnel(lambda: None)
 
     def _take_last_client(self) -> str | None:
+        """Returns who has sent the last fast-path request, if there was one since the previous call."""
         client_id, self.last_client = self.last_client, None
         return client_id
 
@@ -356,28 +356,12 @@ class ApiServer:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _make_guard(self, issuers: Issuers | None, notes: Notes | None, sign_ins: SignIns | None) -> Guard:
-        return Guard(
-            lambda: self.service.machine.tokens,
-            self.hasher,
-            self._refresh_tokens,
-            issuers=issuers,
-            notes=notes,
-            sign_ins=sign_ins,
-        )
-
-    async def _refresh_tokens(self) -> None:
-        """Waits until this node has the newest tokens."""
-        await self.service.read_barrier(LINEARIZABLE, deadline=deadline_in(TOKEN_REFRESH_S))
-        if self.service.lacks_token:  # a new cluster creates its first token just after the first election
-            raise NotReady("the cluster has no token yet; its leader creates one from --bootstrap-token-file")
-
     def check_timeouts(self) -> None:
         """Enforces timeouts on every connection, and repeats once a second until the server closes."""
         if self._timeout_check is not None:
             self._timeout_check.cancel()
         now = time.monotonic()
-        self.pauses.period()
+        self.pauses.period()  # Without this, an idle time would look like a pause.
         self._timeout_check = asyncio.get_running_loop().call_later(TIMEOUT_CHECK_S, self.check_timeouts)
         for connection in list(self.connections):
             connection.check_timeouts(now)
@@ -390,26 +374,30 @@ class ApiServer:
         for connection in list(self.connections):
             connection.drop()
 
-    def flush_soon(self, connection: Flushable) -> None:
-        """Flushes after the callbacks that are ready now, so that many responses share one write."""
-        if not self._flushes:
-            asyncio.get_running_loop().call_soon(self._flush)
-        self._flushes[connection] = None
 
-    def flush_immediate_response(self, connection: Flushable) -> None:
-        """Flushes a response that needed no waiting, such as a stale read. With several active clients, all
-        pending requests are read first, which saves a quarter of the time per request. A lone client gets its
-        response at once."""
-        before, self._last_immediate = self._last_immediate, id(connection)
-        if before == id(connection):
-            connection.flush()
-        else:
-            self.flush_soon(connection)
+def _register_metrics(server: ApiServer, node_samples: Source) -> None:
+    metrics, service, audit = server.metrics, server.service, server.admission.audit
+    metrics.source(node_samples)
+    metrics.source(lambda: samples(service, VERSION, server.security, audit))
+    metrics.source(lambda: values_samples(service.machine, service.resolver.cache))
+    metrics.source(lambda: http_samples(server))
+    metrics.source(server.pipeline.causes.samples)
+    metrics.source(lambda: tls_samples(server.security))
+    metrics.source(lambda: access_samples(audit, service.machine.tokens.count))
 
-    def _flush(self) -> None:
-        flushes, self._flushes = self._flushes, {}
-        for connection in flushes:
-            connection.flush()
+
+def _request_ids() -> Callable[[], str]:
+    """Returns a source of ids, which consist of a random prefix and a counter. Every request needs one, so
+    the source is made of built-ins that run in C."""
+    template = f"{secrets.token_hex(6)}-%x"
+    return map(template.__mod__, itertools.count(1)).__next__
+
+
+async def _refresh_tokens(service: KVService) -> None:
+    """Waits until this node has the newest tokens."""
+    await service.read_barrier(LINEARIZABLE, deadline=deadline_in(TOKEN_REFRESH_S))
+    if service.lacks_token:  # a new cluster creates its first token just after the first election
+        raise NotReady("the cluster has no token yet; its leader creates one from --bootstrap-token-file")
 
 
 async def _until_zero(remaining: Callable[[], int], timeout_s: float) -> None:

@@ -15,6 +15,7 @@ from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.budget import Budget
 from raftkv.errors import RaftkvError
+from raftkv.http.flusher import Flusher
 from raftkv.http.response_heads import ResponseHeads
 from raftkv.net.tls.transports import client_certificate, unsent_mark
 from raftkv.wire.body import EVICTION_GRACE_S, BodyServer
@@ -27,11 +28,6 @@ log = logging.getLogger("raftkv.http")
 # would otherwise hold its socket for a minute.
 EVICTION_S: Final = 0.1
 LINGER_S: Final = 5.0  # to read the rest of a rejected body, since a reset could destroy the response
-
-
-class Flushable(Protocol):
-    def flush(self) -> None:
-        """Writes the output that is ready."""
 
 
 class AnyConnection(Protocol):
@@ -66,13 +62,12 @@ class Server(BodyServer, Protocol):
     bytes_sent: int
     keeps_alive: bool  # If not, each HTTP/1.1 connection ends with its next response.
     closing: bool  # If so, HTTP/2 clients are sent away too.
+    flusher: Flusher
     pauses: PauseDetector
     heads: Heads
     planned: dict[tuple[bytes, bytes | None], Endpoint]  # see `Router.planned`
     new_request_id: Callable[[], str]
 
-    def flush_soon(self, connection: Flushable) -> None: ...
-    def flush_immediate_response(self, connection: Flushable) -> None: ...
     def speak_http2(self, *, ops: bool) -> asyncio.Protocol: ...
 
 

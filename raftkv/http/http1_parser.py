@@ -102,7 +102,7 @@ class Parser:
         # Responses were held back during PARSING, so that they can share a write.
         if responder.pending and responder.pending[0].response is not None:
             if responder.state is READY:
-                self._server.flush_immediate_response(responder)
+                self._server.flusher.flush_immediate_response(responder)
             else:
                 responder.flush()
 

@@ -134,7 +134,7 @@ class Responder:
         if len(requests) == 1:
             self.flush()
         else:
-            self.server.flush_soon(self)  # the other responses may follow at once
+            self.server.flusher.flush_soon(self)  # the other responses may follow at once
 
     def flush(self) -> None:
         """Writes the responses that are ready, in order. Small ones share a write.
@@ -175,7 +175,7 @@ class Responder:
             elif self.state is TASK:
                 self._end_task()
             elif size >= JOINED_BYTES_MAX:
-                server.flush_soon(self)
+                server.flusher.flush_soon(self)
         if self.state is WAITING:
             self._loop.call_soon(self._owner.resume)
 

@@ -148,7 +148,7 @@ class Dispatcher:
         self._session.tasks -= 1
         slot.release()
         if self._server.closing:
-            self._server.flush_soon(self._session)  # GOAWAY may have waited for this task.
+            self._server.flusher.flush_soon(self._session)  # GOAWAY may have waited for this task.
 
     async def _serve(self, stream: Stream) -> None:
         """Runs the handler of a gRPC request."""

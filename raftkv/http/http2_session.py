@@ -104,7 +104,7 @@ class Session(Link):
         if self.state is CLOSED:
             return
         if not self._out and self.state is not PARSING:
-            self._server.flush_soon(self)
+            self._server.flusher.flush_soon(self)
         self._out += frames
 
     def flush(self) -> None:
