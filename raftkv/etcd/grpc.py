@@ -171,7 +171,7 @@ class UnaryCalls:
         request.whole_body = grpc.decompress(
             request.whole_body, encoding_of(stream), limits.body_bytes_max, too_large
         )
-        if not stream.hold(len(request.whole_body)):
+        if not stream.charge_memory(len(request.whole_body)):
             raise no_room(self.server)
 
     async def _send_streamed(self, request: Request, stream: Stream, response: Streamed) -> None:
@@ -179,10 +179,10 @@ class UnaryCalls:
         single = response.size_bytes is not None
 
         async def send(chunk: bytes) -> None:
-            stream.holds = max(0, stream.holds - len(chunk))
+            stream.handler_bytes = max(0, stream.handler_bytes - len(chunk))
             await stream.write(chunk if single else grpc.framed(chunk))
 
-        stream.holds = response.holds
+        stream.handler_bytes = response.holds
         stream.begin(200, CONTENT)
         try:
             if single:
@@ -194,7 +194,7 @@ class UnaryCalls:
         except Exception as error:  # noqa: BLE001  # the edge: the status tells the client, even inside a message
             status = response_status(request, error_response(request, error))
         finally:
-            stream.holds = 0
+            stream.handler_bytes = 0
             self._pipeline.measure(request, response.head, monotonic(), streamed=True)
         self.end(stream, status)
 

@@ -40,7 +40,7 @@ class _KeepAliveCall(Call):
             return
         elif stream.client_ended and not stream.peek():
             self._end(OK)
-        elif not stream.waits and self._start(stream.peek()):
+        elif not stream.has_unsent and self._start(stream.peek()):
             self._is_renewing = True
             stream.take()
         else:

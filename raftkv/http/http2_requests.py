@@ -107,17 +107,17 @@ class RequestStream(Stream):
             + _encoded_lines(heads.own(request, response))
             + _encoded_lines(request.extra_headers + fields)
         )
-        self._headers_sent = True
+        self.has_begun = True
         self.link.send(header_frames(self.number, block, ends=ends))
 
     async def _stream(self, request: Request, response: Streamed) -> None:
         """Streams a body. With `then`, that protocol sends the rest of the body."""
-        self.holds = response.holds
+        self.handler_bytes = response.holds
         try:
             send = partial(self._send_chunks, request, response)
             await send_streamed(self.server.pipeline, request, response, send)
         finally:
-            self.holds = 0
+            self.handler_bytes = 0
         if response.then is None or request.method == "HEAD":
             self.end()
         elif not self.ended:
@@ -127,7 +127,7 @@ class RequestStream(Stream):
         self._begin(request, response.head, fields_of(response.head, chunked=False), ends=False)
         if request.method != "HEAD":
             async for chunk in response.chunks:
-                self.holds = max(0, self.holds - len(chunk))
+                self.handler_bytes = max(0, self.handler_bytes - len(chunk))
                 await self.write(chunk)
 
     def _leave_to(self, protocol: asyncio.Protocol) -> None:

@@ -22,7 +22,7 @@ class StreamTransport(asyncio.Transport):
 
     def write(self, data: Any) -> None:
         self._stream.send(data)
-        if self._stream.waits and not self._paused:
+        if self._stream.has_unsent and not self._paused:
             self._paused = True
             self._protocol.pause_writing()
 
@@ -41,4 +41,4 @@ class StreamTransport(asyncio.Transport):
         self._stream.end()
 
     def abort(self) -> None:
-        self._stream.cut(INTERNAL_ERROR)
+        self._stream.reset_and_notify(INTERNAL_ERROR)

@@ -91,7 +91,7 @@ class UnaryStream(Stream):
         try:
             if self._size + len(data) > limits.body_bytes_max:
                 raise body_too_large(limits, None)
-            if not self.hold(self._size + len(data)):
+            if not self.charge_memory(self._size + len(data)):
                 raise no_room(self._server)
         except RaftkvError as error:
             self.respond(b"", (*GRPC_RESOURCE_EXHAUSTED, ("grpc-message", str(error))))
@@ -111,7 +111,7 @@ class UnaryStream(Stream):
         if not self.client_ended:
             allowed_s = limits.header_seconds_max + self._size / limits.body_bytes_per_second_min
             if now - self.began > allowed_s:
-                self.cut(CANCEL)
+                self.reset_and_notify(CANCEL)
         super().check_timeouts(now, limits)
 
 

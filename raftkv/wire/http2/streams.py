@@ -100,7 +100,6 @@ class Stream:
 
     __slots__ = (
         "_closing",
-        "_headers_sent",
         "_incoming",
         "_memory",
         "_reader",
@@ -111,7 +110,8 @@ class Stream:
         "began",
         "client_ended",
         "ended",
-        "holds",
+        "handler_bytes",
+        "has_begun",
         "link",
         "lost",
         "moved_at",
@@ -131,7 +131,7 @@ class Stream:
         self.link = link
         self.number = number
         self.received = received
-        self.began = link.active_at
+        self.began = link.active_at  # when the request's headers arrived
         self.task: asyncio.Task[None] | None = None  # serves the request, if that needs a task
 
         # The request's body.
@@ -141,8 +141,8 @@ class Stream:
         self._incoming: list[bytes] = []  # received, but not yet consumed
         self._reader: asyncio.Future[None] | None = None  # wakes `read`
 
-        # The state of the response. None of these flags is ever cleared.
-        self._headers_sent = False
+        # The state of the response, as in the table above. None of these flags is ever cleared.
+        self.has_begun = False  # `begin` has sent the head.
         self._closing = False
         self.ended = False
         self.lost = False
@@ -163,8 +163,8 @@ class Stream:
         # The stream's shares of the server's budgets (`raftkv/budget.py`).
         self.who = link.who  # the client that is charged
         self.slot: Part | None = None  # its own connection slot, if it needs one
-        self.holds = 0  # bytes that the handler keeps to produce the rest of the response
-        self._memory: Part | None = None  # None until `hold` is called
+        self.handler_bytes = 0  # bytes that the handler keeps to produce the rest of the response
+        self._memory: Part | None = None  # None until `charge_memory` is called
 
     @property
     def method(self) -> str:
@@ -177,11 +177,6 @@ class Stream:
     @property
     def headers(self) -> Mapping[str, str]:
         return self.received.headers
-
-    @property
-    def has_begun(self) -> bool:
-        """Whether the response's head has been sent."""
-        return self._headers_sent
 
     async def read(self) -> bytes:
         """Waits for more of the body and returns it, or b"" at its end. Raises StreamEnded."""
@@ -202,7 +197,7 @@ class Stream:
     def begin(self, status: int, headers: Iterable[tuple[str, str]]) -> None:
         """Sends the response's head, if the client is still there."""
         if not self.ended:
-            self._headers_sent = True
+            self.has_begun = True
             block = encoded(((":status", str(status)), *headers))
             self.link.send(header_frames(self.number, block, ends=False))
 
@@ -216,7 +211,7 @@ class Stream:
     def end(self, trailers: Iterable[tuple[str, str]] = ()) -> None:
         """Ends the response after all that was written. Sends gRPC's usual head if there is none yet."""
         if not self._closing:
-            if not self._headers_sent:
+            if not self.has_begun:
                 self.begin(200, _GRPC_TYPE)
             self._closing = True
             self._trailers = tuple(trailers)
@@ -226,7 +221,7 @@ class Stream:
     def reset(self, code: int = CANCEL) -> None:
         """Aborts the response, so that the client can't mistake a partial one for a complete one."""
         self.on_lost = None  # the handler knows
-        self.cut(code)
+        self.reset_and_notify(code)
 
     def respond(self, data: bytes, trailers: Headers = GRPC_OK, prefix: bytes = b"") -> None:
         """Sends a whole gRPC response, whose body is `prefix + data`. Does nothing if the client is gone.
@@ -236,14 +231,9 @@ class Stream:
         if self.ended:
             return
         link, number, size = self.link, self.number, len(prefix) + len(data)
-        if trailers is not GRPC_OK or size > self.send_window or size > link.send_window or link.paused:
-            self.begin(200, _GRPC_TYPE)
-            if size > PAYLOAD_BYTES_MAX:  # Joining the two would copy a large body.
-                self.send(prefix)
-                self.send(data)
-            else:
-                self.send(prefix + data)
-            self.end(trailers)
+        fits = size <= self.send_window and size <= link.send_window and not link.paused
+        if trailers is not GRPC_OK or not fits:
+            self._respond_in_steps(prefix, data, trailers)
             return
         link.send_window -= size
         head = _OK_HEAD.pack(_OK_HEAD_START, number, _OK_HEAD_BLOCK)
@@ -260,19 +250,31 @@ class Stream:
             link.send(head, view[:first], *data_frames(number, view[first:]), tail)
         self._on_end()
 
+    def _respond_in_steps(self, prefix: bytes, data: bytes, trailers: Headers) -> None:
+        """Like `respond`, with any trailers and under flow control."""
+        self.begin(200, _GRPC_TYPE)
+        if len(prefix) + len(data) > PAYLOAD_BYTES_MAX:  # Joining the two would copy a large body.
+            self.send(prefix)
+            self.send(data)
+        else:
+            self.send(prefix + data)
+        self.end(trailers)
+
     def send(self, data: bytes, *, last: bool = False) -> None:
         """Sends what the windows allow now, and the rest as they open. `last` ends the response."""
         if self.ended or not data:
             return
         if last:
             self._closing = True
-        if not self._unsent:
-            self.moved_at = monotonic()
-        self._unsent = self._unsent[self._sent :] + data if self._unsent else data
+        if self._unsent:
+            self._unsent = self._unsent[self._sent :] + data
+        else:
+            self._unsent = data
+            self.moved_at = monotonic()  # The stall timeout begins now.
         self._sent = 0
         self.push()
-        if self._unsent and not self.hold(len(self._unsent) + self.holds):
-            self.cut(ENHANCE_YOUR_CALM)
+        if self._unsent and not self.charge_memory(len(self._unsent) + self.handler_bytes):
+            self.reset_and_notify(ENHANCE_YOUR_CALM)
 
     async def drain(self) -> None:
         """Waits until flow control has let everything through. Raises StreamEnded."""
@@ -282,7 +284,9 @@ class Stream:
         self._check_lost()
 
     def push(self) -> None:
-        """Sends pending data. Called whenever a window opens."""
+        """Sends pending data. Called whenever a window opens.
+
+        Once nothing is left, a closing response ends, and the writer of an open one may continue."""
         link, unsent, at = self.link, self._unsent, self._sent
         ends_with_data = self._closing and not self._trailers
         while at < len(unsent):
@@ -314,7 +318,7 @@ class Stream:
             elif self.on_sent is not None:
                 self.on_sent()
 
-    def hold(self, size: int) -> bool:
+    def charge_memory(self, size: int) -> bool:
         """Sets the stream's charge to the memory budget. Returns False if it doesn't fit."""
         if self._memory is None:
             self._memory = Part(self.link.memory, self.who, self)
@@ -327,18 +331,18 @@ class Stream:
 
     def evict(self) -> bool:
         """Evicts the stream in favor of another client."""
-        self.cut(ENHANCE_YOUR_CALM)
+        self.reset_and_notify(ENHANCE_YOUR_CALM)
         return True
 
     @property
-    def waits(self) -> bool:
+    def has_unsent(self) -> bool:
         """Whether some of the response waits for the client."""
         return bool(self._unsent)
 
     @property
     def awaits_first_response(self) -> bool:
         """Whether the handler has neither begun to respond nor is waiting for the client."""
-        return not self._headers_sent and (self._reader is None or self._reader.done())
+        return not self.has_begun and (self._reader is None or self._reader.done())
 
     def _finish(self) -> None:
         """Sends the frame that ends the response."""
@@ -373,8 +377,8 @@ class Stream:
             self._incoming.append(data)
         _wake(self._reader)
 
-    def cut(self, code: int) -> None:
-        """Resets the stream, and tells its handler."""
+    def reset_and_notify(self, code: int) -> None:
+        """Resets the stream, and tells its handler through `on_lost`."""
         if not self.ended:
             self.lose()
             self.link.reset(self.number, code)
@@ -394,7 +398,7 @@ class Stream:
     def check_timeouts(self, now: float, limits: Limits) -> None:
         """Called once a second. Resets the stream if it has timed out."""
         if self._unsent and now - self.moved_at > limits.write_stall_seconds_max:
-            self.cut(CANCEL)
+            self.reset_and_notify(CANCEL)
 
     def _check_lost(self) -> None:
         if self.lost:
