@@ -137,7 +137,7 @@ class Connection:
         socket, responder = self._socket, self._responder
         socket.client_ended = True
         if responder.state is TASK and responder.body is not None:
-            responder.body.cut()
+            responder.body.feed_eof()
         elif responder.state is READY and socket.unparsed:
             self._parser.parse(socket.unparsed)
         elif responder.state in (SKIPPING, LINGERING):

@@ -216,7 +216,7 @@ class Parser:
         body = Body(head.length, responder, awaits_continue=head.expects_continue)
         rest = body.feed(data[body_at:])
         if self._socket.client_ended:
-            body.cut()
+            body.feed_eof()
         # The task must not keep `line`, which refers to all of `data`. No budget would account for that.
         method, minor_version = line.group(1, 5)
         responder.start_task(request, method, body, chunked=minor_version == b"1")

@@ -226,7 +226,7 @@ class Responder:
         whether the client understands chunks."""
         try:
             response = await self._pipeline.serve(request, method, ops=self._ops)
-            if body.failed or body.is_awaited:
+            if body.failed or body.needs_continue:
                 request.ending = CLOSES  # the rest of the body would look like the next request
             if isinstance(response, Response):
                 request.reply(response)

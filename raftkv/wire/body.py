@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from enum import Enum, auto
 from math import inf
 from time import monotonic
 from typing import Protocol
@@ -53,7 +54,7 @@ def no_room(server: BodyServer) -> Overloaded:
 class Carrier(Protocol):
     """What a body needs of its connection."""
 
-    who: str
+    who: str  # whom the budgets charge
 
     @property
     def server(self) -> BodyServer: ...
@@ -72,24 +73,31 @@ class Carrier(Protocol):
         ...
 
 
+class Arrival(Enum):
+    """How far the body has come from the client. It leaves ONGOING once, and then never changes."""
+
+    ONGOING = auto()
+    COMPLETE = auto()  # All of it has arrived, though it may still be refused.
+    FAILED = auto()  # It was cut off, malformed, too slow or refused before its end.
+
+
 class Body:
     """A queue between the connection and one reader. `length` is None if it is unknown.
 
-    The connection calls `feed` or `feed_frame` as bytes arrive, `cut` or `fail` if no more will, and
+    The connection calls `feed` or `feed_frame` as bytes arrive, `feed_eof` or `fail` if no more will, and
     `release` when the request is over. The handler calls `read` for the whole body, or `pieces` for a stream
     of it. The memory budget may `evict` the body until the handler has all of it.
     """
 
     def __init__(self, length: int | None, carrier: Carrier, *, awaits_continue: bool = False) -> None:
         self.length = length
-        self.awaits_continue = awaits_continue  # until 100 Continue has been sent
+        self._awaits_continue = awaits_continue  # until 100 Continue has been sent
         self._carrier = carrier
 
         # The connection's side. `_chunks` finds the end of a chunked body, and `_remaining` that of others.
         self._chunks = Chunks() if length is None else None
         self._remaining = length or 0
-        self.ended = length == 0  # No further byte belongs to the body.
-        self.failed = False  # It has `ended` early, so the start of the next request is unknown.
+        self._arrival = Arrival.COMPLETE if length == 0 else Arrival.ONGOING
         self._skipped = False  # The handler is done, so whatever arrives is discarded.
         self._client_ended = False  # The client has sent EOF, which may be after the whole body.
 
@@ -116,6 +124,16 @@ class Body:
         body._whole = data
         return body
 
+    @property
+    def ended(self) -> bool:
+        """Whether no further byte belongs to the body."""
+        return self._arrival is not Arrival.ONGOING
+
+    @property
+    def failed(self) -> bool:
+        """Whether the body has ended early, so that the start of the next request is unknown."""
+        return self._arrival is Arrival.FAILED
+
     def feed(self, data: bytes) -> bytes:
         """Consumes the bytes that belong to the body, and returns the rest."""
         if self.ended:
@@ -123,24 +141,24 @@ class Body:
         if self._chunks is None:
             piece, rest = data[: self._remaining], data[self._remaining :]
             self._remaining -= len(piece)
-            self.ended = not self._remaining
-            pieces = [piece]
+            pieces, ends = [piece], not self._remaining
         else:
             try:
                 pieces, rest = self._chunks.take(data)
             except BadRequest as error:
                 self.fail(error)
                 return b""
-            self.ended = self._chunks.ended
-        self._add(pieces)
+            ends = self._chunks.ended
+        self._add(pieces, ends=ends)
         return rest
 
     def feed_frame(self, data: bytes, *, ends: bool) -> None:
         """Consumes the payload of an HTTP/2 DATA frame."""
-        self.ended = self.ended or ends
-        self._add([data])
+        self._add([data], ends=ends)
 
-    def _add(self, pieces: list[bytes]) -> None:
+    def _add(self, pieces: list[bytes], *, ends: bool) -> None:
+        if ends and self._arrival is Arrival.ONGOING:
+            self._arrival = Arrival.COMPLETE
         if not self._skipped:
             if self._claims is not None:
                 self._claims.update(b"".join(pieces))
@@ -150,16 +168,16 @@ class Body:
             wake(self._waiter)
 
     @property
-    def is_awaited(self) -> bool:
+    def needs_continue(self) -> bool:
         """Whether the client is still waiting for 100 Continue before it sends the body."""
-        return self.awaits_continue and not self.ended
+        return self._awaits_continue and not self.ended
 
     @property
     def is_full(self) -> bool:
         """Whether the reader must consume some bytes before more are accepted."""
         return self._buffered_bytes > BUFFERED_BYTES_MAX
 
-    def cut(self) -> None:
+    def feed_eof(self) -> None:
         """Handles EOF from the client, which fails an incomplete body."""
         self._client_ended = True
         expected = "the chunk that ends it" if self.length is None else f"all of its {self.length} bytes"
@@ -169,8 +187,7 @@ class Body:
     def fail(self, error: Exception) -> None:
         """Ends an incomplete body. The reader gets `error` after the buffered bytes."""
         if not self.ended:
-            self.ended = True
-            self.failed = True
+            self._arrival = Arrival.FAILED
             self._failure = error
         wake(self._waiter)
 
@@ -210,17 +227,18 @@ class Body:
 
     def evict(self) -> bool:
         """Evicts the request. Returns False if the body was fully read and the request is executing."""
-        return self.refuse(self._carrier.no_room()) or (self.is_idle and self._carrier.evict())
+        if self.refuse(self._carrier.no_room()):
+            return True
+        return self.is_idle and self._carrier.evict()
 
     def refuse(self, error: RaftkvError) -> bool:
         """Like `fail`, but drops the buffered bytes, even those of a complete body. Returns False if it is
         too late for that."""
-        if self._whole is not None or self._skipped or self._failure is not None:
+        is_consumed = self._whole is not None or (self.ended and not self._buffered)
+        if is_consumed or self._skipped or self._failure is not None:
             return False
-        if self.ended and not self._buffered:
-            return False
-        self.failed = self.failed or not self.ended
-        self.ended = True
+        if not self.ended:
+            self._arrival = Arrival.FAILED
         self._failure = error
         self._buffered.clear()
         self._buffered_bytes = 0
@@ -250,8 +268,8 @@ class Body:
 
     def send_continue(self) -> None:
         """Sends 100 Continue if the client waits for it. Call this before the response begins."""
-        if self.is_awaited:
-            self.awaits_continue = False
+        if self.needs_continue:
+            self._awaits_continue = False
             self._carrier.send_continue()
 
     async def read(self, limit: int, too_large: TooLarge) -> bytes:
@@ -275,15 +293,19 @@ class Body:
         async for piece in self.pieces():
             size += len(piece)
             parts.append(piece)
-            if size > limit:  # Put everything back, for the next call of `pieces`.
-                self._buffered[:0] = parts
-                self._buffered_bytes += size
-                self._consumed_bytes -= size
-                self._kept_bytes = 0
+            if size > limit:
+                self._put_back(parts, size)
                 return True
             self._kept_bytes = size
         self._whole = parts[0] if len(parts) == 1 else b"".join(parts)
         return False
+
+    def _put_back(self, parts: list[bytes], size: int) -> None:
+        """Returns all that the reader has kept to the buffer, for the next call of `pieces`."""
+        self._buffered[:0] = parts
+        self._buffered_bytes += size
+        self._consumed_bytes -= size
+        self._kept_bytes = 0
 
     async def pieces(self, *, stall_s: float = inf) -> AsyncIterator[bytes]:
         """Yields the body as it arrives. Raises RequestTimeout if it arrives too slowly or pauses for
