@@ -19,6 +19,7 @@ here. Consistency and the outcome of writes are the job of `service/`.
     costs.py          estimates which writes are expensive
     reads.py          freshness parameters and long polls
     writes.py         prepares a write: fencing, authorization and the idempotency key
+    write_access.py   authorizes the use of leases, and forwarded writes at the leader
     leases.py         grants, revokes and lists leases
     relay/            relays whole requests that need the leader, such as membership changes
     telemetry/        metrics, the request log, traces and alarms

@@ -20,7 +20,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, cast
 
-from raftkv.api import costs, writes
+from raftkv.api import costs, write_access, writes
 from raftkv.api.admission import Admission
 from raftkv.api.at_leader import awaits_history, instead_of_relay, serve_or_relay
 from raftkv.api.authorization import audit_keys, authorize_route, permit
@@ -149,7 +149,7 @@ class FastPath:
         self._finish(request, response)
 
     def _renew(self, request: Request, plan: Renewal) -> None:
-        writes.permit_renewal(request, (plan.lease,))
+        write_access.permit_renewal(request, (plan.lease,))
         self._service.leases.renew_soon(
             plan.lease, partial(self._renewed, request, plan), deadline=request.deadline
         )

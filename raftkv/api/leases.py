@@ -11,7 +11,8 @@ from raftkv.api import costs, turns
 from raftkv.api.authorization import permit
 from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
-from raftkv.api.writes import permit_lease, write
+from raftkv.api.write_access import permit_lease
+from raftkv.api.writes import write
 from raftkv.kv.leases import Lease
 from raftkv.kv.operations import EndLease, Fenced, GrantLease, Put
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted

@@ -22,7 +22,7 @@ from __future__ import annotations
 from functools import partial
 from time import monotonic
 
-from raftkv.api import writes
+from raftkv.api import write_access, writes
 from raftkv.api.admission import Admission
 from raftkv.api.at_leader import serve_or_relay
 from raftkv.api.authorization import audit_request, authorize_route, permit
@@ -78,7 +78,7 @@ class Pipeline(RequestPipeline):
         self.causes = Causes()
         self.relay = Relay(service, limits, credentials)
         self.fast_path = FastPath(service, admission, self.relay, requests, spawn)
-        authorizer = partial(writes.forwarded_check, service, admission)
+        authorizer = partial(write_access.forwarded_check, service, admission)
         service.consensus.on_forwarded(ForwardedIntake(service.consensus, service.writes, authorizer).accept)
 
     async def serve(
@@ -157,7 +157,7 @@ class Pipeline(RequestPipeline):
         if isinstance(plan, Write):
             return plan.encode(request, await writes.write(request, plan.command, size_bytes=plan.size_bytes))
         if isinstance(plan, Renewal):
-            writes.permit_renewal(request, (plan.lease,))
+            write_access.permit_renewal(request, (plan.lease,))
             (ttl_ms,) = await self.service.leases.renew_all((plan.lease,), deadline=request.deadline)
             return plan.encode(request, plan.lease, ttl_ms)
         if not isinstance(plan, Lookup):

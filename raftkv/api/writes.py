@@ -2,34 +2,26 @@
 
 `prepare` makes the command that is proposed, and `result_of` interprets the outcome. `write` does both for a
 handler in a task, while the fast path and batches propose commands themselves.
-
-A follower authorizes a write against its own state, which may be behind. So the leader checks each forwarded
-write again (`authorize_forwarded`).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
-from functools import partial
 from typing import Final
 
 import msgspec
 
-from raftkv.access.caller import Caller
-from raftkv.access.guard import Guard
 from raftkv.api import costs, turns
-from raftkv.api.admission import Admission
 from raftkv.api.authorization import permit
 from raftkv.api.request import Request
-from raftkv.errors import BadRequest, Forbidden, NotReady
-from raftkv.kv.operations import Command, Condition, EndLease, Fenced, KeyWrites, Put
+from raftkv.api.write_access import permit_lease
+from raftkv.errors import BadRequest, NotReady
+from raftkv.kv.operations import Command, Condition, Fenced, KeyWrites, Put
 from raftkv.kv.record import Key
 from raftkv.levels import WITH_HISTORY
 from raftkv.model import Applied, Result
 from raftkv.service.coordination import lock_prefix
 from raftkv.service.idempotency import keyed
-from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_kept
 from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.wire.conditions import WriteConditions
@@ -52,8 +44,9 @@ async def write(
     """Runs one command for the request's caller, on any node, and returns its result. Raises the error if
     the command is rejected or fails, and NotLeader if this node can neither propose nor forward it.
 
-    `requested` is as for `keyed`. A handler that writes more than once numbers its attempts. Each has its own
-    outcome under the request's idempotency key, so a repeated request takes the same steps.
+    `service.idempotency.keyed` explains `requested`. A handler that writes more than once numbers its
+    attempts. Each has its own outcome under the request's idempotency key, so a repeated request takes the
+    same steps.
     """
     key = parse_idempotency_key(request.headers)
     if command.only_reads:
@@ -77,7 +70,8 @@ async def write(
         owner=request.caller.id,
         forward=request.may_forward,
     )
-    costs.charge(request, keys=max(keys, getattr(applied.result, "deleted", 0)), size_bytes=size_bytes)
+    deleted = getattr(applied.result, "deleted", 0)  # Only some kinds of results have this count.
+    costs.charge(request, keys=max(keys, deleted), size_bytes=size_bytes)
     return result_of(request, applied, first=not attempt)
 
 
@@ -131,25 +125,10 @@ def result_of(request: Request, applied: Applied, *, first: bool = True) -> Resu
     if applied.replayed and first:
         request.add_header("Raftkv-Replayed", "true")
     result = applied.result
-    if result.failed and (error := refusal(result)) is not None:
+    error = refusal(result) if result.failed else None
+    if error is not None:
         raise error
     return result
-
-
-def forwarded_check(service: KVService, admission: Admission) -> Callable[[str, Command], None] | None:
-    """Returns the check for forwarded writes, or None while they need no token."""
-    guard = admission.guard
-    return None if guard is None else partial(authorize_forwarded, service, guard)
-
-
-def authorize_forwarded(service: KVService, guard: Guard, owner: str, command: Command) -> None:
-    """The leader's check of a forwarded write. The follower's tokens and leases may have been out of date."""
-    caller = guard.by_id(owner)
-    guard.check_time(caller)
-    command.permit(caller)
-    leases = (command.lease,) if isinstance(command, EndLease) else command.leases()
-    for lease in leases:
-        _check_lease_keys(service, caller, lease, lambda put: put.permit(caller))
 
 
 def check_history_and_leases(request: Request, command: Command) -> None:
@@ -162,49 +141,6 @@ def check_history_and_leases(request: Request, command: Command) -> None:
     check_kept(request.pipeline.service.consensus.machine)
     for lease in command.leases():
         permit_lease(request, lease)
-
-
-def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:
-    """Checks that the caller may write all keys of a lease, as attaching, renewing and revoking require.
-
-    Otherwise anyone who may write some key could hold others' locks forever, or keep their holders from
-    renewing them. `ends` means that the keys are deleted with the lease. Raises Forbidden without naming a
-    key, since the caller may not be allowed to know it."""
-    if request.admission.guard is None or not request.service.leads:
-        return  # the leader checks again, with the newest state
-    check = partial(permit, request) if ends else partial(request.admission.operation, request.caller)
-    _check_lease_keys(
-        request.service, request.caller, lease, check, per_key=ends and request.touched is not None
-    )
-
-
-def permit_renewal(request: Request, ids: Iterable[int]) -> None:
-    """Like `permit_lease`, for writes that the node makes on the caller's behalf, which the leader does not
-    check again. Raises NotLeader if the request must not be forwarded."""
-    if not request.may_forward:
-        request.service.check_leads()
-    if request.admission.guard is not None:
-        for lease in ids:
-            _check_lease_keys(
-                request.service, request.caller, lease, partial(request.admission.operation, request.caller)
-            )
-
-
-def _check_lease_keys(
-    service: KVService, caller: Caller, lease: int, check: Callable[[Put], None], *, per_key: bool = False
-) -> None:
-    """Checks the lease's keys. Unless `per_key` is set, permission on their common prefix is enough."""
-    leases = service.machine.leases
-    entry = leases.get(lease)
-    if entry is None:
-        return
-    if not per_key and entry.keys > 1 and caller.may_all("write", leases.common_prefix(lease)):
-        return
-    try:
-        for key in leases.keys_of(lease, entry.keys):
-            check(Put(key, b""))
-    except Forbidden:
-        raise Forbidden(f"token {caller.who} has no write for all keys of the lease {lease:x}") from None
 
 
 def fenced(request: Request, command: Command) -> Command:

@@ -13,7 +13,7 @@ from raftkv.api.inputs import bounded, no_body, read_body
 from raftkv.api.leases import grant, revoke, visible_keys, visible_leases
 from raftkv.api.reads import read_barrier
 from raftkv.api.request import Request
-from raftkv.api.writes import permit_renewal
+from raftkv.api.write_access import permit_renewal
 from raftkv.errors import NoSuchLease
 from raftkv.kv.leases import Lease
 from raftkv.kv.operations import GrantLease

@@ -22,7 +22,8 @@ from raftkv.api.inputs import no_body, path_parameter, read_body
 from raftkv.api.leases import lock_client, lock_turn
 from raftkv.api.reads import linearizable_read, read_barrier
 from raftkv.api.request import Request
-from raftkv.api.writes import permit_renewal, write
+from raftkv.api.write_access import permit_renewal
+from raftkv.api.writes import write
 from raftkv.errors import BadRequest, LockHeld, ValueNotInline
 from raftkv.kv import record
 from raftkv.kv.operations import Command, Condition, Delete, EndLease, Put, ReleaseLock
