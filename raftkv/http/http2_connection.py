@@ -20,6 +20,7 @@ import asyncio
 from time import monotonic
 from typing import Final, cast
 
+from raftkv.budget import Part
 from raftkv.http.connection import EVICTION_S, LINGER_S, Stall
 from raftkv.http.http2_dispatcher import FREE_CALLS_MAX, Dispatcher, Server
 from raftkv.http.http2_receiver import Receiver
@@ -58,6 +59,12 @@ class Http2Connection:
         self._unparsed_since = monotonic()
         # Set while the write buffer is full, and from `_close` on.
         self._stalled: Stall | None = None
+        self._slot: Part | None = None  # None if the connection has not been admitted
+        # These need the transport, so `connection_made` sets them.
+        self._transport: asyncio.Transport
+        self._session: Session
+        self._dispatcher: Dispatcher
+        self._receiver: Receiver
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         server = self._server

@@ -3,7 +3,8 @@
 The methods follow the frame definitions of RFC 9113 §6. Each raises `Broken` if the frame violates them. A
 *stream error* names a stream, and resets only that. Any other is a *connection error* (§5.4).
 
-`number` is always the frame's stream identifier, where 0 stands for the connection itself.
+`number` is always the frame's stream identifier, where 0 stands for the connection itself. Frames that make
+work without advancing a request cost *credit*, with which `http2_session.py` limits their rate.
 """
 
 from __future__ import annotations
@@ -44,6 +45,8 @@ class _UnfinishedBlock(NamedTuple):
 
 
 class Receiver:
+    """The frames of one connection. Its only state is that of header blocks: the session has the rest."""
+
     def __init__(self, session: Session, dispatcher: Dispatcher, block_bytes_max: int) -> None:
         """`block_bytes_max` limits a header block as it is sent. Decoded, it may be twice as long."""
         self._session = session

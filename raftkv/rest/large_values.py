@@ -91,6 +91,7 @@ async def _upload(request: Request, put: Put, conditions: WriteConditions) -> tu
     key = parse_idempotency_key(request.headers)
     earlier = _EarlierAttempt(request, writes.prepare(request, put, key).idempotency)
     with _transferring(request, min(UPLOAD_BYTES, length or UPLOAD_BYTES)):
+        earlier.refresh()
         if earlier.has_outcome():
             return await _replay(request, put, conditions, earlier)
         values = _store(request)
@@ -106,6 +107,7 @@ async def _upload(request: Request, put: Put, conditions: WriteConditions) -> tu
             request.restart_deadline(left_s)
             reference = Reference(reserved.object, 0, parts.length, parts.digest)
             command = PutReference.of_put(put, reference)
+            earlier.refresh()
             if earlier.has_outcome():  # The earlier attempt was committed during this transfer.
                 return earlier.replay(command, conditions), reference
             commit = partial(writes.write, request, command, conditions, size_bytes=command.size_bytes)
@@ -161,7 +163,7 @@ async def _pieces(
         size += len(piece)
         if size > limits.large_value_bytes_max:
             raise _too_large(request, None)
-        earlier.has_outcome()  # This saves the outcome before the state machine forgets it.
+        earlier.refresh()
         if reservation is not None:
             await reservation.cover(size, deadline_in(request.timeout_s))
             reservation.received = size
@@ -182,16 +184,20 @@ class _EarlierAttempt:
         self._outcome: Applied | None = None
 
     def has_outcome(self) -> bool:
-        """Call this throughout the upload, since the earlier request may still be in flight."""
+        return self._outcome is not None
+
+    def refresh(self) -> None:
+        """Saves the outcome if the state machine has one by now. Call this throughout the upload, since the
+        earlier request may still be in flight."""
         if self._key is not None and self._outcome is None:
             machine = self._request.service.machine
             fingerprint = machine.fingerprint(self._key.key)
             if fingerprint is not None:
                 self._key = Idempotency(self._key.key, fingerprint)
                 self._outcome = machine.outcome(self._key)
-        return self._outcome is not None
 
     def replay(self, command: PutReference, conditions: WriteConditions) -> Result:
+        """Returns the earlier result. Raises its error, or a mismatch if that was another request."""
         assert self._outcome is not None
         request = self._request
         prepared = writes.prepare(

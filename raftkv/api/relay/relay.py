@@ -21,6 +21,7 @@ from time import monotonic
 from typing import Final
 
 from raftkv.api.relay.batch import relay_batch
+from raftkv.api.relay.exchange import Exchange
 from raftkv.api.relay.leader import Leader, NoResponse, identity_of, unless, unreachable
 from raftkv.api.request import Request, Streamed
 from raftkv.budget import Budget, Part
@@ -148,21 +149,21 @@ class Relay:
         slot = Part(self._waiter_slots if _waits(request) else self._slots, request.connection.who, attempt)
         try:
             if not slot.resize(1):
-                await unless(attempt.give_up, self._wait_for(slot))
+                await unless(attempt.reason_to_stop, self._wait_for(slot))
             with closing(leader.exchange_for(request, body, repeatable=attempt.repeatable)) as exchange:
-
-                def give_up() -> str | None:
-                    """A leader that steps down still responds, which settles what can't be repeated."""
-                    may_leave = attempt.repeatable or not exchange.is_sent
-                    return attempt.give_up() or (leader.was_replaced(exchange) if may_leave else None)
-
                 try:
-                    return await leader.send(exchange, give_up)
+                    return await leader.send(exchange, partial(self._reason_to_stop, attempt, exchange))
                 finally:
                     attempt.is_sent = exchange.is_sent
         finally:
             slot.release()
             self._slot_freed.set()
+
+    def _reason_to_stop(self, attempt: _Attempt, exchange: Exchange) -> str | None:
+        """Returns why the leader's response is no longer worth waiting for, or None if it is."""
+        if exchange.is_sent and not attempt.repeatable:
+            return attempt.reason_to_stop()  # A leader that steps down still responds, which settles it.
+        return attempt.reason_to_stop() or self.leader.was_replaced(exchange)
 
     async def _wait_for(self, slot: Part) -> None:
         while not slot.resize(1):
@@ -201,7 +202,7 @@ class _Attempt:
         self.is_evicted = self.repeatable
         return self.is_evicted
 
-    def give_up(self) -> str | None:
+    def reason_to_stop(self) -> str | None:
         if self.is_evicted:
             return "evicted for another client"
         if self.is_abandoned:
