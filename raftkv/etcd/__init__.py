@@ -14,7 +14,8 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     methods.py       the table of methods: path, handler and required access; `calls.py`: runs one
     ranges.py        reads of one key or a range
     keys.py          gets, puts, deletes, compaction
-    transactions.py  transactions, with `duplicate_keys.py` and `transaction_responses.py`
+    transactions.py  transactions, with `transaction_requests.py`, `transaction_responses.py` and
+                     `duplicate_keys.py`
     watching.py      all watches of one stream; `watch_queue.py`: their responses
     leader_wait.py   streams that open between two leaders
     leases.py        leases; `locks.py`: locks and elections

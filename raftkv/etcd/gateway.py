@@ -35,7 +35,7 @@ from raftkv.etcd.errors import HTTP_STATUS, NO_USER, Code, Status, grpc_status
 from raftkv.etcd.leader_wait import wait_until_current, wants_leader
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
 from raftkv.etcd.responses import MESSAGE
-from raftkv.etcd.transactions import operations_total_max
+from raftkv.etcd.transaction_requests import operations_total_max
 from raftkv.etcd.watching import WATCHES_PER_SLOT, WatchStream
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.service.kv_service import LONG_BYTES

@@ -1,4 +1,6 @@
-"""`Txn`: translates the request into one of our transactions, and runs it.
+"""`Txn`: decides how a transaction is served, and runs it.
+
+`transaction_requests.py` turns the request into a command, and `transaction_responses.py` encodes the result.
 
 Most transactions, such as the compare-and-put of Kubernetes, become a plain `Write`, which the pipeline
 serves without a task. The others need work before or after the log, and run in `_transact`:
@@ -12,73 +14,101 @@ serves without a task. The others need work before or after the log, and run in 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import Literal
 
 from raftkv.api.authorization import permit
 from raftkv.api.request import Plan, Request, Write
 from raftkv.api.writes import read_only, write
-from raftkv.config.limits import Limits
-from raftkv.errors import BadRequest, Compacted, RaftkvError
+from raftkv.errors import Compacted, RaftkvError
 from raftkv.etcd import keys
-from raftkv.etcd.conversions import check_readable, unsigned
-from raftkv.etcd.duplicate_keys import refuse_duplicates
-from raftkv.etcd.errors import KEY_NOT_FOUND, TOO_MANY_OPERATIONS, Refused
-from raftkv.etcd.messages_pb2 import Compare, RangeRequest, RequestOp, TxnRequest
-from raftkv.etcd.ranges import bounds, get_range, select
+from raftkv.etcd.conversions import check_readable
+from raftkv.etcd.errors import Refused
+from raftkv.etcd.messages_pb2 import RequestOp, TxnRequest
+from raftkv.etcd.ranges import select
 from raftkv.etcd.responses import MESSAGE, header_field
+from raftkv.etcd.transaction_requests import Translator
 from raftkv.etcd.transaction_responses import Past, transaction_response
-from raftkv.kv import operations
-from raftkv.kv.operations import Get, GetRange, RangeCompare, RangeTransaction, Step
-from raftkv.kv.operations.compare import CompareOperator, RangeTarget
+from raftkv.kv.operations import DeleteRange, GetRange, Put, RangeTransaction
 from raftkv.kv.operations.get import GotRange
 from raftkv.kv.operations.transaction import TransactionDone
-from raftkv.model import Item
+from raftkv.model import Item, Result
 from raftkv.service.admission import response_too_large
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.scans import KEYS_PER_STEP
 from raftkv.wire.responses import Response
 
-# etcd limits only each path through nested transactions, so a few levels could hold a million operations.
-# This many leave room for 64 nested transactions, each with 64 compares and 64 operations.
-NESTED_OPERATIONS_MAX: Final = 10_000
-
-# Our name for each target, which is also the name of the field that holds the value to compare with.
-TARGETS: Final[dict[int, RangeTarget]] = {
-    Compare.VERSION: "version",
-    Compare.CREATE: "create_revision",
-    Compare.MOD: "mod_revision",
-    Compare.VALUE: "value",
-    Compare.LEASE: "lease",
-}
-OPERATORS: Final[dict[int, CompareOperator]] = {
-    Compare.EQUAL: "==",
-    Compare.GREATER: ">",
-    Compare.LESS: "<",
-    Compare.NOT_EQUAL: "!=",
-}
-
-
-def operations_total_max(limits: Limits) -> int:
-    """Returns the limit on all compares and operations of a request. A transaction has three lists."""
-    return max(3 * limits.transaction_operations_max, NESTED_OPERATIONS_MAX)
+_Work = Literal[
+    "keys",  # It works only on single keys, and needs no task.
+    "ranges",  # It also scans ranges, but returns few keys and needs no task.
+    "unknown",  # Only the request shows whether it needs a task.
+]
 
 
 def plan(request: Request, message: TxnRequest) -> Plan:
     """A transaction that needs no read first, and whose response is small, is a plain write."""
-    translation = _Translation(request, message, keys.find_nothing)
-    command = translation.command
+    command = Translator(request, keys.find_nothing).translate(message)
     only_reads = command.only_reads
-    if (
-        translation.keeping_puts
-        or translation.past_reads
-        or translation.long_ranges
-        or (only_reads and _is_serializable(message))
-    ):
-        return partial(_transact, request, message, translation)
-    is_short = not (only_reads or translation.ranges)
+    if only_reads and _is_serializable(message):
+        return partial(_transact, request, message, command)
+    work = _work(command)
+    if work == "unknown" and any(map(_needs_task, _operations(message))):
+        return partial(_transact, request, message, command)
+    is_short = work == "keys" and not only_reads
     return Write(command, partial(_encode, message), len(request.whole_body), is_short=is_short)
+
+
+def _work(command: RangeTransaction) -> _Work:
+    """Classifies the common transactions by their command, which is much faster to read than protobuf."""
+    work: _Work = "ranges" if command.ranges else "keys"
+    for step in command.success + command.failure:
+        if isinstance(step, Put):
+            if step.condition is not None:  # It keeps a value or a lease.
+                return "unknown"
+        elif isinstance(step, GetRange):
+            if not 0 < step.limit <= KEYS_PER_STEP:  # A limit of 0 may stand for a read of the past.
+                return "unknown"
+            work = "ranges"
+        elif isinstance(step, DeleteRange):
+            work = "ranges"
+        elif isinstance(step, RangeTransaction):
+            nested = _work(step)
+            if nested == "unknown":
+                return "unknown"
+            if nested == "ranges":
+                work = "ranges"
+    return work
+
+
+def _needs_task(operation: RequestOp) -> bool:
+    return _keeps_value_or_lease(operation) or _reads_past(operation) or _may_return_many_keys(operation)
+
+
+def _operations(message: TxnRequest) -> list[RequestOp]:
+    """Returns the puts, ranges and deletes of both branches, including those of nested transactions."""
+    operations: list[RequestOp] = []
+    for operation in message.success[:] + message.failure[:]:
+        if operation.HasField("request_txn"):
+            operations += _operations(operation.request_txn)
+        else:
+            operations.append(operation)
+    return operations
+
+
+def _keeps_value_or_lease(operation: RequestOp) -> bool:
+    put = operation.request_put  # For any other kind of operation, protobuf returns an empty put.
+    return put.ignore_value or put.ignore_lease
+
+
+def _reads_past(operation: RequestOp) -> bool:
+    return operation.request_range.revision > 0
+
+
+def _may_return_many_keys(operation: RequestOp) -> bool:
+    read, delete = operation.request_range, operation.request_delete_range
+    if read.range_end:
+        return not 0 < read.limit <= KEYS_PER_STEP
+    return delete.prev_kv and bool(delete.range_end)
 
 
 def _encode(message: TxnRequest, request: Request, result: TransactionDone) -> Response:
@@ -86,27 +116,24 @@ def _encode(message: TxnRequest, request: Request, result: TransactionDone) -> R
     return Response(200, transaction_response(header, message, result, {}), MESSAGE)
 
 
-async def _transact(request: Request, message: TxnRequest, translation: _Translation) -> Response:
+async def _transact(request: Request, message: TxnRequest, command: RangeTransaction) -> Response:
+    """Reads what the transaction needs from the past, runs it, and encodes the response."""
     stale = _is_serializable(message)
     errors: dict[bool, RaftkvError] = {}  # of each branch that can't run, by the value of `succeeded`
-    if translation.past_reads:
-        permit(request, translation.command)
+    past: Past = {}
+    if any(map(_reads_past, _operations(message))):
+        permit(request, command)
         if not stale:
             request.check_writable()
             await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
         errors = _empty_unreadable_branches(request, message)
         if errors:  # The message has changed.
-            translation = _Translation(request, message, keys.find_nothing)
-    past = await _read_past(request, translation.past_reads)
-    size_bytes = message.ByteSize()
+            command = Translator(request, keys.find_nothing).translate(message)
+        past = await _read_past(request, message)
     if stale:
-        result = await read_only(request, translation.command, keys.STALE)
-    elif translation.keeping_puts:
-        result = await keys.write_keeping(
-            request, lambda find: _Translation(request, message, find).command, size_bytes=size_bytes
-        )
+        result = await read_only(request, command, keys.STALE)
     else:
-        result = await write(request, translation.command, size_bytes=size_bytes)
+        result = await _write(request, message, command)
     assert isinstance(result, TransactionDone)
     if result.succeeded in errors:
         raise errors[result.succeeded]
@@ -115,6 +142,16 @@ async def _transact(request: Request, message: TxnRequest, translation: _Transla
     )
     count = keys.items_in(result) + sum(map(keys.items_in, past.values()))
     return Response(200, await asyncio.to_thread(encode) if count > KEYS_PER_STEP else encode(), MESSAGE)
+
+
+async def _write(request: Request, message: TxnRequest, command: RangeTransaction) -> Result:
+    """`command` lacks the values and leases that puts keep, so with such puts each attempt builds its own."""
+    size_bytes = message.ByteSize()
+    if any(map(_keeps_value_or_lease, _operations(message))):
+        return await keys.write_keeping(
+            request, lambda find: Translator(request, find).translate(message), size_bytes=size_bytes
+        )
+    return await write(request, command, size_bytes=size_bytes)
 
 
 def _empty_unreadable_branches(request: Request, message: TxnRequest) -> dict[bool, RaftkvError]:
@@ -138,12 +175,13 @@ def _is_serializable(message: TxnRequest) -> bool:
     return bool(steps) and all(step.request_range.serializable for step in steps)
 
 
-async def _read_past(request: Request, reads: Sequence[RangeRequest]) -> Past:
+async def _read_past(request: Request, message: TxnRequest) -> Past:
     """Reads the ranges that name a revision, as etcd's `concurrency.STM` sends them. The past doesn't change,
     so they need not be read together with the writes."""
     past: Past = {}
     size_bytes, bytes_max = 0, request.service.admission.etcd_response_bytes_max
-    for read in reads:
+    for operation in filter(_reads_past, _operations(message)):
+        read = operation.request_range
         selection, count = await select(request, read)
         size_bytes += sum(selection.sizes(keys_only=read.keys_only))
         if size_bytes > bytes_max:
@@ -154,117 +192,3 @@ async def _read_past(request: Request, reads: Sequence[RangeRequest]) -> Past:
         values = await asyncio.to_thread(items) if len(selection.keys) > KEYS_PER_STEP else items()
         past[read.SerializeToString()] = GotRange(values, count)
     return past
-
-
-class _Translation:
-    """Translates a request into `command`, and counts the operations that decide how it can be served. One
-    pass does both, since each access to a protobuf field is slow. Nothing changes after the constructor."""
-
-    __slots__ = (
-        "_by_key",
-        "_find",
-        "_has_long_branch",
-        "_limits",
-        "_operations",
-        "command",
-        "keeping_puts",
-        "long_ranges",
-        "past_reads",
-        "ranges",
-    )
-
-    def __init__(self, request: Request, message: TxnRequest, find: keys.Find) -> None:
-        """Raises Refused, BadRequest, KeyTooLarge or ValueTooLarge."""
-        self.keeping_puts = 0  # puts that keep a key's value or lease, which must be read first
-        self.ranges = 0  # compares and operations that scan a range
-        self.long_ranges = 0  # operations whose response may have many keys
-        self.past_reads: list[RangeRequest] = []  # ranges that name a revision
-        self._limits = request.pipeline.limits
-        self._find = find
-        self._operations = 0  # so far, including compares
-        self._has_long_branch = False  # It takes two operations to write a key twice.
-        # Operations on one key are cheaper than the equivalent ranges. But the fingerprint under an
-        # idempotency key must stay the one that earlier releases made, and they always used ranges.
-        self._by_key = "Idempotency-Key" not in request.head.headers
-        self.command = self._transaction(message, self._limits.transaction_operations_max)
-        if self._has_long_branch:
-            refuse_duplicates(message.success, self.command.success)
-            refuse_duplicates(message.failure, self.command.failure)
-
-    def _transaction(self, message: TxnRequest, length_max: int) -> RangeTransaction:
-        """`length_max` limits each of the three lists. As in etcd, the limit for a nested transaction is
-        lower by the length of the longest list here."""
-        compare, success, failure = message.compare, message.success, message.failure
-        compares, successes, failures = len(compare), len(success), len(failure)
-        length_max -= max(compares, successes, failures)
-        self._operations += compares + successes + failures
-        if length_max < 0 or self._operations > operations_total_max(self._limits):
-            raise Refused(TOO_MANY_OPERATIONS)
-        self._has_long_branch |= successes > 1 or failures > 1
-        by_key: list[operations.Compare] = []
-        by_range: list[RangeCompare] = []
-        for entry in compare[:]:  # iterating the container itself ends with a slow exception
-            self._compare(entry, by_key, by_range)
-        self.ranges += len(by_range)
-        on_success = tuple([self._step(entry, length_max) for entry in success[:]])
-        on_failure = tuple([self._step(entry, length_max) for entry in failure[:]])
-        return RangeTransaction(tuple(by_key), on_success, on_failure, None, tuple(by_range))
-
-    def _compare(
-        self, message: Compare, by_key: list[operations.Compare], by_range: list[RangeCompare]
-    ) -> None:
-        """Appends the translation to one or both lists. Only a `RangeCompare` can test a lease."""
-        range_end = message.range_end
-        start, end = bounds(message.key, range_end)
-        target, operator = TARGETS.get(message.target), OPERATORS.get(message.result)
-        if target is None or operator is None:
-            raise BadRequest("a compare must have one of the targets and results of etcd 3.5")
-        value = getattr(message, target)
-        if target == "value" and operator == "!=":  # in etcd, no comparison of an absent key's value holds
-            by_range.append(RangeCompare(start, end, "exists", "==", True))
-        if target == "lease":
-            by_range.append(RangeCompare(start, end, target, operator, unsigned(value)))
-        elif range_end or not self._by_key:
-            by_range.append(RangeCompare(start, end, target, operator, value))
-        else:
-            by_key.append(operations.Compare(start, target, operator, value))
-
-    def _step(self, message: RequestOp, length_max: int) -> Step:
-        match message.WhichOneof("request"):
-            case "request_put":
-                put = keys.put_command(message.request_put, self._limits, self._find)
-                if put.condition is not None:
-                    self.keeping_puts += 1
-                return put
-            case "request_range":
-                return self._range(message.request_range)
-            case "request_delete_range":
-                delete = keys.delete_of(message.request_delete_range)
-                if type(delete) is not operations.Delete:
-                    self.ranges += 1
-                if type(delete) is RangeTransaction:  # It returns the deleted items.
-                    self.long_ranges += 1
-                return delete
-            case "request_txn":
-                return self._transaction(message.request_txn, length_max)
-            case _:  # etcd has the same error for an empty operation
-                raise Refused(KEY_NOT_FOUND)
-
-    def _range(self, message: RangeRequest) -> Step:
-        key = keys.single_key(message) if self._by_key else None
-        if key is not None:
-            return Get(key)
-        self.ranges += 1
-        read = get_range(message)
-        count = GetRange(read.start, read.end, limit=0, bytes_max=1)
-        if message.range_end and not 0 < message.limit <= KEYS_PER_STEP:
-            self.long_ranges += 1
-        if message.revision > 0:
-            self.past_reads.append(message)
-            return count  # keeps the step's place, and needs the same permission
-        if message.count_only:
-            return count
-        if not read.has_filters:
-            return read
-        # etcd always counts the whole range, while a `GetRange` counts only what passes its filters.
-        return RangeTransaction((), (read, count), ())
