@@ -16,7 +16,7 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     keys.py          gets, puts, deletes, compaction
     transactions.py  transactions, with `transaction_requests.py`, `transaction_responses.py` and
                      `duplicate_keys.py`
-    watching.py      all watches of one stream; `watch_queue.py`: their responses
+    watching.py      all watches of one stream, with `watch_requests.py` and `watch_queue.py`
     leader_wait.py   streams that open between two leaders
     leases.py        leases; `locks.py`: locks and elections
     members.py       membership

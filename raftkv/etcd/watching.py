@@ -14,8 +14,7 @@ if trying again can't help, or if it is rejected when it is created.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, Callable
 from enum import Enum, auto
 from itertools import islice
 from typing import Final
@@ -32,55 +31,23 @@ from raftkv.errors import (
     ValueLost,
     ValueNotInline,
 )
-from raftkv.etcd.conversions import compacted
-from raftkv.etcd.encoding import watch_event
 from raftkv.etcd.errors import (
     COMPACTED,
     CREDENTIALS_CHANGED,
     DUPLICATE_WATCH,
-    EMPTY_WATCH,
     STALE_MEMBER,
     Refused,
 )
 from raftkv.etcd.messages_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
-from raftkv.etcd.ranges import bounds
 from raftkv.etcd.watch_queue import ALL_WATCHES, QUEUED_RESPONSES_MAX, WatchQueue
-from raftkv.kv.history import Change, is_gone
+from raftkv.etcd.watch_requests import Form, first_position, form_of, watched_range
 from raftkv.kv.operations import GetRange
-from raftkv.kv.record import Record
-from raftkv.service.feeds import Feed, Range, Revision, Taken
+from raftkv.service.feeds import Feed, Range, Taken
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_kept
-from raftkv.values.resolver import records_of
 
 RECHECK_S: Final = 1.0  # how often an idle stream checks that its caller is still there and still authorized
 WATCHES_PER_SLOT: Final = 32  # this many watches take as much memory as a connection
-
-
-@dataclass(frozen=True, slots=True)
-class Form:
-    """Which events a watch wants, and how they are encoded. It implements `service.feeds.Form`."""
-
-    previous: bool  # Events include the previous value, as `prev_kv`.
-    puts: bool
-    deletes: bool
-    # The compacted revision if the watch starts there, or else 0. Its events have no `prev_kv`, because
-    # etcd has dropped the previous values by then.
-    compacted: int = 0
-
-    def encode(self, changes: Sequence[Change]) -> bytes:
-        previous = self.previous and changes[0].revision != self.compacted
-        matching = (change for change in changes if (self.deletes if is_gone(change.new) else self.puts))
-        return b"".join([watch_event(change, previous=previous) for change in matching])
-
-    def records(self, change: Change) -> tuple[Record, ...]:
-        if not (self.deletes if is_gone(change.new) else self.puts):
-            return ()
-        return records_of(change, previous=self.previous and change.revision != self.compacted)
-
-    def changes(self, revisions: Sequence[Revision]) -> bytes:
-        """Returns a `WatchResponse` that has only events. Each watch puts its own header in front."""
-        return b"".join([part for _, parts in revisions for part in parts])
 
 
 class Watch:
@@ -151,7 +118,8 @@ class WatchStream:
     """The watches of one stream. Pass its requests to `handle`, and send what `responses` yields.
 
     `permit` raises if the caller may not read a range, and `recheck_token` if its token is no longer valid.
-    `reserve_slots(slots)` reserves connection slots for the stream. `wants_leader` is etcd's `hasleader`.
+    `reserve_slots(slots)` reserves connection slots for the stream. With `wants_leader`, which is etcd's
+    metadata `hasleader`, the stream ends when this node has no leader.
     """
 
     def __init__(
@@ -198,6 +166,8 @@ class WatchStream:
         self._woken.set()
 
     def _create(self, message: WatchCreateRequest) -> None:
+        """Creates a watch, or tells the client why not. A watch that starts in the compacted history is
+        reported as created, and then as cancelled."""
         service = self._service
         try:
             keys = self._admit(message)
@@ -209,34 +179,19 @@ class WatchStream:
             return
         service.make_history_last()
         machine = service.machine
-        start = message.start_revision
-        watch = Watch(self, message.watch_id or self._free_id(), self._first_position(start), message)
+        watch = Watch(
+            self, message.watch_id or self._allocate_id(), first_position(message, machine), message
+        )
         self.queue.add_created(watch.id)
         if not machine.history.has(watch.position):
             self.queue.add_compacted(watch.id, watch.position)
             return
-        filters = message.filters[:]  # A list is faster to search than protobuf's container.
-        form = Form(
-            previous=message.prev_kv,
-            puts=WatchCreateRequest.NOPUT not in filters,
-            deletes=WatchCreateRequest.NODELETE not in filters,
-            compacted=start if start == compacted(machine) else 0,
-        )
+        form = form_of(message, machine)
         self._watches[watch.id] = watch
         if self._state is _State.RESPONDING:
             self._start(watch, keys, form)
         else:
             self._unstarted[watch] = keys, form
-
-    def _first_position(self, start: int) -> int:
-        """Returns the revision after which a watch's events begin. A `start` of 0 means from now on."""
-        machine = self._service.machine
-        history = machine.history
-        if any(start == first for _, first in history.gaps):  # A restore began here, and changed no key.
-            return start
-        position = start - 1 if start else machine.revision
-        # If nothing was compacted, an earlier start has missed nothing.
-        return max(position, history.floor) if history.is_whole else position
 
     def _start(self, watch: Watch, keys: Range, form: Form) -> None:
         watch.feed = self._service.watches.follow(watch, (keys,), form)
@@ -245,9 +200,7 @@ class WatchStream:
         """Returns the range to watch, or raises the reason for rejecting the watch."""
         if message.start_revision < 0:
             raise Refused(COMPACTED)
-        start, end = bounds(message.key or b"\0", message.range_end)
-        if end is not None and start >= end:
-            raise Refused(EMPTY_WATCH)
+        start, end = watched_range(message)
         if message.watch_id and message.watch_id in self._watches:
             raise Refused(DUPLICATE_WATCH)
         self._permit(GetRange(start, end, limit=1, bytes_max=1))
@@ -256,7 +209,7 @@ class WatchStream:
             raise Overloaded("too many connections and watches are open")
         return start, end
 
-    def _free_id(self) -> int:
+    def _allocate_id(self) -> int:
         """Never reuses an id, because responses for a cancelled watch may still be in flight."""
         while self._next_id in self._watches:
             self._next_id += 1
@@ -266,14 +219,15 @@ class WatchStream:
     def _leave(self, watch: Watch) -> None:
         del self._watches[watch.id]
         self._blocked.pop(watch, None)
-        if self._state is not _State.NEW:
-            self._service.watches.leave(watch.feed, watch)
-        else:
+        if self._state is _State.NEW:
             del self._unstarted[watch]
+        else:
+            self._service.watches.leave(watch.feed, watch)
 
     def take(self, watch: Watch) -> Taken:
-        """See `Watcher.take`."""
-        if self._watches.get(watch.id) is not watch:
+        """Queues the watch's next batch of events, and advances its position. If the queue is full, the watch
+        is blocked instead, until `_unblock` resumes it."""
+        if self._watches.get(watch.id) is not watch:  # It has ended, and another may have its id by now.
             return Taken.NOT_READING
         self._woken.set()
         if self.queue.is_full() and not watch.feed.is_caught_up(watch.position):
@@ -330,8 +284,7 @@ class WatchStream:
                     raise self._error
                 if self._service.watches.closing and self._has_caught_up():
                     raise Draining("this node is shutting down; resume the watch on another node")
-                if self._wants_leader and not self._watches and not self._service.consensus.expects_leader:
-                    raise NoLeader("the stream requires a leader")  # a watch would have ended the stream
+                self._check_leader()
                 self._unblock()
                 if self._progress_requested:
                     self._report_progress()
@@ -346,6 +299,11 @@ class WatchStream:
             self._state = _State.CLOSED
             for watch in list(self._watches.values()):
                 self._leave(watch)
+
+    def _check_leader(self) -> None:
+        """A stream learns from its watches that the leader is lost (`fail`). One without any has to ask."""
+        if self._wants_leader and not self._watches and not self._service.consensus.expects_leader:
+            raise NoLeader("the stream requires a leader")
 
     def _unblock(self) -> None:
         """Resumes as many of the blocked watches as the empty queue can take."""
