@@ -4,7 +4,7 @@ from functools import partial
 
 from raftkv.api.router import OtherApi
 from raftkv.api.routes import ROUTES
-from raftkv.etcd import gateway, probes
+from raftkv.etcd import error_responses, gateway, probes
 from raftkv.etcd.grpc import Server, UnaryCalls
 from raftkv.etcd.grpc_keepalive import open_keepalive
 from raftkv.etcd.grpc_streams import StreamingCalls
@@ -24,4 +24,4 @@ def etcd_api() -> OtherApi:
             calls.handlers(), StreamingCalls(calls, server.pipeline).serve, BLOCKING, {KEEP_ALIVE: keepalive}
         )
 
-    return OtherApi(handlers, gateway.render_etcd_error, grpc, metrics.derive)
+    return OtherApi(handlers, error_responses.render_etcd_error, grpc, metrics.derive)

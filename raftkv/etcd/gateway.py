@@ -16,7 +16,6 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, cast
 
-import msgspec
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
@@ -26,12 +25,12 @@ from raftkv.api.parameters import TIMEOUT
 from raftkv.api.request import Handler, Planned, Request, Streamed
 from raftkv.api.routes import Route
 from raftkv.budget import Part
-from raftkv.errors import BadRequest, Forbidden, NoLeader, RaftkvError
+from raftkv.errors import BadRequest, NoLeader, RaftkvError
 from raftkv.etcd import calls, json_requests, leases, locks
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.cluster import SERIES, VERSION
 from raftkv.etcd.conversions import serialized
-from raftkv.etcd.errors import HTTP_STATUS, NO_USER, Code, Status, grpc_status
+from raftkv.etcd.errors import HTTP_STATUS, grpc_status
 from raftkv.etcd.leader_wait import wait_until_current, wants_leader
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
 from raftkv.etcd.responses import MESSAGE
@@ -41,7 +40,6 @@ from raftkv.kv.operations.parameter import Parameter
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire import grpc
 from raftkv.wire.parsing import body_too_large
-from raftkv.wire.problems import PROBLEM
 from raftkv.wire.responses import JSON, Response, encode_json, json_response
 
 VERSIONS: Final = ("/v3", "/v3beta", "/v3alpha")
@@ -269,30 +267,3 @@ async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> A
 async def get_version(request: Request) -> Response:
     await request_body(request)
     return json_response(200, {"etcdserver": VERSION, "etcdcluster": SERIES})
-
-
-def response_status(request: Request, response: Response) -> Status:
-    """Converts an error response to etcd's status."""
-    if response.content_type != PROBLEM:  # from a proxy in front of the leader
-        return Status(Code.UNAVAILABLE, f"the leader's address responded with HTTP status {response.status}")
-    problem = msgspec.json.decode(response.body)
-    if problem["code"] == "unauthenticated" and "Authorization" not in request.headers:
-        certificate = request.connection.certificate
-        # Over gRPC, etcd takes any common name as a user, and `etcdctl endpoint health` relies on this error.
-        if certificate is not None and certificate.common_name and JSON not in request.route.produces:
-            return grpc_status(Forbidden.code, problem["detail"])
-        return Status(Code.INVALID_ARGUMENT, NO_USER)
-    return grpc_status(problem["code"], problem["detail"])
-
-
-def render_etcd_error(request: Request, response: Response) -> Response:
-    """Converts an error to the gateway's format. A relaying node gets it unchanged, to decide on a retry."""
-    if (
-        response.content_type != PROBLEM
-        or JSON not in request.route.produces
-        or "Raftkv-Forwarded-By" in request.headers
-    ):
-        return response
-    code, message = response_status(request, response)
-    body = {"error": message, "code": int(code), "message": message}
-    return Response(HTTP_STATUS[code], encode_json(body), JSON, response.headers, response.close)

@@ -19,8 +19,8 @@ from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.api.steps import error_response
 from raftkv.errors import BadRequest, NoLeader, Overloaded, RaftkvError
+from raftkv.etcd.error_responses import response_status
 from raftkv.etcd.errors import Code, Status, grpc_status
-from raftkv.etcd.gateway import response_status
 from raftkv.etcd.leader_wait import wants_leader
 from raftkv.etcd.methods import methods
 from raftkv.etcd.metrics import EtcdMetrics

@@ -11,8 +11,8 @@ from time import monotonic
 
 from raftkv.api.request import Endpoint, Request
 from raftkv.errors import RaftkvError
+from raftkv.etcd.error_responses import response_status
 from raftkv.etcd.errors import Status
-from raftkv.etcd.gateway import response_status
 from raftkv.etcd.grpc import CANCELLED, CONTENT, OK, STREAMED_BYTES_MAX, Call, UnaryCalls
 from raftkv.wire import grpc
 from raftkv.wire.http2.grpc_calls import LazyStream

@@ -20,8 +20,8 @@ from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, NotLeader, RaftkvError
 from raftkv.etcd import leases, locks
+from raftkv.etcd.error_responses import response_status
 from raftkv.etcd.errors import Code, Status, grpc_status
-from raftkv.etcd.gateway import response_status
 from raftkv.etcd.grpc import (
     CANCELLED,
     CONTENT,
