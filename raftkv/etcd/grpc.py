@@ -55,7 +55,10 @@ class Server(BodyServer, Protocol):
 
 
 class Call:
-    """Adapts a stream to `RequestConnection`. Its body has already arrived."""
+    """One call, in the role of the pipeline's `RequestConnection`.
+
+    Several methods have nothing to do. The body has already arrived, so there is no flow to control. And the
+    call has a stream to itself, so its response never waits for another."""
 
     __slots__ = ("caller", "calls", "certificate", "server", "stream", "who")
 
@@ -121,6 +124,7 @@ class UnaryCalls:
         send_status(stream, status)
 
     def _on_request(self, endpoint: Endpoint, stream: Stream, body: bytes) -> None:
+        """Starts a call whose body is complete: on the pipeline's fast path if it can, else in a task."""
         metadata = stream.received.headers
         self.metrics.start(endpoint.label, metadata)
         try:
@@ -132,15 +136,12 @@ class UnaryCalls:
             self.end(stream, grpc_status(error.code, str(error)))
             return
         pipeline = self._pipeline
-        if (
-            compressed
-            or len(message) > LONG_BYTES
-            or endpoint.decode is None
-            or not pipeline.fast_path.start(request)
-        ):
+        needs_task = compressed or len(message) > LONG_BYTES or endpoint.decode is None
+        if needs_task or not pipeline.fast_path.start(request):
             pipeline.spawn(self._respond(request, stream, compressed=compressed))
 
     def check_wanted_leader(self, stream: Stream) -> None:
+        """Raises NoLeader if the call's metadata requires a leader, and there is none."""
         if wants_leader(stream.headers.get("hasleader")):
             self.check_leader()
 
@@ -175,17 +176,19 @@ class UnaryCalls:
             raise no_room(self.server)
 
     async def _send_streamed(self, request: Request, stream: Stream, response: Streamed) -> None:
-        """Sends one large message in chunks, or each chunk as a message, as fast as the client reads."""
-        single = response.size_bytes is not None
+        """Sends one large message in chunks, or each chunk as a message, as fast as the client reads.
+
+        `stream.handler_bytes` is the memory that the unsent part of the response keeps alive."""
+        is_one_message = response.size_bytes is not None
 
         async def send(chunk: bytes) -> None:
             stream.handler_bytes = max(0, stream.handler_bytes - len(chunk))
-            await stream.write(chunk if single else grpc.framed(chunk))
+            await stream.write(chunk if is_one_message else grpc.framed(chunk))
 
         stream.handler_bytes = response.holds
         stream.begin(200, CONTENT)
         try:
-            if single:
+            if is_one_message:
                 await stream.write(grpc.PREFIX.pack(0, response.size_bytes))
             await for_each(cast(AsyncGenerator[bytes, None], response.chunks), send)
             status = OK

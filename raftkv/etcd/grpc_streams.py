@@ -95,7 +95,8 @@ class StreamingCalls:
 
     async def _keep_alive(self, stream: Stream) -> Status:
         """Renews the leases that arrive together in one batch. One request of each batch goes through the
-        pipeline, which authenticates the caller and measures the call."""
+        pipeline, which authenticates the caller and measures the call. If that one had to be relayed to the
+        leader, the next goes through the pipeline too."""
         needs_leader = wants_leader(stream.headers.get("hasleader"))
         read = partial(self._read_requiring_leader, stream) if needs_leader else stream.read
         async for batch in _message_batches(stream, read):
@@ -107,7 +108,9 @@ class StreamingCalls:
                     stream.begin(200, CONTENT)
                 await stream.write(grpc.framed(response.body))
                 if batch and not request.went_to_leader:
-                    await stream.write(await _renew_batch(request, batch))
+                    responses = await _renew_batch(request, batch[:RENEWALS_MAX])
+                    del batch[: len(responses)]
+                    await stream.write(b"".join(responses))
         return OK
 
     async def _open(self, stream: Stream) -> tuple[Request, Status]:
@@ -190,17 +193,16 @@ async def _send_responses(watching: WatchStream, stream: Stream) -> None:
                 unsent = b""
 
 
-async def _renew_batch(request: Request, batch: list[bytes]) -> bytes:
-    """Takes requests from the front of the batch, and returns their framed responses. Takes none if they have
-    to be relayed to the leader one by one, as below level 5."""
-    requests = [_decode(LeaseKeepAliveRequest, message) for message in batch[:RENEWALS_MAX]]
+async def _renew_batch(request: Request, batch: list[bytes]) -> list[bytes]:
+    """Returns a framed response for each request. Returns none if the requests have to be relayed to the
+    leader one by one, as below level 5."""
+    requests = [_decode(LeaseKeepAliveRequest, message) for message in batch]
     request.restart_deadline(request.timeout_s)
     try:
         responses = await leases.keep_alive_batch(request, requests)
     except NotLeader:
-        return b""
-    del batch[:RENEWALS_MAX]
-    return b"".join([grpc.framed(message.SerializeToString()) for message in responses])
+        return []
+    return [grpc.framed(message.SerializeToString()) for message in responses]
 
 
 def _decode(kind: type[M], message: bytes) -> M:
