@@ -2,6 +2,12 @@
 
 A user is a token with a password (`kv/tokens.py`), and both APIs share one set of roles. The rules are in
 `kv/operations/users.py`; this module validates requests, hashes passwords, and words the errors.
+
+Signing in returns a token, which the client sends with its later calls. A user that was restored from etcd
+has only a bcrypt hash, from which no token can be derived. Its first sign-in supplies the password, and
+stores what was missing (`users.CompletePassword`).
+
+`request.admission.guard` is None while authentication is off.
 """
 
 from __future__ import annotations
@@ -260,6 +266,7 @@ def _check_name(name: str, if_empty: str) -> None:
 
 
 def _anonymous(request: Request) -> bool:
+    """Whether the request was admitted without a token. `users.AuthCommand` says why that is logged."""
     return request.caller is ANYONE
 
 

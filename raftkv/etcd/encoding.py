@@ -3,6 +3,9 @@
 Lists and watches encode many `KeyValue` messages. The protobuf library would copy each value three times,
 and takes longer. A tag is `field number << 3 | wire type`, where wire type 0 is a varint and 2 is a length
 followed by bytes. `messages.proto` has the field numbers.
+
+The head of a record (`kv/record.py`) ends with a field that is called `extras` here. It is 0 unless the
+record has a content type, a lease, or its value in the store. Most have none, and need no further parsing.
 """
 
 from __future__ import annotations
@@ -23,6 +26,9 @@ _PREV_KV: Final = b"\x1a"  # Event.prev_kv
 _CREATE_REVISION: Final = b"\x10"  # this and the next two are fields of a KeyValue
 _MOD_REVISION: Final = b"\x18"
 _LEASE: Final = b"\x30"
+_KEEP_ALIVE_ID: Final = b"\x10"  # LeaseKeepAliveResponse.ID
+_KEEP_ALIVE_TTL: Final = b"\x18"  # LeaseKeepAliveResponse.TTL
+_RANGE_RESPONSE: Final = b"\x0a"  # RangeStreamResponse.range_response
 _COPIED_BYTES_MAX: Final = 3 << 10  # a copy of a longer value costs more than a view
 
 # Compiled code would look up an attribute of another module again for each key.
@@ -149,13 +155,13 @@ def add_key_value(
 def keep_alive_response(header: bytes, lease: int, ttl_s: int) -> bytes:
     """Returns a `LeaseKeepAliveResponse` with this encoded header. Our unsigned `lease` has the same varint
     as etcd's signed ID."""
-    id_field = b"\x10" + varint(lease) if lease else b""
-    ttl_field = b"\x18" + varint(ttl_s) if ttl_s else b""
+    id_field = _KEEP_ALIVE_ID + varint(lease) if lease else b""
+    ttl_field = _KEEP_ALIVE_TTL + varint(ttl_s) if ttl_s else b""
     return header + id_field + ttl_field
 
 
 def range_stream_response(range_response: bytes) -> bytes:
-    return field(b"\x0a", range_response)
+    return field(_RANGE_RESPONSE, range_response)
 
 
 def watch_event(change: Change, *, previous: bool) -> bytes:

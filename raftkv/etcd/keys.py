@@ -56,6 +56,8 @@ from raftkv.wire.responses import Response
 
 ATTEMPTS_MAX: Final = 100  # to write a key that others change concurrently
 STALE: Final = Freshness("stale")
+_TAG_BYTES: Final = 1  # of any field of a RangeRequest
+_SMALL_FIELD_BYTES: Final = 2  # a tag, and a boolean or a length below 128
 _COUNT_ONE: Final = b"\x20\x01"  # RangeResponse.count
 
 # Looks up the item whose value or lease a put keeps. The flag says whether it keeps the value.
@@ -65,7 +67,7 @@ Find = Callable[[Key, bool], Item | None]
 def plan_get(request: Request, message: pb.RangeRequest) -> Lookup | None:
     """Plans a range that is one whole key at the current revision."""
     key = message.key
-    if key and len(request.whole_body) == len(key) + 2:  # Beside the key's tag and length, no field has room.
+    if key and len(request.whole_body) == _SMALL_FIELD_BYTES + len(key):  # No other field has room.
         return Lookup(key, _encode_get, LINEARIZABLE, Get(key))
     if single_key(message) is None:
         return None
@@ -76,11 +78,9 @@ def single_key(message: pb.RangeRequest) -> Key | None:
     """Returns the key of a request that sets no other field, except perhaps `serializable`. Checking its size
     is faster than checking each field."""
     key = message.key
-    # The key's field is a tag of one byte, a length and the key. A boolean field has two bytes.
-    other_bytes = message.ByteSize() - 1 - len(varint(len(key))) - len(key)
-    if other_bytes == 2 and message.serializable:
-        other_bytes = 0
-    return key if key and other_bytes == 0 else None
+    other_bytes = message.ByteSize() - (_TAG_BYTES + len(varint(len(key))) + len(key))
+    sets_nothing_else = other_bytes == 0 or (other_bytes == _SMALL_FIELD_BYTES and message.serializable)
+    return key if key and sets_nothing_else else None
 
 
 def _encode_get(request: Request, key: Key, stored: Record | None) -> Response:
@@ -119,7 +119,8 @@ async def write_keeping(request: Request, make: Callable[[Find], Command], *, si
     for attempt in range(ATTEMPTS_MAX):
         request.check_writable()
         await service.read_barrier(LINEARIZABLE, deadline=request.deadline)
-        command, requested = await _make_with_values(request, make), make(find_nothing)
+        command = await _make_with_values(request, make)
+        requested = make(find_nothing)
         try:
             return await write(request, command, size_bytes=size_bytes, requested=requested, attempt=attempt)
         except ConditionFailed as failed:
@@ -222,6 +223,7 @@ def delete_of(message: pb.DeleteRangeRequest) -> Delete | DeleteRange | RangeTra
 
 
 def delete_response(header: pb.ResponseHeader, result: Result) -> pb.DeleteRangeResponse:
+    """`result` is that of any operation that `delete_of` returns."""
     items: Sequence[Item]
     match result:
         case Deleted(deleted=deleted, previous=previous):

@@ -80,17 +80,20 @@ class EtcdMetrics:
             for family in families.get(name, ()):
                 yield _renamed(family, alias, f"The same as {name}.", family.samples)
         yield from _server_families(families)
+        yield self._failed_writes_family(families)
+        yield from _health_families(families)
+        yield self._client_family()
+        yield from self._call_families()
+        yield from self._duration_families(families)
+
+    def _failed_writes_family(self, families: Families) -> Metric:
         failed = sum(
             sample.value
             for sample in _samples(families, "raftkv_http_requests")
             if (sample.labels["route"], sample.labels["method"]) in self._writes
             and sample.labels["status"] in ("503", "504")
         )
-        yield CounterMetricFamily("etcd_server_proposals_failed", "Writes that the cluster failed.", failed)
-        yield from _health_families(families)
-        yield self._client_family()
-        yield from self._call_families()
-        yield from self._duration_families(families)
+        return CounterMetricFamily("etcd_server_proposals_failed", "Writes that the cluster failed.", failed)
 
     def _client_family(self) -> Metric:
         by_client: Counter[tuple[str, str]] = Counter()
@@ -192,4 +195,5 @@ def _renamed(family: Metric, name: str, documentation: str, samples: Iterable[Sa
 
 def _code_name(code: Code) -> str:
     """Returns the name that gRPC for Go gives the code."""
-    return {Code.OK: "OK", Code.CANCELLED: "Canceled"}.get(code) or code.name.title().replace("_", "")
+    irregular = {Code.OK: "OK", Code.CANCELLED: "Canceled"}
+    return irregular.get(code, code.name.title().replace("_", ""))

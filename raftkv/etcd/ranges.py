@@ -99,30 +99,30 @@ async def select(request: Request, message: RangeRequest) -> tuple[Selection, in
 
 async def read_range(request: Request, message: RangeRequest) -> bytes | LargeMessage:
     """Returns the encoded response. A large one is encoded while it is sent, so it is never in memory."""
-    summary, parts, holds = await _read(request, message)
-    first = summary.SerializeToString()
+    summary, parts, memory_bytes = await _read(request, message)
+    encoded_summary = summary.SerializeToString()
     if len(parts) <= BUFFERED_PARTS_MAX:
-        return b"".join(chain([first], *[await part.encode(request.deadline) for part in parts]))
-    size_bytes = len(first)
+        return b"".join(chain([encoded_summary], *[await part.encode(request.deadline) for part in parts]))
+    size_bytes = len(encoded_summary)
     for part in parts:  # gRPC sends a message's length first
         await turns.take_next(request)
         size_bytes += part.size_bytes()
     # If the store is down, fail before the response begins.
-    head = b"".join(await parts[0].encode(request.deadline))
+    first_part = b"".join(await parts[0].encode(request.deadline))
 
     async def chunks() -> AsyncIterator[bytes]:
         """Each chunk is a valid `RangeResponse` by itself. The JSON gateway relies on that."""
-        nonlocal head
+        nonlocal first_part
         with request.service.holds.reading():
-            yield first
-            yield head
-            del head  # or the generator would keep it until the whole response is sent
+            yield encoded_summary
+            yield first_part
+            del first_part  # or the generator would keep it until the whole response is sent
             for part in parts[1:]:
                 await turns.take_next(request)
                 request.admission.recheck_token(request.caller)
                 yield b"".join(await part.encode(stream_deadline()))
 
-    return LargeMessage(size_bytes, chunks(), holds)
+    return LargeMessage(size_bytes, chunks(), memory_bytes)
 
 
 async def range_stream(request: Request, message: RangeRequest) -> AsyncGenerator[bytes, None]:
@@ -174,11 +174,11 @@ class _Part(NamedTuple):
         """Call it only once, because it releases the rows of a long selection."""
         keys = self.selection.keys[self.rows]
         records = self.selection.records[self.rows]
-        is_short = len(records) == len(self.selection.records)  # A long list's values are not cached.
+        is_only_part = len(records) == len(self.selection.records)  # A long list's values are not cached.
         if len(self.selection.records) > scans.KEYS_PER_STEP:
             self.selection.release(self.rows)
         if self._has_references:
-            records = await self.request.service.resolver.records(records, deadline, keep=is_short)
+            records = await self.request.service.resolver.records(records, deadline, keep=is_only_part)
         return key_values(keys, records, keys_only=self.keys_only)
 
     @property
@@ -196,7 +196,7 @@ async def _read(request: Request, message: RangeRequest) -> tuple[RangeResponse,
         await turns.take(request)
     request.admission.recheck_token(request.caller)
     # Clients watch from the header's revision on, so it must not move while the keys are read.
-    began = header(service)
+    header_at_start = header(service)
     selection, count = await select(request, message)
     keys, records = selection.keys, selection.records
     more = 0 < message.limit < len(keys)
@@ -208,7 +208,7 @@ async def _read(request: Request, message: RangeRequest) -> tuple[RangeResponse,
         parts.append(_Part(request, selection, part, message.keys_only))
         if len(keys) > scans.KEYS_PER_STEP:
             await turns.take_next(request)
-    return RangeResponse(header=began, more=more, count=count), parts, selection.memory_bytes
+    return RangeResponse(header=header_at_start, more=more, count=count), parts, selection.memory_bytes
 
 
 def range_response(header: ResponseHeader, message: RangeRequest, result: GotRange) -> list[bytes]:

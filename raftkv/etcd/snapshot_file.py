@@ -65,22 +65,26 @@ _EMPTY_BUCKETS: Final = (b"alarm", b"cluster", b"members", b"members_removed")
 class SnapshotFile:
     """The machine at the moment when this object is created. It shares the records, and copies no value.
 
-    Both generators do little work in each step, so that they can run on the event loop while writes go on.
-    Exhaust `prepare` first, and call `close` in any case. `prepare` raises ValueNotInline for a large value.
+    Exhaust `prepare`, then send what `chunks` yields, and call `close` in any case. Both generators do little
+    work in each step, so that they can run on the event loop while writes go on. `prepare` raises
+    ValueNotInline for a large value.
+
     `tokens_required` means that the node runs with `--auth tokens`. `level` is the protocol level.
     """
 
     def __init__(self, machine: Machine, *, tokens_required: bool = False, level: int = FIRST_LEVEL) -> None:
         self.revision = max(machine.revision, 1)
-        self._items = Table()  # a copy, until `prepare` has read it
+        # What `prepare` reads. Later writes to the machine change none of it.
+        self._items = Table()
         self._items.copy_from(machine.items)
         self._lease_view = machine.leases.leases.view()
         history = machine.history
         self._last_changes = history.after(self.revision - 1) if history.has(self.revision - 1) else iter(())
+        # What `prepare` fills, and `chunks` sends.
         self._batches: deque[Batch] = deque()  # the keys that are yet to be sent, by revision
         self._last_position = _ANY_POSITION  # of the newest key
         self._leases = LeaseTable()
-        self._deleted: list[bytes] = []  # in the last revision
+        self._deleted: list[bytes] = []  # the keys that the last revision deleted
         self._small_buckets = _small_buckets(
             machine.tokens, self.revision, level, tokens_required=tokens_required
         )
@@ -257,10 +261,12 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
     for lease, ttl_s in ttls_s.items():
         machine.leases.add(lease, ttl_s * 1000, _RESTORED_INDEX, now_ms=machine.log_time_ms)
     for key in keys:
-        machine.leases.move(key, 0, record.lease(records[key]))
-    machine.keep_history(Window(0, 0, 0), 0)  # the first leader sets its own window
-    machine.open_history.adopt(SOURCE, revision, 0)  # and sees that the state was restored
-    machine.open_history.set_level(WITH_LOGGED_LEASES, 0)  # a lease may have any number of keys
+        machine.leases.move(key, before=0, after=record.lease(records[key]))
+    # The first leader sets its own window. It sees from `SOURCE` that the state was restored.
+    machine.keep_history(Window(changes=0, bytes=0, age_ms=0), time_ms=0)
+    machine.open_history.adopt(SOURCE, revision, point=0)
+    # At a lower level the keys of a lease are limited, while etcd's may have any number.
+    machine.open_history.set_level(WITH_LOGGED_LEASES, leases_since_ms=0)
     return machine
 
 
