@@ -39,10 +39,12 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
     ) -> Written | LeaseRefused:
         if not self.lease:
             return LeaseRefused("missing")
-        if self.ttl_ms and not machine.leases.renew(self.lease, machine.log_time_ms):
-            granted = GrantLease(self.ttl_ms, self.lease).apply(machine, revision)
-            if isinstance(granted, LeaseRefused):
-                return granted
+        if self.ttl_ms:
+            was_renewed = machine.leases.renew(self.lease, machine.log_time_ms)
+            if not was_renewed:
+                granted = GrantLease(self.ttl_ms, self.lease).apply(machine, revision)
+                if isinstance(granted, LeaseRefused):
+                    return granted
         result: Written | LeaseRefused = Written(machine.revision, created=False)
         if old is None:
             result = super().write(machine, block, old, revision)
@@ -50,10 +52,14 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
             super().write(machine, block, old, revision)  # etcd reports the revision before this write
         if machine.leases.waiter(self.lease, self.key) is not None:  # The key is attached to this lease.
             # An earlier request may have told the client that it holds the lock. Then no request abandons it.
-            prefix = self.key[: self.key.rfind(b"/") + 1]
-            holds = old is not None and machine.holder(prefix) == record.create_revision(old)
-            machine.leases.set_waiter(self.lease, self.key, NO_WAITER if holds else self.waiter)
+            held_before = old is not None and machine.holder(self._prefix) == record.create_revision(old)
+            machine.leases.set_waiter(self.lease, self.key, NO_WAITER if held_before else self.waiter)
         return result
+
+    @property
+    def _prefix(self) -> Key:
+        """The lock's prefix, which is the key up to its last slash."""
+        return self.key[: self.key.rfind(b"/") + 1]
 
 
 class RepeatableClaim(ClaimLock, frozen=True, tag="Lr"):

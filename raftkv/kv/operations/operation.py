@@ -7,6 +7,9 @@ different times:
   `response_bytes` and `range_keys` estimate the cost. They change nothing in the state.
 - Once it is committed, every replica calls `apply`. The result may depend only on the operation and the
   state, and must be the same in every release. The tag and the order of the fields are the log's format.
+
+The estimates for a transaction must account for its earlier steps without applying them. `Sizes` and
+`Incoming` carry those effects from one step's estimate to the next.
 """
 
 from __future__ import annotations
@@ -327,4 +330,5 @@ def size_of(key: Key, value: bytes, content_type: str) -> int:
 
 def references(records: Iterable[Record | None]) -> list[Reference]:
     """Returns where the records' values are in the store. Skips absent keys, and values in memory."""
-    return list(filter(None, map(record.reference, filter(None, records))))
+    existing = filter(None, records)
+    return [reference for reference in map(record.reference, existing) if reference is not None]

@@ -40,7 +40,7 @@ from raftkv.levels import WITH_RANGES, WITH_UNLIMITED_KEYS
 from raftkv.model import Reference, Refused, Result
 
 RESPONSE_BYTES_MAX: Final = 256 << 20  # the total size of the values in one response
-VALUE_BYTES_MAX_BEFORE: Final = 1 << 20  # the default in releases of level 1
+VALUE_BYTES_MAX_BEFORE: Final = 1 << 20  # the default limit in releases of level 1: see `_as_requested`
 
 
 class TransactionDone(Result, frozen=True, gc=False, tag="t"):

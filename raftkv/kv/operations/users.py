@@ -89,9 +89,8 @@ class SwitchAuth(AuthCommand, frozen=True, tag="Ue"):
                 return "no_root_user"
             if ROOT not in root.roles:
                 return "no_root_role"
-        revision = (
-            state.revision if self.enabled else state.revision + 1
-        )  # As in etcd, only disabling counts.
+        # As in etcd, only disabling advances the auth revision.
+        revision = state.revision if self.enabled else state.revision + 1
         tokens.set_state(AuthState(self.enabled, revision, state.switches + 1))
         return None
 
@@ -154,7 +153,10 @@ class CompletePassword(AuthCommand, frozen=True, tag="Uc"):
 
     def change(self, tokens: TokenTable) -> Reason | None:
         user = tokens.get(self.source.id)
-        if isinstance(user, User) and not user.hash and user.bcrypt == self.source.bcrypt:
+        if not isinstance(user, User):
+            return None
+        is_still_incomplete = not user.hash and user.bcrypt == self.source.bcrypt
+        if is_still_incomplete:
             tokens.set(user.with_password_of(self.source))
         return None
 
@@ -272,6 +274,7 @@ def as_permission(grant: Grant) -> Permission | None:
     """Returns the keys of a grant in etcd's notation, or None if it is not about keys."""
     if grant.role not in PREFIX_ROLES:
         return None
+    # A zero byte is etcd's lowest key. As the end of a range, it means that there is none.
     key, end = grant.prefix or b"\0", prefix_end(grant.prefix) or b"\0"
     return Permission(key, end, reads=grant.role != "write", writes=grant.role != "read")
 
