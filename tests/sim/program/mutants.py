@@ -64,7 +64,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "range-reports-later-revision",
         "an etcd range that is read in steps reports the revision after the last step",
-        (Edit(ranges, "_read", "header=began", "header=header(service)"),),
+        (Edit(ranges, "_read", "header=header_at_start", "header=header(service)"),),
         exposed_by=lambda shape: shape.busy and {"KEYS_PER_STEP", "ROUND_S"} <= shape.thresholds.keys(),
     ),
     Mutant(
