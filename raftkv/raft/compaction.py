@@ -1,15 +1,14 @@
 """Keeps the log short by writing a snapshot of the state and dropping the entries before it. No I/O.
 
 The order matters: the snapshot is durable (synced, then renamed into place) before the journal drops an
-entry. This module decides when to do both. `snapshot_job.py` writes the snapshot, and `log_trimming.py` drops
-the entries.
+entry. `Compaction` keeps that order among three parts: `snapshot_schedule.py` says when a snapshot is due,
+`snapshot_job.py` writes it, and `log_trimming.py` drops the entries.
 
-A snapshot rewrites the whole state. So that a write costs the same at any size of data, the journal grows
-about as large as the state before the next snapshot is due. Only its end stays in memory. The rest is read
+A snapshot is taken before it is due if the disk is nearly full (`save_space`), if a follower needs one
+(`manifest_to_offer`), if the latest one is damaged (`replace`), or on `request`.
+
+A large state has rare snapshots and a long journal, of which only the end stays in memory. The rest is read
 from disk for a follower that lacks it (`raft/log_catch_up.py`), and at a restart (`node/checkpoint.py`).
-
-A snapshot is taken earlier if a restart would spend too long on the journal (`snapshot/lull.py`), if the disk
-is nearly full (`save_space`), if a follower needs one (`manifest_to_offer`), or on `request`.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ from raftkv.journal.wal import Wal
 from raftkv.kv.image import Layout
 from raftkv.kv.machine import Machine
 from raftkv.raft.core import Core
-from raftkv.raft.log_trimming import LOG_BYTES_MAX, CompactionLimits, LogPoint, LogSize, LogTrimmer
+from raftkv.raft.log_trimming import CompactionLimits, LogPoint, LogSize, LogTrimmer
 from raftkv.raft.ports import Ports
 from raftkv.raft.snapshot_job import SnapshotJob, Throttle
+from raftkv.raft.snapshot_schedule import SnapshotSchedule
 from raftkv.snapshot.codec import Manifest, encode_manifest
 from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.lull import BUSY_LOADS_MAX, Lull, replay_in_loads
 from raftkv.snapshot.store import HistoryDisagrees, SnapshotWriter
 
 log = logging.getLogger("raftkv.snapshot")
@@ -38,7 +37,6 @@ DROP_INTERVAL_S = 1.0  # how often to retry dropping the entries that were kept 
 # The delay after a failed snapshot, which usually means that the disk is full.
 RETRY_S = 10.0
 SNAPSHOTS_KEPT = 2
-SHARE_MIN = 0.5  # No member takes a snapshot before this fraction of the limits.
 ENTRY_OVERHEAD_BYTES = 64  # roughly what the journal adds to an entry that has a frame of its own
 
 Done = Callable[[Manifest | BaseException], None]
@@ -51,7 +49,7 @@ class _Attempt:
     job: SnapshotJob
     started_at: float
     requesters: list[Done]  # They get its result.
-    follower_waits: bool = False
+    follower_waits: bool = False  # A follower can't catch up without it, so it is not throttled.
 
 
 class Compaction:
@@ -84,17 +82,17 @@ class Compaction:
         self._limits = limits
         self.archived = archived  # the last index that is backed up
         self.served = served  # the snapshots that followers are fetching
-        self._on_adopted = on_adopted  # a new snapshot is durable
-        self._journal_waits = journal_waits  # for space
+        self._on_adopted = on_adopted  # called when `manifest` has changed
+        self._journal_waits = journal_waits  # whether a write of the journal is waiting for disk space
 
         # When the next snapshot starts, and how it is written.
-        self._lull = Lull()
-        self._waiting: list[Done] = []  # those who have requested it
+        self._schedule = SnapshotSchedule(core, machine, limits)
+        self._next_requesters: list[Done] = []
         self._suspended = False  # from `suspend` until `resume`
         self._not_before = float("-inf")  # After a failure, only a request starts one before this time.
         self._failed_index: int | None = None  # of the last snapshot that failed
         self._forced_layout: Layout | None = None  # see `HistoryDisagrees`; it lasts until a restart
-        self._room_bytes: int | None = None  # see `save_space`
+        self._room_bytes: int | None = None  # what a nearly full disk has left; None if it has enough
         # This lifts the throttle, since a snapshot keeps the old records of all keys that change before it
         # has read them.
         self.memory_is_tight = False
@@ -105,9 +103,9 @@ class Compaction:
 
         # The log.
         self._trimmer = LogTrimmer(core, wal)
-        self._covering = LogPoint(0, 0)  # where the latest attempt ends
-        self._covered: LogPoint | None = None  # the cached result of `_snapshot_end`
-        self._evicted_at = 0  # the applied index at the last eviction
+        self._attempt_end = LogPoint(0, 0)  # where the latest attempt ends
+        self._cached_snapshot_end: LogPoint | None = None  # None until `_snapshot_end` looks it up
+        self._eviction_index = 0  # the applied index at the last eviction
         self._next_drop_at = float("-inf")
 
         # Statistics since startup.
@@ -136,8 +134,7 @@ class Compaction:
     @property
     def state_bytes(self) -> int:
         """Roughly the size of a snapshot before compression."""
-        machine = self._machine()
-        return machine.items.bytes + machine.open_history.bytes_kept + machine.idempotency_bytes
+        return self._schedule.state_bytes
 
     @property
     def replaceable_bytes(self) -> int:
@@ -161,19 +158,24 @@ class Compaction:
             self._retain(1)
 
     def save_space(self, room_bytes: int | None, *, gain_bytes_min: int = 0) -> None:
-        """Tells how much room a nearly full disk has left, or None if it has enough. While it is nearly full,
-        the journal keeps little for others, and a snapshot is due as soon as it frees `gain_bytes_min`.
-        If the journal waits for space, any gain is worth having."""
+        """Frees space on a nearly full disk that has `room_bytes` left. None says that the disk has enough.
+
+        While the disk is nearly full, fewer entries are kept for followers and the backup. A snapshot starts
+        as soon as it would free `gain_bytes_min`, or regardless of the gain if the journal waits for space.
+        """
         self._room_bytes = room_bytes
         if room_bytes is None:
             return
         if self.manifest is not None:  # A snapshot from the leader may be ahead of what is applied here.
             self._trimmer.release(min(self.manifest.index, self._core.last_applied, self._wal.durable_index))
             self._drop_entries()
-        deleted = 0 if self.manifest is None else self.manifest.image_bytes - self._machine().image_bytes
-        gain_bytes = self.journal_bytes + max(0, deleted)
-        if (gain_bytes >= gain_bytes_min or self._journal_waits()) and self._may_start():
+        if (self._gain_bytes() >= gain_bytes_min or self._journal_waits()) and self._may_start():
             self.start()
+
+    def _gain_bytes(self) -> int:
+        """Estimates what a new snapshot would free: the journal, and as much as the state has shrunk."""
+        shrunk_bytes = 0 if self.manifest is None else self.manifest.image_bytes - self._machine().image_bytes
+        return self.journal_bytes + max(0, shrunk_bytes)
 
     def tick(self) -> None:
         """Continues the current snapshot, starts one if it is due, and trims the log in memory."""
@@ -183,35 +185,21 @@ class Compaction:
             self._drop_entries()
         if self.failures_in_row and self._may_start():  # Repeat a failed snapshot even if none is due.
             self.start()
-        in_lull = self._lull.has_passed(self._clock(), self._machine().open_history.unsaved_writes)
-        if in_lull and self._replay_in_loads >= 1:
+        if self._schedule.poll_lull(self._clock()):
             self.start_if_idle()
-        if self._limits.are_reached(self._growth(), SHARE_MIN):  # The exact checks cost half of a tick.
-            self._start_if_due()
+        growth = self._growth()
+        if self._schedule.may_be_due(growth):  # The exact checks cost half of a tick.
+            if self._schedule.is_due(growth):
+                self.start_if_idle()
             self._evict_if_due()
-
-    @property
-    def _scale(self) -> float:
-        """The factor by which the journal may exceed the limits: up to the size of the state.
-
-        A limit below the default is meant to keep the journal small. So the history of changes is measured
-        against the default at least, or its size alone would undo such a limit.
-        """
-        limit, history_bytes = self._limits.log_bytes_max, self._machine().open_history.bytes_kept
-        data_bytes = self.state_bytes - history_bytes
-        return max(1.0, data_bytes / limit + history_bytes / max(limit, LOG_BYTES_MAX))
 
     def _is_urgent(self) -> bool:
         """Whether finishing the snapshot matters more than the CPU that it takes from clients."""
         assert self._attempt is not None
         disk_is_tight = self._room_bytes is not None
-        return self._attempt.follower_waits or self.memory_is_tight or disk_is_tight or self._is_overdue()
-
-    def _is_overdue(self) -> bool:
-        """Whether the journal has grown by the limits once more since a snapshot became due."""
-        entries, size = self._growth()
-        factor = self._scale + 1
-        return entries >= factor * self._limits.log_entries_max or size >= factor * self._limits.log_bytes_max
+        if self._attempt.follower_waits or self.memory_is_tight or disk_is_tight:
+            return True
+        return self._schedule.is_overdue(self._growth())
 
     def _growth(self) -> LogSize:
         """Returns the size of the log after the latest snapshot."""
@@ -219,31 +207,11 @@ class Compaction:
 
     def _snapshot_end(self) -> LogPoint:
         """Where the latest snapshot ends in the log. It is remembered, because that entry may be evicted."""
-        if self._covered is None:
-            self._covered = self._trimmer.point_at(1 if self.manifest is None else self.manifest.index)
-        return self._covered
-
-    @property
-    def _share(self) -> float:
-        """The fraction of the limits at which this member takes a snapshot.
-
-        It differs between members. Otherwise all of them would be busy at once, and every write would wait.
-        """
-        name, voters = self._core.name, self._core.members.voters
-        rank = len([voter for voter in voters if voter < name])
-        return 1 - (1 - SHARE_MIN) * rank / len(voters)
-
-    def _start_if_due(self) -> None:
-        share = self._share
-        is_too_slow = self._replay_in_loads >= share * BUSY_LOADS_MAX
-        if is_too_slow or self._limits.are_reached(self._growth(), share * self._scale):
-            self.start_if_idle()
-
-    @property
-    def _replay_in_loads(self) -> float:
-        machine = self._machine()
-        history = machine.open_history
-        return replay_in_loads(history.unsaved_writes, machine.keys + history.count, self.state_bytes)
+        if self._cached_snapshot_end is None:
+            self._cached_snapshot_end = self._trimmer.point_at(
+                1 if self.manifest is None else self.manifest.index
+            )
+        return self._cached_snapshot_end
 
     def start_if_idle(self) -> None:
         if self._may_start():
@@ -262,10 +230,12 @@ class Compaction:
 
     def _evict_if_due(self) -> None:
         """Keeps the log in memory within the limits while the journal grows beyond them."""
-        start = self._trimmer.point_at(max(self._evicted_at, self._snapshot_end().index))
-        if self._scale > 1 and self._limits.are_reached(self._trimmer.size_after(start), factor=1.0):
-            self._evicted_at = min(self._core.last_applied, self._wal.durable_index)
-            self._trimmer.release_most(self._evicted_at, self._limits)
+        start = self._trimmer.point_at(max(self._eviction_index, self._snapshot_end().index))
+        if not self._schedule.allows_long_journal:
+            return  # The next snapshot comes soon enough.
+        if self._limits.are_reached(self._trimmer.size_after(start), factor=1.0):
+            self._eviction_index = min(self._core.last_applied, self._wal.durable_index)
+            self._trimmer.release_most(self._eviction_index, self._limits)
             self._drop_entries()
 
     def manifest_to_offer(self) -> bytes | None:
@@ -288,7 +258,7 @@ class Compaction:
 
     def resume(self) -> None:
         self._suspended = False
-        if self._waiting:
+        if self._next_requesters:
             self.start()
 
     def request(self, done: Done) -> None:
@@ -296,7 +266,7 @@ class Compaction:
         if self.manifest is not None and self.manifest.index == self._core.last_applied:
             done(self.manifest)
             return
-        self._waiting.append(done)
+        self._next_requesters.append(done)
         if not self.running:
             self.start()
 
@@ -315,8 +285,8 @@ class Compaction:
         term = core.term_at(index)
         assert term is not None, f"the entry at last_applied {index} is not in the log"
         started_at = self._clock()
-        self._covering = self._trimmer.point_at(index)
-        if self._scale > 1:  # the long journal takes the disk space of one snapshot
+        self._attempt_end = self._trimmer.point_at(index)
+        if self._schedule.allows_long_journal:  # Such a journal takes the disk space of one snapshot.
             self._retain(SNAPSHOTS_KEPT - 1)
         membership = core.members.at(index)
         image = self._machine().image(self._forced_layout or Layout.at(membership.level))
@@ -330,8 +300,8 @@ class Compaction:
             image=image,
         )
         job = SnapshotJob(image, writer, ports=self._ports, throttle=self._throttle, done=self._finish)
-        self._attempt = _Attempt(job, started_at, requesters=self._waiting)
-        self._waiting = []
+        self._attempt = _Attempt(job, started_at, requesters=self._next_requesters)
+        self._next_requesters = []
         job.start()
 
     def _finish(self, result: Manifest | BaseException) -> None:
@@ -347,12 +317,12 @@ class Compaction:
             self.published(result)
         for done in attempt.requesters:
             done(result)
-        if self._waiting:
+        if self._next_requesters:
             self.start()
 
     def _note_failure(self, error: BaseException) -> None:
         self.failures += 1
-        self._failed_index = self._covering.index
+        self._failed_index = self._attempt_end.index
         self.failures_in_row += 1
         log.error("snapshot_failed node=%s error=%s", self._core.name, error)
         self._not_before = self._clock() + RETRY_S
@@ -366,7 +336,7 @@ class Compaction:
         if self.manifest is not None and manifest.index < self.manifest.index:
             return
         self._adopt(manifest)
-        self._covered = self._covering
+        self._cached_snapshot_end = self._attempt_end
         self._trimmer.release_most(manifest.index, self._limits)
         self._drop_entries()
         self._retain()
@@ -375,7 +345,7 @@ class Compaction:
         """Adopts a durable snapshot that came from the leader. The engine aligns the log with it."""
         if self.manifest is None or manifest.index > self.manifest.index:
             self._adopt(manifest)
-            self._covered = None
+            self._cached_snapshot_end = None
             self.failures_in_row = 0  # It replaces the ones that failed, so there is nothing to retry.
             self._retain()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.raft.log_trimming import CompactionLimits
+from raftkv.raft.snapshot_schedule import SnapshotSchedule
 from raftkv.snapshot import lull
 from tests.unit.raft.test_engine_level_5 import cluster
 
@@ -49,8 +50,8 @@ def test_writes_without_a_lull_cause_a_snapshot_before_the_journal_is_full(
     trio = cluster(monkeypatch)
     leader = trio.elect()
     compaction = leader.engine.compaction
-    compaction._limits = CompactionLimits(log_bytes_max=1_000)
-    monkeypatch.setattr(type(compaction), "_scale", 1_000)  # as with a large state
+    compaction._limits = compaction._schedule._limits = CompactionLimits(log_bytes_max=1_000)
+    monkeypatch.setattr(SnapshotSchedule, "_scale", 1_000)  # as with a large state
     for expected in 0, 1:  # The three members take it after 67 to 100 writes.
         for _ in range(55):
             leader.put(b"value")
