@@ -26,7 +26,7 @@ from raftkv.peers.forming import Action, Formed, Forming, Persist, SendControl
 from raftkv.peers.identity import draw_id
 from raftkv.peers.known_members import KnownMembers
 from raftkv.peers.transport import Callbacks, Transport
-from raftkv.peers.tunnel import Tunnel
+from raftkv.peers.tunnel import Accept, Tunnel
 from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
 from raftkv.raft.messages import Forward, Marks, Message, Removed
@@ -39,7 +39,9 @@ RELAY_S_MAX = 5.0  # the default timeout of a request
 
 
 class Links:
-    """`engine` returns None until the node is part of a cluster, when `on_formed` starts the engine.
+    """Connects this node to its peers, and passes what they send to the part that handles it.
+
+    `engine` returns None until the node is part of a cluster, when `on_formed` starts the engine.
     `on_members` is called when the membership changes, and `on_fatal` when the node must stop. After
     `on_removed`, it may finish its requests first.
     """
@@ -52,12 +54,13 @@ class Links:
         *,
         credentials: Credentials | None,
         engine: Callable[[], Engine | None],
+        accept_stream: Accept,
         on_formed: Callable[[Formed], None],
         on_members: Callable[[], None],
         on_fatal: Callable[[Fatal], None],
         on_removed: Callable[[Fatal], None],
     ) -> None:
-        """`credentials` enable peer TLS."""
+        """`credentials` enable peer TLS. `accept_stream` serves the streams that peers open in the tunnel."""
         members, joining = settings.members, settings.joining
         self.known = KnownMembers(
             members, disk.stored.joined, joining=joining, name=disk.stored.identity.name
@@ -93,8 +96,9 @@ class Links:
         )
         self.send = self._commits.send
         self.tunnel = Tunnel(
-            lambda peer, segment: self.transport.send_segment(peer, segment),
-            lambda peer: self.transport.round_trip_s(peer) or 0.0,
+            send=lambda peer, segment: self.transport.send_segment(peer, segment),
+            round_trip_s=lambda peer: self.transport.round_trip_s(peer) or 0.0,
+            accept=accept_stream,
         )
         self.transport = Transport(
             listen=settings.listen,

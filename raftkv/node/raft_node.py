@@ -38,6 +38,7 @@ from raftkv.node.threads import Executors
 from raftkv.node.ticker import Ticker
 from raftkv.node.waiting import Waiting
 from raftkv.peers.forming import Formed
+from raftkv.peers.tunnel import Accept
 from raftkv.raft.engine import Engine
 from raftkv.raft.fitness import Condition
 from raftkv.raft.forward_receiver import ForwardedWrites
@@ -66,9 +67,27 @@ class _Phase(Enum):
 _STOPPED = _Phase.STOPPED  # Every request checks this, and Python 3.11 looks up an enum's members slowly.
 
 
+class _Subscribers:
+    """The callbacks of the service and the API.
+
+    Both are built on a node that has already started, so they can't be arguments of its constructor. Until
+    they subscribe, forwarded writes are dropped and streams are refused.
+    """
+
+    def __init__(self) -> None:
+        self.on_applied: list[Callable[[], None]] = []
+        self.accept_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
+        self.accept_stream: Accept = lambda: None
+
+
 class RaftNode:
     """Implements `service.consensus.Consensus`, which documents the methods that have no docstring here.
     Only `halt` and `stop` may be called before `start`."""
+
+    # `start` creates these, because they need the open disk.
+    _disk: DataDirectory
+    _links: Links
+    snapshots: Snapshots
 
     def __init__(
         self,
@@ -112,9 +131,7 @@ class RaftNode:
         self._sockets = AsyncExitStack()
         self._files = ExitStack()
 
-        # The service is built on top of this object, so it subscribes afterwards.
-        self._apply_callbacks: list[Callable[[], None]] = []
-        self._accept_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
+        self._subscribers = _Subscribers()
         self.client_url_error = ""  # why this node's client URL does not lead to it; set by the server
         self.threads_left = False  # set by `stop` if threads are still blocked on the backup store
 
@@ -125,12 +142,13 @@ class RaftNode:
         """
         settings = self._settings
         self._disk = disk = await self._open_disk()
-        self._links: Links = Links(
+        self._links = Links(
             settings,
             disk,
             self._executors,
             credentials=self._credentials,
             engine=self.engine_if_formed,
+            accept_stream=lambda: self._subscribers.accept_stream(),
             on_formed=self._start_engine,
             on_members=self._note_leadership,
             on_fatal=self._on_fatal,
@@ -140,7 +158,7 @@ class RaftNode:
             disk.opened.store,
             self._stores,
             self._executors,
-            running=self._running,
+            running=self._running_engine,
             cluster=lambda: self._links.cluster,
         )
         await self._sockets.enter_async_context(self._links.transport)
@@ -182,7 +200,7 @@ class RaftNode:
             hooks=Hooks(
                 on_applied=self._entries_applied,
                 on_role=self._note_leadership,
-                on_forwarded=lambda writes: self._accept_forwarded(writes),
+                on_forwarded=lambda writes: self._subscribers.accept_forwarded(writes),
                 on_room=self._on_room,
                 on_sync=self._measures.synced,
                 condition=self._condition,
@@ -221,7 +239,7 @@ class RaftNode:
     def _entries_applied(self) -> None:
         self.machine = self._member.engine.machine  # A snapshot from the leader replaces it.
         self._waiting.changed()
-        for callback in self._apply_callbacks:
+        for callback in self._subscribers.on_applied:
             callback()
         self._waiting.reached(self.machine.revision)
 
@@ -230,7 +248,7 @@ class RaftNode:
         isn't to `on_waiting`."""
         reported, timeout_s = "", self._settings.timing.election_timeout_s_max
         while True:
-            reason = self._not_ready()
+            reason = self._why_not_ready()
             if not reason:
                 if await self._can_read(timeout_s):
                     self._running_member().was_ready = True
@@ -291,14 +309,14 @@ class RaftNode:
     def engine_if_formed(self) -> Engine | None:
         return self._member.engine if self._member.formed else None
 
-    def _running(self) -> Engine:
+    def _running_engine(self) -> Engine:
         """Returns the engine for a request. Raises NotReady before it runs, and Draining afterwards."""
         if self._phase is _STOPPED:
             raise Draining(f"{self._settings.name} is stopping")
         return self._member.engine
 
     def _running_member(self) -> RunningMember:
-        self._running()
+        self._running_engine()
         assert isinstance(self._member, RunningMember)
         return self._member
 
@@ -328,7 +346,7 @@ class RaftNode:
         yield from measures.link_samples(self._links.transport.links())
 
     def check_formed(self) -> None:
-        self._running()
+        self._running_engine()
 
     @property
     def last_index(self) -> int:
@@ -339,26 +357,26 @@ class RaftNode:
         return self._member.engine.core.noop_index if self._member.formed else 0
 
     def propose_soon(self, commands: Sequence[Command], done: Done, *, deadline: Deadline) -> None:
-        self._running().propose(list(map(encode, commands)), done, _time_to_write_s(deadline))
+        self._running_engine().propose(list(map(encode, commands)), done, _time_to_write_s(deadline))
 
     @property
     def forwards_writes(self) -> bool:
         return self._member.formed and self._member.engine.forwards_writes
 
     def forward_soon(self, command: Command, done: Done, *, deadline: Deadline, owner: str) -> None:
-        self._running().forward(encode(command), owner, done, _time_to_write_s(deadline))
+        self._running_engine().forward(encode(command), owner, done, _time_to_write_s(deadline))
 
     def on_forwarded(self, accept: Callable[[ForwardedWrites], None]) -> None:
-        self._accept_forwarded = accept
+        self._subscribers.accept_forwarded = accept
 
     async def open_tunnel(self, member: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         return await self._links.tunnel.open(member, protocol)
 
-    def on_tunnel(self, accept: Callable[[], asyncio.Protocol | None]) -> None:
-        self._links.tunnel.accept = accept
+    def on_tunnel(self, accept: Accept) -> None:
+        self._subscribers.accept_stream = accept
 
     def read_soon(self, done: Callable[[RaftkvError | None], None], *, deadline: Deadline) -> None:
-        self._running().read_index(done, seconds_until(deadline))
+        self._running_engine().read_index(done, seconds_until(deadline))
 
     def holds_read_lease(self) -> bool:
         return (
@@ -368,7 +386,7 @@ class RaftNode:
         )
 
     async def wait_revision(self, revision: int, *, deadline: Deadline) -> None:
-        self._running()
+        self._running_engine()
         if self.machine.revision < revision:
             await self._waiting.for_revision(revision, deadline=deadline)
 
@@ -380,13 +398,13 @@ class RaftNode:
         await self._member.wait_for_leader(deadline=deadline)
 
     def on_applied(self, callback: Callable[[], None]) -> None:
-        self._apply_callbacks.append(callback)
+        self._subscribers.on_applied.append(callback)
 
     def keep_lease(self, lease: int) -> int | None:
-        return self._running().deadlines.keep(lease)
+        return self._running_engine().deadlines.keep(lease)
 
     def lease_left_ms(self, lease: int) -> int | None:
-        return self._running().deadlines.left_ms(lease)
+        return self._running_engine().deadlines.left_ms(lease)
 
     @property
     def expects_leader(self) -> bool:
@@ -396,11 +414,11 @@ class RaftNode:
         return self._member.staleness_ms()
 
     def plan_membership(self, change: Change) -> tuple[Membership, Membership, frozenset[str]]:
-        engine = self._running()
+        engine = self._running_engine()
         return engine.membership, engine.changes.plan(change), engine.core.replication.reachable
 
     async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership:
-        engine = self._running()
+        engine = self._running_engine()
         if isinstance(change, Remove) and change.name == self._settings.name and engine.core.is_leader:
             engine.changes.plan(change)  # A change that would be refused must not move leadership.
             await self.transfer_leadership(None)
@@ -418,13 +436,13 @@ class RaftNode:
             self._disk.opened.wal,
             self._links,
             self.leadership,
-            why_not_ready=self._not_ready(),
+            why_not_ready=self._why_not_ready(),
             client_url_error=self.client_url_error,
             draining=self._phase is not _Phase.SERVING,
         )
         return self._member.complete(common if self._stores is None else self._stores.complete(common))
 
-    def _not_ready(self) -> str:
+    def _why_not_ready(self) -> str:
         """Returns why the node is not ready, or "" if it is."""
         if self._phase is not _Phase.SERVING:
             return f"{self._settings.name} is stopping"

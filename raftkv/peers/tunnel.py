@@ -57,16 +57,23 @@ def decode_segment(data: bytes) -> Segment:
         raise ValueError(f"not a segment of a tunnel: {error}") from error
 
 
+# Returns the protocol for a stream that a peer opens, or None to refuse the stream.
+Accept = Callable[[], asyncio.Protocol | None]
+
+
 class Tunnel:
-    """All streams of one node. `send` returns False if the peer is not connected. `accept` returns the
-    protocol for a stream that a peer opens, or None to refuse it."""
+    """All streams of one node. `send` returns False if the peer is not connected."""
 
     def __init__(
-        self, send: Callable[[str, Segment], bool], round_trip_s: Callable[[str], float] = lambda peer: 0.0
+        self,
+        send: Callable[[str, Segment], bool],
+        round_trip_s: Callable[[str], float] = lambda peer: 0.0,
+        *,
+        accept: Accept,
     ) -> None:
         self.send = send
         self.round_trip_s = round_trip_s
-        self.accept: Callable[[], asyncio.Protocol | None] = lambda: None
+        self._accept = accept
         self.streams: dict[tuple[str, int], Stream] = {}  # by peer and number
 
     async def open(self, peer: str, protocol: asyncio.Protocol) -> asyncio.Transport:
@@ -91,7 +98,7 @@ class Tunnel:
             self.send(peer, Segment(segment.stream, closes=True))
 
     def _accept_stream(self, peer: str, number: int) -> Stream | None:
-        protocol = self.accept()
+        protocol = self._accept()
         if protocol is None:
             return None
         stream = Stream(self, peer, number, protocol)

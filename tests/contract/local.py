@@ -80,7 +80,8 @@ class LocalConsensus:
         self.deadlines = Deadlines(lambda: self.machine, self._propose_end, time.monotonic)
         self.deadlines.restart(leads=True)
         self.snapshots = LocalSnapshots(self)
-        self.tunnel = Tunnel(lambda peer, segment: False)
+        self._accept_stream: Callable[[], asyncio.Protocol | None] = lambda: None
+        self.tunnel = Tunnel(lambda peer, segment: False, accept=lambda: self._accept_stream())
         self._apply_callbacks: list[Callable[[], None]] = []
         self.archive: ArchiveStatus | None = None
 
@@ -176,7 +177,7 @@ class LocalConsensus:
         return await self.tunnel.open(member, protocol)
 
     def on_tunnel(self, accept: Callable[[], asyncio.Protocol | None]) -> None:
-        self.tunnel.accept = accept
+        self._accept_stream = accept
 
     def read_soon(self, done: Callable[[RaftkvError | None], None], *, deadline: Deadline) -> None:
         if isinstance(self.read_error, TimeoutError):

@@ -52,10 +52,19 @@ class Members:
 
     def __init__(self) -> None:
         self.in_flight = {"a": deque(), "b": deque()}
-        self.tunnels = {name: Tunnel(self._send) for name in "ab"}
+        self.tunnels = {
+            "a": Tunnel(self._send, accept=lambda: None),
+            "b": Tunnel(self._send, accept=self._accept),
+        }
         self.accepted: list[End] = []
         self.connected = True
-        self.tunnels["b"].accept = lambda: self.accepted.append(End()) or self.accepted[-1]
+        self.serving = True
+
+    def _accept(self) -> End | None:
+        if not self.serving:
+            return None
+        self.accepted.append(End())
+        return self.accepted[-1]
 
     def _send(self, peer: str, segment: Segment) -> bool:
         if self.connected:
@@ -141,7 +150,7 @@ async def test_a_stream_ends_if_both_ends_close_it_while_neither_reads() -> None
 async def test_a_stream_that_cannot_be_opened_is_refused_at_once(fault: str) -> None:
     members = Members()
     members.connected = fault != "not connected"
-    members.tunnels["b"].accept = lambda: None
+    members.serving = False
     with pytest.raises(ConnectionRefusedError):
         await members.open()
     assert not any(tunnel.streams for tunnel in members.tunnels.values())
