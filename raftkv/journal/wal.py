@@ -5,7 +5,7 @@ form the next batch:
 
     staged on the loop ──cut()──> Batch ──write() in a thread──> disk ──synced() on the loop──> durable
 
-`begin_write` does the work of `write` for most batches: it leaves the waiting to the kernel.
+Most batches need no thread: `begin_write` starts them on the loop, and the kernel reports their sync.
 
 Invariants:
 - Durability is counted in *positions*, which grow by one with each record. Raft's indexes can't be used for
@@ -20,6 +20,9 @@ yet. A restart reads them again, and so does a leader whose follower lacks them 
 
     base_index            entries[0]               durable_index         entries[-1]
         |--- on disk only ---|--- on disk and in memory ---|--- in memory only ---|
+
+The *base* is the first entry on disk. After `compact` or `reset` a snapshot covers it, but Raft still needs
+its index and term to match the entry that follows.
 
 The methods in mixedCase are PySyncObj's journal interface. Log entries are `(payload, index, term)`.
 """
@@ -76,6 +79,13 @@ class Wal:
         "recovery", "segments", "sync_count", "sync_seconds_last",
     )  # fmt: skip
 
+    # The writer's state as of the last sync. These are copies, because a thread may be using the writer.
+    segments: int
+    disk_bytes: int
+    sync_count: int
+    sync_seconds_last: float
+    _can_delete_segment: bool
+
     @classmethod
     def open(
         cls,
@@ -128,7 +138,7 @@ class Wal:
         # Where the log starts according to the disk. Segments are deleted by this, not by `base_index`,
         # because a crash would undo a compaction that is only staged.
         self._durable_first_index = self.base_index
-        self._copy_statistics()
+        self._copy_writer_state()
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Appends an entry. It is durable once `durable_position` has reached the new `position`."""
@@ -137,7 +147,7 @@ class Wal:
             assert idx == log[-1][INDEX] + 1, (idx, log[-1][INDEX])
             assert term >= log[-1][TERM], (term, log[-1][TERM])
         self._stage(payload_head(KIND_ENTRY, idx, term, len(command)), command)
-        self._keep((command, idx, term))
+        self._append_in_memory((command, idx, term))
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """Removes the entries from list position `entryFrom` on."""
@@ -207,8 +217,7 @@ class Wal:
         self.entries, self._positions, self._ends = self.entries[at:], self._positions[at:], self._ends[at:]
 
     def compact(self, index: int, term: int) -> None:
-        """Drops the entries before `index`, whose entry stays as the first of the log. A long one loses its
-        payload.
+        """Drops the entries before `index`, which becomes the base. A long base loses its payload.
 
         Call it only once a snapshot at `index` or later is durable. Later batches delete the segments that
         are no longer needed.
@@ -216,7 +225,7 @@ class Wal:
         assert index >= self.base_index, (index, self.base_index)
         if index == self.base_index:
             return
-        if index < self.entries[0][INDEX]:  # It is evicted already, and so are some that stay.
+        if index < self.entries[0][INDEX]:  # The new base has been evicted, so the log in memory stays.
             base = self._evicted_base = (_PLACEHOLDER, index, term)
         else:
             self.evict(index)
@@ -237,7 +246,7 @@ class Wal:
         self._staging.released.append(self.entries)
         self._bytes_before = self.appended_bytes
         self.entries, self._positions, self._ends = [], array("Q"), array("Q")
-        self._keep((payload, index, term))
+        self._append_in_memory((payload, index, term))
 
     @property
     def readable_index(self) -> int:
@@ -287,8 +296,11 @@ class Wal:
         return self._in_flight
 
     def write(self, batch: Batch) -> None:
-        """Runs on an executor thread. The batch is on disk when this returns. After an error the process must
-        stop, because this journal accepts nothing more, unless `may_retry`."""
+        """Writes and syncs a batch, on an executor thread. It also does the slow cleanup: it deletes one
+        obsolete segment, and frees the entries that have left memory.
+
+        After an error the journal accepts nothing more and the process must stop, unless `may_retry`.
+        """
         writer = self._writer
         if writer.can_delete(self._durable_first_index):
             writer.delete_oldest()
@@ -311,9 +323,15 @@ class Wal:
         entries that the snapshot doesn't cover are staged again.
         """
         assert failed is self._in_flight
-        base, on_disk = self._base, failed.before
+        base = self._base
         if base is None or self.base_index <= self._durable_first_index:
-            return failed
+            return failed  # The disk knows of every compaction already.
+        self._in_flight = self._put_compaction_first(failed, base)
+        return self._in_flight
+
+    def _put_compaction_first(self, failed: Batch, base: LogEntry) -> Batch:
+        """Returns a batch with only the term, the vote and the new base, and stages the rest again."""
+        on_disk = failed.before
         payload, index, term = base
         if index <= self.durable_index:  # The snapshot ends within the log on disk, whose rest stays.
             kind, truncated_from = KIND_COMPACT, None
@@ -327,7 +345,7 @@ class Wal:
         self._restage(after, max(index, self.durable_index) + 1)
         hard_state = encode_hard_state(self._term, self._voted_for)
         group = Group([hard_state, payload_head(kind, index, term, len(payload)), payload], record_count=2)
-        self._in_flight = Batch(
+        return Batch(
             position,
             group,
             before=on_disk,
@@ -337,7 +355,6 @@ class Wal:
             released=failed.released,
             frees_space=True,
         )
-        return self._in_flight
 
     def _restage(self, before: Carry, first_index: int) -> None:
         """Replaces the staged records by those that lead from the state `before` to the log in memory. The
@@ -367,17 +384,18 @@ class Wal:
         return self._writer.begin_append(batch.group, written)
 
     def _note_written(self, batch: Batch) -> None:
+        """Tells the writer which indexes the batch affects, so that it knows which segments are needed."""
         if batch.truncated_from is not None:
             self._writer.note_truncation(batch.truncated_from)
         self._writer.note_entries(batch.last_index)
 
     def synced(self, batch: Batch) -> None:
-        """Call it on the loop, after `write` has returned."""
+        """Marks the batch as durable. Call it on the loop, once `write` or `begin_write` has succeeded."""
         assert batch is self._in_flight
         self._in_flight = None
         self.durable_position = batch.position
         self._durable_first_index = batch.first_index
-        self._copy_statistics()
+        self._copy_writer_state()
 
     @property
     def durable_index(self) -> int:
@@ -409,9 +427,9 @@ class Wal:
         """The payload bytes that were appended up to and including an entry that is in memory."""
         return self._ends[index - self.entries[0][INDEX]]
 
-    def index_with_behind(self, size: int) -> int:
-        """The first entry that is followed by at most `size` bytes of payloads."""
-        return self.entries[0][INDEX] + bisect_left(self._ends, self.appended_bytes - size)
+    def tail_start(self, bytes_max: int) -> int:
+        """Returns the first index in memory that is followed by at most `bytes_max` of payloads."""
+        return self.entries[0][INDEX] + bisect_left(self._ends, self.appended_bytes - bytes_max)
 
     def close(self) -> None:
         """Releases the directory. Don't call it while a batch is being written. Staged records are dropped,
@@ -432,7 +450,7 @@ class Wal:
         self._staging.record_count += 1
         self.position += 1
 
-    def _keep(self, entry: LogEntry) -> None:
+    def _append_in_memory(self, entry: LogEntry) -> None:
         """Appends the entry that has just been staged to the log in memory."""
         self._ends.append(self.appended_bytes + len(entry[PAYLOAD]))
         self.entries.append(entry)
@@ -447,11 +465,12 @@ class Wal:
         return max(self.entries[0][INDEX], min(self._commit_index, self.entries[-1][INDEX]))
 
     def _carry(self, commit_index: int) -> Carry:
+        """Returns the state after all staged records, which a segment that begins there must repeat."""
         next_index = self.entries[-1][INDEX] + 1 if self.entries else 0
         return Carry(self._term, self._voted_for, commit_index, next_index, self._base)
 
-    def _copy_statistics(self) -> None:
-        """Copies the writer's statistics for the loop. The writer must be idle."""
+    def _copy_writer_state(self) -> None:
+        """Refreshes the copies that the loop reads. The writer must be idle."""
         writer = self._writer
         self._can_delete_segment = writer.can_delete(self._durable_first_index)
         self.segments = len(writer.segments)

@@ -90,7 +90,7 @@ class StoreDuties:
             core.last_applied,
             engine.machine.revision,
             engine.proposals.log_time_ms if core.leading else 0,
-            engine.wal.index_with_behind(WAITING_BYTES_MAX),
+            engine.wal.tail_start(WAITING_BYTES_MAX),
         )
         wants_snapshot = backup.advance(
             position,

@@ -100,7 +100,7 @@ class LogTrimmer:
 
     def evict(self, needed_index: int, backlog_bytes_max: int) -> None:
         """Evicts the released entries. Those from `needed_index` on stay, as far as the backlog allows."""
-        kept_for_others = max(needed_index, self._wal.index_with_behind(backlog_bytes_max))
+        kept_for_others = max(needed_index, self._wal.tail_start(backlog_bytes_max))
         index = min(self._released_index, kept_for_others)
         if index > self._core.first_index:
             self._wal.evict(index)
