@@ -73,7 +73,7 @@ class Follower:
         success, index = raft.pysyncobj_append(peer, term, prev_index, prev_term, entries, commit_index)
         if not self._leader_accepted(peer, term, sequence):
             return
-        self._liveness.silent_ms = message.silent_ms
+        self._liveness.announced_ms = message.silent_ms
         self.matched_term = term if success else None
         if message.echo:
             self._send(peer, Echo(term, sequence, self._timing.promise_ms), AT_ONCE)

@@ -36,11 +36,12 @@ class Liveness:
         self._reachable = reachable
         self.last_contact: dict[str, float] = {}  # When each peer was last heard.
         self.last_leader_contact = -math.inf  # When a whole message of a current leader last arrived.
-        self.silent_ms: tuple[tuple[str, int], ...] = ()  # The silent members, according to the leader.
+        # The silent members and the duration of their silence, as the leader last announced them.
+        self.announced_ms: tuple[tuple[str, int], ...] = ()
 
     def note_silent_peers(self) -> None:
         """On a leader, updates what its next messages tell the followers."""
-        self.silent_ms = tuple((peer, int(seconds * 1000)) for peer, seconds in self.silent_s().items())
+        self.announced_ms = tuple((peer, int(seconds * 1000)) for peer, seconds in self.silent_s().items())
 
     def silent_s(self) -> dict[str, float]:
         """Returns the peers that do not respond, and for how many seconds each has been silent.
@@ -51,17 +52,19 @@ class Liveness:
         raft = self._raft
         if raft.leader is not None and not raft.is_leader:
             return {
-                peer: silent_ms / 1000 for peer, silent_ms in self.silent_ms if peer in self._members.peers
+                peer: silent_ms / 1000 for peer, silent_ms in self.announced_ms if peer in self._members.peers
             }
         if raft.is_leader:
             reachable = self._reachable()
-            return {peer: self._silence_s(peer) for peer in self._members.peers if peer not in reachable}
-        silences_s = {peer: self._silence_s(peer) for peer in self._members.peers}
+            return {
+                peer: self._since_contact_s(peer) for peer in self._members.peers if peer not in reachable
+            }
+        silences_s = {peer: self._since_contact_s(peer) for peer in self._members.peers}
         threshold_s = SILENT_ELECTIONS * self._timing.election_timeout_s_max
         return {peer: seconds for peer, seconds in silences_s.items() if seconds > threshold_s}
 
-    def _silence_s(self, peer: str) -> float:
-        """A pause of this process is not held against the peer."""
+    def _since_contact_s(self, peer: str) -> float:
+        """Returns how long the peer has not been heard. A pause of this process is not held against it."""
         listening_since = max(self._timer.awake_since, self.last_leader_contact)
         return self._clock() - max(listening_since, self.last_contact.get(peer, listening_since))
 

@@ -206,7 +206,7 @@ class Replication:
                 prev_log_term=prev_term,
                 commit_index=raft.commit_index,
                 entries=tuple(batch),
-                silent_ms=self._liveness.silent_ms,
+                silent_ms=self._liveness.announced_ms,
                 acknowledged=acknowledged,
                 echo=echo,
             )
