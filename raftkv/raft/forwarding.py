@@ -257,7 +257,11 @@ class Forwarder:
             )
 
     def _pop_in_flight(self, numbers: Iterable[int]) -> list[_Write]:
-        """Removes and returns those of the writes that are still in flight."""
+        """Removes and returns those of the writes that are still in flight.
+
+        If the timed write is among them, its time adjusts the window. That includes a rejected write: it
+        needed no sync, but it has crossed the link, and the link is what the window protects.
+        """
         pop = self._in_flight.pop
         writes = [write for number in numbers if (write := pop(number, None)) is not None]
         self._in_flight_bytes -= sum([len(write.command) for write in writes])
