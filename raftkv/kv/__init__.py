@@ -13,6 +13,7 @@ Time comes with the entries. One thread does all the work, so a command's cost m
     record.py        what is stored for one key
     columns.py       reads a field of a whole block of records at once
     changes.py       the changes of the entry or the transaction that is being applied
+    undo.py          commits or rolls back a transaction
     history.py       recent changes, for watches and reads at past revisions
     bounds.py        which revisions can be read, and how they jump after a restore
     segment.py       a part of the history, and the index of its keys

@@ -26,7 +26,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 from raftkv.kv import format_5, history_pages, record
-from raftkv.kv.changes import DELETED, Changes, DeletedRun, lease_of
+from raftkv.kv.changes import DELETED, DeletedRun, lease_of
 from raftkv.kv.collector import untracked
 from raftkv.kv.history import SEGMENT_CHANGES, History, Window
 from raftkv.kv.history_pages import HistoryView, ItemsView, Sharing
@@ -39,6 +39,7 @@ from raftkv.kv.record import Key, Record, Value
 from raftkv.kv.state_hash import GENESIS, Hash, HashChain
 from raftkv.kv.table import Block, Table, TableView
 from raftkv.kv.tokens import TokenTable
+from raftkv.kv.undo import UndoLog
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, Cold, Item, Reference, Refused, Result
 
@@ -82,7 +83,6 @@ class Machine:
         "_hashes",
         "_idempotency",
         "_known_holder",
-        "_own_leases",
         "_undo",
         "applied_index",
         "attached",
@@ -111,8 +111,7 @@ class Machine:
         self.applied_index = 0  # While an entry is being applied, this is already its index.
 
         # The command that is being applied.
-        self._undo: Changes | None = None  # the changes of the running transaction; None outside of one
-        self._own_leases: list[int] = []  # what `own_lease` has created in that transaction
+        self._undo: UndoLog | None = None  # None outside of a transaction
         self.attached: dict[bytes, Value] = {}  # cold values by digest, while `WithValues` is applied
 
         # These are local to the node.
@@ -378,12 +377,12 @@ class Machine:
     def store(self, block: Block, key: Key, old: Record | None, revision: int, new: Record) -> None:
         """Writes a key, where `block = items.locate(key)` and `old = block.get(key)`.
 
-        In a transaction, the change goes to the undo log, and `_record_changes` passes it on at the end.
+        In a transaction, the change goes to the undo log, which passes it on at the commit.
         Otherwise it goes to the history and the leases at once, if a history is kept. `remove` and
         `remove_range` follow the same rule. They share no method, because every write would pay for the call.
         """
         if self._undo is not None:
-            self._undo.singles.append((revision, key, old, new))
+            self._undo.changes.singles.append((revision, key, old, new))
         elif self.open_history.window is not None:
             self.open_history.new.singles.append((revision, key, old, new))
             if self.leases.leases.count:  # The property would cost a tenth of a put.
@@ -396,7 +395,7 @@ class Machine:
         `DELETED`, since no lease expires within one."""
         old = self.items.delete(key)
         if self._undo is not None:
-            self._undo.singles.append((revision, key, old, DELETED))
+            self._undo.changes.singles.append((revision, key, old, DELETED))
         elif self.open_history.window is not None:
             self.open_history.new.singles.append((revision, key, old, tombstone))
             if self.leases.count:
@@ -409,7 +408,7 @@ class Machine:
         for run in runs:
             self.revision = revision
             if self._undo is not None:
-                self._undo.add_run(run)
+                self._undo.changes.add_run(run)
                 continue
             if self.open_history.window is not None:
                 self.open_history.new.add_run(run)
@@ -442,7 +441,7 @@ class Machine:
         lease = self.leases.draw(self.applied_index)
         self.add_lease(lease, ttl_ms, own=True)
         if self._undo is not None:
-            self._own_leases.append(lease)
+            self._undo.created_leases.append(lease)
         return lease
 
     def holder(self, lock: Key) -> int:
@@ -464,36 +463,14 @@ class Machine:
         self.open_history.begin(self.revision, window, self.log_time_ms, time_ms)
 
     def atomically(self, work: Callable[[], Result]) -> Result:
-        """Runs `work`, and rolls back its changes if it returns `Refused`."""
-        before = self.revision
-        self._undo = Changes()
+        """Runs `work`, and rolls back its changes if it returns `Refused`. Calls must not be nested."""
+        revision_before = self.revision
+        undo = self._undo = UndoLog()
         result = work()
-        undo, self._undo = self._undo, None
+        self._undo = None
         if isinstance(result, Refused):
-            self._roll_back(undo, before)
+            undo.roll_back(self.items, self.leases)
+            self.revision = revision_before
         elif self.open_history.window is not None:
-            self._record_changes(undo)
-        self._own_leases.clear()
+            undo.commit(self.open_history, self.leases)
         return result
-
-    def _roll_back(self, undo: Changes, revision: int) -> None:
-        for _, key, old, _ in reversed(list(undo)):
-            if old is None:
-                self.items.delete(key)
-            else:
-                self.items.set(key, old)
-        for lease in self._own_leases:
-            self.leases.remove(lease)
-        self.revision = revision
-
-    def _record_changes(self, undo: Changes) -> None:
-        """Enters a finished transaction into the history and the leases. `store` and `remove` have put that
-        off, so that a rollback need not undo it."""
-        changes = undo.net()
-        self.open_history.new.extend(changes)
-        if self.leases.count:
-            self.leases.move_all(changes.lease_moves())
-        for lease in self._own_leases:  # it has no key if that key was written again
-            entry = self.leases.get(lease)
-            if entry is not None and not entry.keys:
-                self.leases.remove(lease)
