@@ -22,6 +22,7 @@ Time comes with the entries. One thread does all the work, so a command's cost m
     idempotency.py   stored outcomes, so that a retried write is applied once; `results.py` encodes them
     tokens.py        tokens, users and roles
     leases.py        keys that expire together
+    lock_holders.py  finds the holder of a lock
     objects.py       the objects in the store that hold values
     work.py          counts the keys that a transaction would visit
     image.py         a point-in-time view that stays valid while writes continue

@@ -23,7 +23,7 @@ or `state_hash` is read. So an operation must not read those two, and uses `open
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Sequence
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from raftkv.kv import format_5, history_pages, record
 from raftkv.kv.changes import DELETED, DeletedRun, lease_of
@@ -32,7 +32,8 @@ from raftkv.kv.history import SEGMENT_CHANGES, History, Window
 from raftkv.kv.history_pages import HistoryView, ItemsView, Sharing
 from raftkv.kv.idempotency import IdempotencyTable, Known
 from raftkv.kv.image import Image, Layout, MachineState, Page, Section, View
-from raftkv.kv.leases import LOCK_KEYS_MAX, Lease, LeaseTable
+from raftkv.kv.leases import Lease, LeaseTable
+from raftkv.kv.lock_holders import LockHolders
 from raftkv.kv.objects import ObjectTable
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key, Record, Value
@@ -65,14 +66,6 @@ class Command(Protocol):
         """Returns the values in the store without which the command cannot be applied."""
 
 
-class _KnownHolder(NamedTuple):
-    """A result of `Machine.holder`, which is valid while the machine stays at `revision`."""
-
-    lock: Key
-    revision: int
-    token: int
-
-
 class Machine:
     """The state that the log produces, and the primitives with which operations change it.
 
@@ -82,7 +75,7 @@ class Machine:
     __slots__ = (
         "_hashes",
         "_idempotency",
-        "_known_holder",
+        "_lock_holders",
         "_undo",
         "applied_index",
         "attached",
@@ -115,7 +108,7 @@ class Machine:
         self.attached: dict[bytes, Value] = {}  # cold values by digest, while `WithValues` is applied
 
         # These are local to the node.
-        self._known_holder: _KnownHolder | None = None
+        self._lock_holders = LockHolders()
         self.frozen = False  # A thread is applying the next entry to a copy (`raft/long_entries.py`).
 
     def outcome(self, keyed: Keyed) -> Applied | None:
@@ -445,17 +438,9 @@ class Machine:
         return lease
 
     def holder(self, lock: Key) -> int:
-        """Returns the fencing token of the lock's holder: the lowest create revision among the leased keys
-        with the prefix `lock`. Returns 0 if there is none, or if the prefix has too many keys to scan.
-        """
-        known = self._known_holder
-        if known is not None and known.lock == lock and known.revision == self.revision:
-            return known.token  # as when several rejected writes follow each other
-        _, records, _ = self.items.read(lock, prefix_end(lock), LOCK_KEYS_MAX + 1)
-        revisions = (record.create_revision(row) for row in records if record.lease(row))
-        holder = 0 if len(records) > LOCK_KEYS_MAX else min(revisions, default=0)
-        self._known_holder = _KnownHolder(lock, self.revision, holder)
-        return holder
+        """Returns the fencing token of the lock's holder. It is `lock_holders.NO_HOLDER` if the lock is free,
+        or has too many keys to scan."""
+        return self._lock_holders.token(lock, self.items, self.revision)
 
     def keep_history(self, window: Window, time_ms: int) -> None:
         """Starts keeping a history. If already started, updates the window and the leader's clock."""
