@@ -2,17 +2,21 @@
 
 Snapshots and `/v1/export` both use it. An image has views of the machine's tables (`table.TableView`) and its
 counters. Pages depend only on the data, so two nodes at the same index make the same pages.
+
+`take_image` turns a state into pages, and `load_pages` turns the pages back into a state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import Protocol
 
-from raftkv.kv import record
-from raftkv.kv.history_pages import Sharing
+from raftkv.kv import format_5, history_pages, record
+from raftkv.kv.history import History
+from raftkv.kv.history_pages import HistoryView, ItemsView, Sharing
+from raftkv.kv.table import Table
 from raftkv.levels import WITH_SHARED_RECORDS
 from raftkv.model import Item
 
@@ -82,7 +86,7 @@ class MachineState:
     index: int
     revision: int
     log_time_ms: int
-    sequence: int
+    sequence: int  # of the `IdempotencyTable`
     hash: bytes = b""
 
 
@@ -126,3 +130,39 @@ class Image:
         for _, view in self._views:
             view.close()
         self._views.clear()
+
+
+def take_image(
+    state: MachineState, tables: Mapping[Section, Table], history: History, layout: Layout
+) -> Image:
+    """Opens an image of the tables and the history. Nothing is encoded until it is read."""
+    table_views = {section: table.view(raw=True) for section, table in tables.items()}
+    views: dict[Section, View] = dict(table_views)
+    changes = history_pages.numbered_changes(history)
+    if layout is Layout.SHARED and history.window is not None:
+        sharing = Sharing()
+        views[Section.ITEMS] = ItemsView(table_views[Section.ITEMS], history.floor, sharing.left_out)
+        views[Section.HISTORY] = HistoryView(history_pages.encode(changes, history.floor, sharing.supplied))
+    else:
+        sharing = None
+        views[Section.HISTORY] = HistoryView(format_5.encode(changes, history.floor))
+    records_total = sum(table.count for table in tables.values()) + history.count
+    return Image(state, sorted(views.items()), records_total, sharing)
+
+
+def load_pages(
+    pages: Iterable[Page], tables: Mapping[Section, Table], history: History, layout: Layout
+) -> None:
+    """Reverses `take_image`: fills empty tables and an empty history. Raises ValueError for invalid pages."""
+    # The items and the history share their records in memory, so one loader builds both.
+    loader_type = history_pages.Loader if layout is Layout.SHARED else format_5.Loader
+    loader = loader_type(tables[Section.ITEMS], history)
+    for page in pages:
+        if page.section is Section.ITEMS:
+            loader.add_items(page.keys, page.records)
+        elif page.section is Section.HISTORY:
+            loader.add_changes(page.keys, page.records)
+        else:
+            tables[page.section].extend(page.keys, page.records)
+    loader.finish()
+    history.load_bounds()

@@ -25,13 +25,12 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Protocol
 
-from raftkv.kv import format_5, history_pages, record
+from raftkv.kv import record
 from raftkv.kv.changes import DELETED, DeletedRun, lease_of
 from raftkv.kv.collector import untracked
 from raftkv.kv.history import SEGMENT_CHANGES, History, Window
-from raftkv.kv.history_pages import HistoryView, ItemsView, Sharing
 from raftkv.kv.idempotency import IdempotencyTable, Known
-from raftkv.kv.image import Image, Layout, MachineState, Page, Section, View
+from raftkv.kv.image import Image, Layout, MachineState, Page, Section, load_pages, take_image
 from raftkv.kv.leases import Lease, LeaseTable
 from raftkv.kv.lock_holders import LockHolders
 from raftkv.kv.objects import ObjectTable
@@ -146,7 +145,7 @@ class Machine:
     @property
     def image_bytes(self) -> int:
         """An upper bound on the records of an `image`, and so on a snapshot."""
-        tables = [table.bytes + _ENCODING_BYTES * table.count for _, table in self._sections()]
+        tables = [table.bytes + _ENCODING_BYTES * table.count for table in self._tables().values()]
         return sum(tables) + self.open_history.bytes_kept
 
     def keeps_more(self, keyed: Keyed) -> bool:
@@ -219,24 +218,7 @@ class Machine:
 
     def image(self, layout: Layout = Layout.REPEATED) -> Image:
         """Returns a point-in-time image of the whole state. Taking it is cheap; the caller must close it."""
-        state = self.state()  # this comes first, because it completes the history
-        history = self.open_history
-        sharing: Sharing | None = None
-        views: dict[Section, View] = {
-            section: table.view(raw=True) for section, table in self._sections() if table is not self.items
-        }
-        views[Section.ITEMS] = items = self.items.view(raw=True)
-        changes = history_pages.numbered_changes(history)
-        if layout is Layout.SHARED and history.window is not None:
-            sharing = Sharing()
-            views[Section.ITEMS] = ItemsView(items, history.floor, sharing.left_out)
-            views[Section.HISTORY] = HistoryView(
-                history_pages.encode(changes, history.floor, sharing.supplied)
-            )
-        else:
-            views[Section.HISTORY] = HistoryView(format_5.encode(changes, history.floor))
-        count = sum(table.count for _, table in self._sections()) + history.count
-        return Image(state, sorted(views.items()), count, sharing)
+        return take_image(self.state(), self._tables(), self.history, layout)
 
     def image_of_items(self, prefix: Key = b"") -> Image:
         """Like `image`, for only the items with this prefix."""
@@ -249,18 +231,7 @@ class Machine:
         invalid.
         """
         machine = cls(state.hash)
-        history, tables = machine.open_history, dict(machine._sections())
-        loader_type = history_pages.Loader if layout is Layout.SHARED else format_5.Loader
-        loader = loader_type(machine.items, history)
-        for page in pages:
-            if page.section is Section.ITEMS:
-                loader.add_items(page.keys, page.records)
-            elif page.section is Section.HISTORY:
-                loader.add_changes(page.keys, page.records)
-            else:
-                tables[page.section].extend(page.keys, page.records)
-        loader.finish()
-        history.load_bounds()
+        load_pages(pages, machine._tables(), machine.open_history, layout)
         machine.applied_index = state.index
         machine.revision = state.revision
         machine.log_time_ms = state.log_time_ms
@@ -276,9 +247,10 @@ class Machine:
         entries. It costs a few pointers for each block, since the two share what neither has changed."""
         self.advance(self.applied_index)
         clone = Machine(self._hashes.hash)
-        for (section, table), (_, original) in zip(clone._sections(), self._sections(), strict=True):
+        originals = self._tables()
+        for section, table in clone._tables().items():
             if section is not Section.HISTORY_BOUNDS:  # The history copies that table itself.
-                table.copy_from(original)
+                table.copy_from(originals[section])
         clone.open_history.copy_from(self.open_history)
         clone.applied_index, clone.revision = self.applied_index, self.revision
         clone.log_time_ms = self.log_time_ms
@@ -298,26 +270,26 @@ class Machine:
         """Frees a replaced machine. Call this on an executor thread, since it takes 0.1 s per million keys.
         Tables with an open image are left to that image.
         """
-        for _, table in self._sections():
+        for table in self._tables().values():
             if not table.viewed:
                 table.clear()
         self.open_history.clear()
 
-    def _sections(self) -> list[tuple[Section, Table]]:
-        """Returns every table of the state, with its section in a snapshot."""
+    def _tables(self) -> dict[Section, Table]:
+        """Returns every table of the state, by its section in a snapshot."""
         idempotency = self._idempotency
-        return [
-            (Section.ITEMS, self.items),
-            (Section.PLAIN, idempotency.plain),
-            (Section.CLIENTS, idempotency.clients),
-            (Section.OUTCOMES, idempotency.outcomes),
-            (Section.QUEUE, idempotency.queue),
-            (Section.TOKENS, self.tokens.table),
-            (Section.HISTORY_BOUNDS, self.open_history.bounds),
-            (Section.LEASES, self.leases.leases),
-            (Section.LEASE_KEYS, self.leases.keys),
-            (Section.OBJECTS, self.objects.table),
-        ]
+        return {
+            Section.ITEMS: self.items,
+            Section.PLAIN: idempotency.plain,
+            Section.CLIENTS: idempotency.clients,
+            Section.OUTCOMES: idempotency.outcomes,
+            Section.QUEUE: idempotency.queue,
+            Section.TOKENS: self.tokens.table,
+            Section.HISTORY_BOUNDS: self.open_history.bounds,
+            Section.LEASES: self.leases.leases,
+            Section.LEASE_KEYS: self.leases.keys,
+            Section.OBJECTS: self.objects.table,
+        }
 
     def advance(self, index: int) -> None:
         """Records that an entry without commands, such as a no-op or a membership, was applied."""

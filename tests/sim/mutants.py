@@ -357,8 +357,8 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             machine.Machine,
             "image",
-            "for section, table in self._sections()",
-            "for section, table in self._sections()[:1]",
+            "self._tables()",
+            "{Section.ITEMS: self.items}",
         ),
     ),
     _mutant(
