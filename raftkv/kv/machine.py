@@ -27,14 +27,14 @@ from typing import Protocol
 
 from raftkv.kv import record
 from raftkv.kv.changes import DELETED, DeletedRun, lease_of
-from raftkv.kv.collector import untracked
-from raftkv.kv.history import SEGMENT_CHANGES, History, Window
+from raftkv.kv.history import History, Window
 from raftkv.kv.idempotency import IdempotencyTable, Known
 from raftkv.kv.image import Image, Layout, MachineState, Page, Section, load_pages, take_image
 from raftkv.kv.leases import Lease, LeaseTable
 from raftkv.kv.lock_holders import LockHolders
 from raftkv.kv.objects import ObjectTable
 from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.range_deletion import delete_in_runs
 from raftkv.kv.record import Key, Record, Value
 from raftkv.kv.state_hash import GENESIS, Hash, HashChain
 from raftkv.kv.table import Block, Table, TableView
@@ -369,7 +369,7 @@ class Machine:
 
     def remove_range(self, start: Key, end: Key | None, limit: int, revision: int) -> list[DeletedRun]:
         """Deletes the first `limit` keys of the range, and returns them."""
-        runs = self._detach(start, end, limit, revision)
+        runs = delete_in_runs(self.items, self._hashes, start, end, limit=limit, revision=revision)
         for run in runs:
             self.revision = revision
             if self._undo is not None:
@@ -380,21 +380,6 @@ class Machine:
             if self.leases.keys.count:
                 for key, lease in run.leased():
                     self.leases.detach(lease, key)
-        return runs
-
-    def _detach(self, start: Key, end: Key | None, limit: int, revision: int) -> list[DeletedRun]:
-        """Takes the keys out of the table, in runs of about one segment of the history."""
-        items, runs = self.items, list[DeletedRun]()
-        while limit > 0:
-            bound, bytes_before = items.end_of(start, end, SEGMENT_CHANGES // 2), items.bytes
-            keys, olds = items.delete_first(start, bound, limit)
-            if keys:
-                size = bytes_before - items.bytes
-                runs.append(DeletedRun(revision, untracked(tuple(keys)), untracked(tuple(olds)), size))
-            if bound is None or bound == end:
-                break
-            start, limit = bound, limit - len(keys)
-            self._hashes.pack()
         return runs
 
     def add_lease(self, lease: int, ttl_ms: int, *, own: bool = False) -> None:

@@ -17,7 +17,6 @@ from typing import get_args, get_type_hints
 from msgspec.structs import replace
 
 from raftkv.kv import history, table
-from raftkv.kv import machine as machine_module
 from raftkv.kv import operations as op
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.get import Order
@@ -121,7 +120,7 @@ def dump(machine: Machine) -> bytes:
 
 def transcript(seed: int) -> Iterator[object]:
     rng = random.Random(seed)
-    history.SEGMENT_CHANGES = machine_module.SEGMENT_CHANGES = rng.choice((2, 8, 30))
+    history.SEGMENT_CHANGES = rng.choice((2, 8, 30))
     machine, commands = Machine(), Commands(rng)
     window = rng.choice((20, 200, 10_000)), rng.choice((5_000, 1 << 20)), rng.choice((200, 10_000))
     begin = rng.choice((op.KeepHistory, op.BeginTerm, op.BeginTerm))
