@@ -13,11 +13,16 @@ A command takes three steps:
 
 1. `apply` returns the stored outcome if the command is a retry. Otherwise it runs the operation.
 2. The operation changes keys through `store`, `remove` and `remove_range`. They update the items at once,
-   and collect the changes. Within `atomically`, the changes also serve as an undo log.
-3. When the log entry is over, `_seal` adds all its changes to the history and to the state hash at once.
+   and collect the changes. Within `atomically`, they collect them in an undo log (`undo.py`).
+3. After the last command of the log entry, `seal` adds the collected changes to the history and the state
+   hash. Doing so once for the whole entry is much cheaper than once for each write.
 
-Nobody tells the machine that an entry is over. It seals the entry when the next one begins, or when `history`
-or `state_hash` is read. So an operation must not read those two, and uses `open_history` instead.
+Sealing is lazy: it happens when the next entry begins, or when something needs the complete history or hash
+(`history`, `state_hash`, images and copies). Its result is the same at any moment between two entries. But an
+operation runs within an entry, so it must use `open_history` instead. A test checks this for all operations.
+
+"The store" is the external store for large and cold values (`values/`). The machine has only references to
+those values, and a table of the objects that hold them (`objects.py`).
 """
 
 from __future__ import annotations
@@ -110,66 +115,147 @@ class Machine:
         self._lock_holders = LockHolders()
         self.frozen = False  # A thread is applying the next entry to a copy (`raft/long_entries.py`).
 
-    def outcome(self, keyed: Keyed) -> Applied | None:
-        """Returns the result for this key if the command must not run again, or else None. Only committed
-        commands are applied, so the result is final even if the leader changes.
+    def apply(self, index: int, log_time_ms: int, command: Command) -> Applied:
+        """Applies one command of the entry at `index`; commands of one entry share index and time.
+
+        The machine does no I/O. So a command that needs a value from the store has no effect, and its result
+        is `Cold`. That outcome is not stored, so the command can be proposed again with the value attached.
         """
-        known = self._idempotency.lookup(keyed.key, keyed.fingerprint)
-        return Applied(self.applied_index, *known) if isinstance(known, Known) else None
+        if index != self.applied_index:
+            if self._hashes.changes:  # `seal` checks this too, but this path is hot.
+                self.seal()
+            self.applied_index = index
+        if log_time_ms > self.log_time_ms:
+            self.log_time_ms = log_time_ms
+        if self.log_time_ms >= self._idempotency.due_ms:
+            self._idempotency.expire(self.log_time_ms)
+        keyed = command.idempotency
+        if keyed is None or not keyed.key:
+            if self.objects.count and command.needs(self):
+                return Applied(index, Cold())
+            return Applied(index, command.apply(self, self.revision + 1))
+        found = self._idempotency.find(keyed.key, keyed.fingerprint, self.log_time_ms)
+        if isinstance(found, Known):
+            return Applied(index, found.result, found.replayed)
+        if self.objects.count and command.needs(self):
+            return Applied(index, Cold())
+        result = command.apply(self, self.revision + 1)
+        if result.final:
+            self._idempotency.keep(found, keyed.fingerprint, result, self.log_time_ms)
+        return Applied(index, result)
 
-    def fingerprint(self, key: bytes) -> bytes | None:
-        """Returns the fingerprint of the request whose outcome is stored under this idempotency key."""
-        return self._idempotency.fingerprint(key)
+    def advance(self, index: int) -> None:
+        """Records that an entry without commands, such as a no-op or a membership, was applied."""
+        self.seal()
+        self.applied_index = index
 
-    @property
-    def level(self) -> int:
-        """The protocol level that the log has announced (`BeginTerm`). It is 0 in a cluster whose level is
-        too low for such announcements. `levels.py` names what each level changes.
+    def seal(self) -> None:
+        """Ends the entry at `applied_index`: adds its changes to the history and the state hash. Idempotent.
 
-        Entries before the announcement are applied by the old rules, as the releases that wrote them did."""
-        return self.open_history.level
-
-    def lease_end_ms(self, lease: Lease) -> int:
-        """Returns the log time before which the lease must not expire. It needs `WITH_LOGGED_LEASES`."""
-        return max(lease.renewed_ms, self.open_history.leases_since_ms) + lease.ttl_ms
-
-    @property
-    def keys(self) -> int:
-        return self.items.count
-
-    @property
-    def bytes(self) -> int:
-        """The size in memory of keys, values, and content types other than the default."""
-        return self.items.bytes - record.HEAD_BYTES * self.items.count
-
-    @property
-    def image_bytes(self) -> int:
-        """An upper bound on the records of an `image`, and so on a snapshot."""
-        tables = [table.bytes + _ENCODING_BYTES * table.count for table in self._tables().values()]
-        return sum(tables) + self.open_history.bytes_kept
-
-    def keeps_more(self, keyed: Keyed) -> bool:
-        """Whether this key adds an outcome, rather than replacing an older one of the same client."""
-        return self._idempotency.is_new(keyed.key)
-
-    @property
-    def idempotency_records(self) -> int:
-        """The number of stored outcomes."""
-        return self._idempotency.records
-
-    @property
-    def idempotency_bytes(self) -> int:
-        """An estimate of the memory that the stored outcomes use."""
-        return self._idempotency.memory_bytes
+        All commands of the entry must have been applied. If it were sealed in two parts, this node would get
+        another hash than the others.
+        """
+        if not self._hashes.changes:
+            return
+        if self.open_history.window is not None:
+            if self.objects.count:
+                self.objects.release(self.open_history.new)
+            self.open_history.settle(self.log_time_ms)
+        self._hashes.seal(self.applied_index, self.revision, self.log_time_ms)
 
     @property
-    def idempotency_due_ms(self) -> int:
-        """The log time from which applying any command expires outcomes."""
-        return self._idempotency.due_ms
+    def history(self) -> History:
+        """The changes up to `applied_index`. Read it only between entries, because it seals the entry."""
+        if self._hashes.changes:  # `seal` checks this too, but this path is hot.
+            self.seal()
+        return self.open_history
 
-    def outcomes_with_references(self) -> Generator[list[Result], None, None]:
-        """See `IdempotencyTable.results_with_references`."""
-        return self._idempotency.results_with_references()
+    @property
+    def state_hash(self) -> Hash:
+        """The hash of every change up to `applied_index`. Like `history`, it seals the entry. It is empty
+        after loading a snapshot that has no hash.
+        """
+        self.seal()
+        return self._hashes.hash
+
+    def value(self, stored: Record) -> Value:
+        """Returns a record's value. If it is in the store, the command must have named it in `needs`."""
+        reference = record.reference(stored)
+        return record.value(stored) if reference is None else self.attached[reference.digest]
+
+    def store(self, block: Block, key: Key, old: Record | None, revision: int, new: Record) -> None:
+        """Writes a key, where `block = items.locate(key)` and `old = block.get(key)`.
+
+        In a transaction, the change goes to the undo log, which passes it on at the commit.
+        Otherwise it goes to the history and the leases at once, if a history is kept. `remove` and
+        `remove_range` follow the same rule. They share no method, because every write would pay for the call.
+        """
+        if self._undo is not None:
+            self._undo.changes.singles.append((revision, key, old, new))
+        elif self.open_history.window is not None:
+            self.open_history.new.singles.append((revision, key, old, new))
+            if self.leases.leases.count:  # `LeaseTable.count` would cost a tenth of a put.
+                self.leases.move(key, lease_of(old), lease_of(new))
+        self.items.store(block, key, old, new)
+        self.revision = revision
+
+    def remove(self, key: Key, revision: int, tombstone: Record = DELETED) -> None:
+        """Deletes a key that exists. `tombstone` tells the history why. In a transaction it is always
+        `DELETED`, since no lease expires within one."""
+        old = self.items.delete(key)
+        if self._undo is not None:
+            self._undo.changes.singles.append((revision, key, old, DELETED))
+        elif self.open_history.window is not None:
+            self.open_history.new.singles.append((revision, key, old, tombstone))
+            if self.leases.count:
+                self.leases.move(key, lease_of(old), 0)
+        self.revision = revision
+
+    def remove_range(self, start: Key, end: Key | None, limit: int, revision: int) -> list[DeletedRun]:
+        """Deletes the first `limit` keys of the range, and returns them."""
+        runs = delete_in_runs(self.items, self._hashes, start, end, limit=limit, revision=revision)
+        for run in runs:
+            self.revision = revision
+            if self._undo is not None:
+                self._undo.changes.add_run(run)
+                continue
+            if self.open_history.window is not None:
+                self.open_history.new.add_run(run)
+            if self.leases.keys.count:
+                for key, lease in run.leased():
+                    self.leases.detach(lease, key)
+        return runs
+
+    def add_lease(self, lease: int, ttl_ms: int, *, own: bool = False) -> None:
+        """Creates a lease without keys. An `own` lease ends with its last key."""
+        renewed_ms = self.log_time_ms if self.level >= WITH_LOGGED_LEASES else None
+        self.leases.add(lease, ttl_ms, self.applied_index, renewed_ms, own=own)
+
+    def own_lease(self, ttl_ms: int) -> int:
+        """Creates a lease for a single key, which ends with that key."""
+        lease = self.leases.draw(self.applied_index)
+        self.add_lease(lease, ttl_ms, own=True)
+        if self._undo is not None:
+            self._undo.created_leases.append(lease)
+        return lease
+
+    def keep_history(self, window: Window, time_ms: int) -> None:
+        """Starts keeping a history. If already started, updates the window and the leader's clock."""
+        self.revision = max(self.revision, 1)  # An empty store is at revision 1, as in etcd.
+        self.open_history.begin(self.revision, window, self.log_time_ms, time_ms)
+
+    def atomically(self, work: Callable[[], Result]) -> Result:
+        """Runs `work`, and rolls back its changes if it returns `Refused`. Calls must not be nested."""
+        revision_before = self.revision
+        undo = self._undo = UndoLog()
+        result = work()
+        self._undo = None
+        if isinstance(result, Refused):
+            undo.roll_back(self.items, self.leases)
+            self.revision = revision_before
+        elif self.open_history.window is not None:
+            undo.commit(self.open_history, self.leases)
+        return result
 
     def lookup(self, key: Key) -> Record | None:
         """Returns the key's raw record, for the functions of `kv.record`. This is the cheapest read."""
@@ -191,30 +277,81 @@ class Machine:
         keys, records, _ = self.items.read(start, end, limit, bytes_max)
         return Page(Section.ITEMS, keys, records)
 
-    @property
-    def history(self) -> History:
-        """The changes up to `applied_index`. Read it only between entries, because it seals the entry."""
-        if self._hashes.changes:
-            self._seal()
-        return self.open_history
-
     def view(self, start: Key, end: Key | None) -> TableView:
         """Returns a point-in-time view of the items in [start, end). The caller must close it."""
         return self.items.view(start, end)
 
+    def holder(self, lock: Key) -> int:
+        """Returns the fencing token of the lock's holder. It is `lock_holders.NO_HOLDER` if the lock is free,
+        or has too many keys to scan."""
+        return self._lock_holders.token(lock, self.items, self.revision)
+
+    @property
+    def level(self) -> int:
+        """The protocol level that the log has announced (`BeginTerm`). It is 0 in a cluster whose level is
+        too low for such announcements. `levels.py` names what each level changes.
+
+        Entries before the announcement are applied by the old rules, as the releases that wrote them did."""
+        return self.open_history.level
+
+    def lease_end_ms(self, lease: Lease) -> int:
+        """Returns the log time before which the lease must not expire. It needs `WITH_LOGGED_LEASES`."""
+        return max(lease.renewed_ms, self.open_history.leases_since_ms) + lease.ttl_ms
+
+    def outcome(self, keyed: Keyed) -> Applied | None:
+        """Returns the result for this key if the command must not run again, or else None. Only committed
+        commands are applied, so the result is final even if the leader changes.
+        """
+        known = self._idempotency.lookup(keyed.key, keyed.fingerprint)
+        return Applied(self.applied_index, *known) if isinstance(known, Known) else None
+
+    def fingerprint(self, key: bytes) -> bytes | None:
+        """Returns the fingerprint of the request whose outcome is stored under this idempotency key."""
+        return self._idempotency.fingerprint(key)
+
+    def keeps_more(self, keyed: Keyed) -> bool:
+        """Whether this key adds an outcome, rather than replacing an older one of the same client."""
+        return self._idempotency.is_new(keyed.key)
+
+    @property
+    def idempotency_records(self) -> int:
+        """The number of stored outcomes."""
+        return self._idempotency.records
+
+    @property
+    def idempotency_bytes(self) -> int:
+        """An estimate of the memory that the stored outcomes use."""
+        return self._idempotency.memory_bytes
+
+    @property
+    def idempotency_due_ms(self) -> int:
+        """The log time from which applying any command expires outcomes."""
+        return self._idempotency.due_ms
+
+    def outcomes_with_references(self) -> Generator[list[Result], None, None]:
+        """Yields batches of the outcomes that may refer to values in the store. The caller must close it."""
+        return self._idempotency.results_with_references()
+
+    @property
+    def keys(self) -> int:
+        return self.items.count
+
+    @property
+    def bytes(self) -> int:
+        """The size in memory of keys, values, and content types other than the default."""
+        return self.items.bytes - record.HEAD_BYTES * self.items.count
+
+    @property
+    def image_bytes(self) -> int:
+        """An upper bound on the records of an `image`, and so on a snapshot."""
+        tables = [table.bytes + _ENCODING_BYTES * table.count for table in self._tables().values()]
+        return sum(tables) + self.open_history.bytes_kept
+
     def state(self) -> MachineState:
+        """Returns the counters that a snapshot stores beside its pages."""
         return MachineState(
             self.applied_index, self.revision, self.log_time_ms, self._idempotency.sequence, self.state_hash
         )
-
-    @property
-    def state_hash(self) -> Hash:
-        """The hash of every change up to `applied_index`. Like `history`, it seals the entry. It is empty
-        after loading a snapshot that has no hash.
-        """
-        if self._hashes.changes:
-            self._seal()
-        return self._hashes.hash
 
     def image(self, layout: Layout = Layout.REPEATED) -> Image:
         """Returns a point-in-time image of the whole state. Taking it is cheap; the caller must close it."""
@@ -245,7 +382,7 @@ class Machine:
     def copy(self) -> Machine:
         """Returns an independent machine with the same state, which another thread may use. Call it between
         entries. It costs a few pointers for each block, since the two share what neither has changed."""
-        self.advance(self.applied_index)
+        self.seal()
         clone = Machine(self._hashes.hash)
         originals = self._tables()
         for section, table in clone._tables().items():
@@ -290,129 +427,3 @@ class Machine:
             Section.LEASE_KEYS: self.leases.keys,
             Section.OBJECTS: self.objects.table,
         }
-
-    def advance(self, index: int) -> None:
-        """Records that an entry without commands, such as a no-op or a membership, was applied."""
-        if self._hashes.changes:
-            self._seal()
-        self.applied_index = index
-
-    def apply(self, index: int, log_time_ms: int, command: Command) -> Applied:
-        """Applies one command of the entry at `index`; commands of one entry share index and time.
-
-        The machine does no I/O. So a command that needs a value from the store has no effect, and its result
-        is `Cold`. That outcome is not stored, so the command can be proposed again with the value attached.
-        """
-        if index != self.applied_index:
-            if self._hashes.changes:
-                self._seal()
-            self.applied_index = index
-        if log_time_ms > self.log_time_ms:
-            self.log_time_ms = log_time_ms
-        if self.log_time_ms >= self._idempotency.due_ms:
-            self._idempotency.expire(self.log_time_ms)
-        keyed = command.idempotency
-        if keyed is None or not keyed.key:
-            if self.objects.count and command.needs(self):
-                return Applied(index, Cold())
-            return Applied(index, command.apply(self, self.revision + 1))
-        known = self._idempotency.find(keyed.key, keyed.fingerprint, self.log_time_ms)
-        if isinstance(known, Known):
-            return Applied(index, known.result, known.replayed)
-        if self.objects.count and command.needs(self):
-            return Applied(index, Cold())
-        result = command.apply(self, self.revision + 1)
-        if result.final:
-            self._idempotency.keep(known, keyed.fingerprint, result, self.log_time_ms)
-        return Applied(index, result)
-
-    def _seal(self) -> None:
-        """Ends the current entry: settles the history and extends the state hash."""
-        if self.open_history.window is not None:
-            if self.objects.count:
-                self.objects.release(self.open_history.new)
-            self.open_history.settle(self.log_time_ms)
-        self._hashes.seal(self.applied_index, self.revision, self.log_time_ms)
-
-    def value(self, stored: Record) -> Value:
-        """Returns a record's value. If it is in the store, the command must have named it in `needs`."""
-        reference = record.reference(stored)
-        return record.value(stored) if reference is None else self.attached[reference.digest]
-
-    def store(self, block: Block, key: Key, old: Record | None, revision: int, new: Record) -> None:
-        """Writes a key, where `block = items.locate(key)` and `old = block.get(key)`.
-
-        In a transaction, the change goes to the undo log, which passes it on at the commit.
-        Otherwise it goes to the history and the leases at once, if a history is kept. `remove` and
-        `remove_range` follow the same rule. They share no method, because every write would pay for the call.
-        """
-        if self._undo is not None:
-            self._undo.changes.singles.append((revision, key, old, new))
-        elif self.open_history.window is not None:
-            self.open_history.new.singles.append((revision, key, old, new))
-            if self.leases.leases.count:  # The property would cost a tenth of a put.
-                self.leases.move(key, lease_of(old), lease_of(new))
-        self.items.store(block, key, old, new)
-        self.revision = revision
-
-    def remove(self, key: Key, revision: int, tombstone: Record = DELETED) -> None:
-        """Deletes a key that exists. `tombstone` tells the history why. In a transaction it is always
-        `DELETED`, since no lease expires within one."""
-        old = self.items.delete(key)
-        if self._undo is not None:
-            self._undo.changes.singles.append((revision, key, old, DELETED))
-        elif self.open_history.window is not None:
-            self.open_history.new.singles.append((revision, key, old, tombstone))
-            if self.leases.count:
-                self.leases.move(key, lease_of(old), 0)
-        self.revision = revision
-
-    def remove_range(self, start: Key, end: Key | None, limit: int, revision: int) -> list[DeletedRun]:
-        """Deletes the first `limit` keys of the range, and returns them."""
-        runs = delete_in_runs(self.items, self._hashes, start, end, limit=limit, revision=revision)
-        for run in runs:
-            self.revision = revision
-            if self._undo is not None:
-                self._undo.changes.add_run(run)
-                continue
-            if self.open_history.window is not None:
-                self.open_history.new.add_run(run)
-            if self.leases.keys.count:
-                for key, lease in run.leased():
-                    self.leases.detach(lease, key)
-        return runs
-
-    def add_lease(self, lease: int, ttl_ms: int, *, own: bool = False) -> None:
-        renewed_ms = self.log_time_ms if self.level >= WITH_LOGGED_LEASES else None
-        self.leases.add(lease, ttl_ms, self.applied_index, renewed_ms, own=own)
-
-    def own_lease(self, ttl_ms: int) -> int:
-        """Creates a lease for a single key, which ends with that key."""
-        lease = self.leases.draw(self.applied_index)
-        self.add_lease(lease, ttl_ms, own=True)
-        if self._undo is not None:
-            self._undo.created_leases.append(lease)
-        return lease
-
-    def holder(self, lock: Key) -> int:
-        """Returns the fencing token of the lock's holder. It is `lock_holders.NO_HOLDER` if the lock is free,
-        or has too many keys to scan."""
-        return self._lock_holders.token(lock, self.items, self.revision)
-
-    def keep_history(self, window: Window, time_ms: int) -> None:
-        """Starts keeping a history. If already started, updates the window and the leader's clock."""
-        self.revision = max(self.revision, 1)  # An empty store is at revision 1, as in etcd.
-        self.open_history.begin(self.revision, window, self.log_time_ms, time_ms)
-
-    def atomically(self, work: Callable[[], Result]) -> Result:
-        """Runs `work`, and rolls back its changes if it returns `Refused`. Calls must not be nested."""
-        revision_before = self.revision
-        undo = self._undo = UndoLog()
-        result = work()
-        self._undo = None
-        if isinstance(result, Refused):
-            undo.roll_back(self.items, self.leases)
-            self.revision = revision_before
-        elif self.open_history.window is not None:
-            undo.commit(self.open_history, self.leases)
-        return result

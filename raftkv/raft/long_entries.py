@@ -67,7 +67,7 @@ class LongEntries:
 
         def work() -> Prepared:
             results = [copy.apply(index, log_time_ms, command) for command in commands]
-            copy.advance(index)  # hashes the changes and adds them to the history
+            copy.seal()  # hashes the changes and adds them to the history
             return Prepared(copy, results)
 
         def finish(outcome: Prepared | BaseException) -> None:
