@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from raftkv.kv import record
-from raftkv.kv.leases import LOCK_KEYS_MAX
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key
 from raftkv.kv.table import Table
@@ -35,17 +34,18 @@ class LockHolders:
     def __init__(self) -> None:
         self._last: _Lookup | None = None
 
-    def token(self, lock: Key, items: Table, revision: int) -> int:
-        """Returns the holder's fencing token, or `NO_HOLDER`. `revision` is the current one of `items`."""
+    def token(self, lock: Key, items: Table, *, revision: int, keys_max: int) -> int:
+        """Returns the holder's fencing token, or `NO_HOLDER` if the lock is free or has more than `keys_max`
+        keys. `revision` is the current one of `items`."""
         last = self._last
         if last is None or last.lock != lock or last.revision != revision:
-            last = self._last = _Lookup(lock, revision, _oldest_claim(lock, items))
+            last = self._last = _Lookup(lock, revision, _oldest_claim(lock, items, keys_max))
         return last.token
 
 
-def _oldest_claim(lock: Key, items: Table) -> int:
-    _, records, _ = items.read(lock, prefix_end(lock), LOCK_KEYS_MAX + 1)
-    if len(records) > LOCK_KEYS_MAX:  # The oldest claim may be among the keys that were not read.
+def _oldest_claim(lock: Key, items: Table, keys_max: int) -> int:
+    _, records, _ = items.read(lock, prefix_end(lock), keys_max + 1)
+    if len(records) > keys_max:  # The oldest claim may be among the keys that were not read.
         return NO_HOLDER
     claims = filter(record.lease, records)
     return min(map(record.create_revision, claims), default=NO_HOLDER)

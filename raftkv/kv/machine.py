@@ -35,7 +35,7 @@ from raftkv.kv.changes import DELETED, DeletedRun, lease_of
 from raftkv.kv.history import History, Window
 from raftkv.kv.idempotency import IdempotencyTable, Known
 from raftkv.kv.image import Image, Layout, MachineState, Page, Section, load_pages, take_image
-from raftkv.kv.leases import Lease, LeaseTable
+from raftkv.kv.leases import LOCK_KEYS_MAX, Lease, LeaseTable
 from raftkv.kv.lock_holders import LockHolders
 from raftkv.kv.objects import ObjectTable
 from raftkv.kv.prefixes import prefix_end
@@ -284,7 +284,7 @@ class Machine:
     def holder(self, lock: Key) -> int:
         """Returns the fencing token of the lock's holder. It is `lock_holders.NO_HOLDER` if the lock is free,
         or has too many keys to scan."""
-        return self._lock_holders.token(lock, self.items, self.revision)
+        return self._lock_holders.token(lock, self.items, revision=self.revision, keys_max=LOCK_KEYS_MAX)
 
     @property
     def level(self) -> int:
