@@ -15,6 +15,7 @@ Time comes with the entries. One thread does all the work, so a command's cost m
     changes.py       the changes of the entry or the transaction that is being applied
     undo.py          commits or rolls back a transaction
     history.py       recent changes, for watches and reads at past revisions
+    eviction.py      decides which changes leave the history
     bounds.py        which revisions can be read, and how they jump after a restore
     segment.py       a part of the history, and the index of its keys
     history_pages.py the history in a snapshot; `format_5.py` is the same for older releases

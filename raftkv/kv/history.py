@@ -17,7 +17,8 @@ holds on to them for a moment (`overflow`), so that watchers that were up to dat
 No history is kept until a log entry enables it (`begin`), for the sake of older releases: see
 `raft/protocol.py`.
 
-`bounds.py` has what is stored beside the changes, and `history_pages.py` puts them into a snapshot.
+`bounds.py` has what is stored beside the changes, `eviction.py` decides which changes leave, and
+`history_pages.py` puts them into a snapshot.
 """
 
 from __future__ import annotations
@@ -33,15 +34,15 @@ from raftkv.kv.bounds import Window as Window
 from raftkv.kv.changes import DELETED as DELETED
 from raftkv.kv.changes import Changed, Changes, DeletedRun
 from raftkv.kv.changes import is_gone as is_gone
+from raftkv.kv.eviction import last_evicted
 from raftkv.kv.record import Key, Record
-from raftkv.kv.segment import OVERHEAD_BYTES, Segment, size_of
+from raftkv.kv.segment import Segment, size_of
 
-EXPIRED: Final = b"x"  # its lease ended
+EXPIRED: Final = b"x"  # in place of a change's new record, if the key's lease ended
 
 # A segment is sealed when it reaches either limit. Readers take one segment in each step.
 SEGMENT_CHANGES: Final = 1_024
 SEGMENT_BYTES: Final = 1 << 20
-_SLACK: Final = 64  # A full window drops a 64th more than it must, so that most entries drop nothing.
 SEGMENTS_FREED_AT_ONCE: Final = 8  # That takes about 2 ms.
 _SEGMENTS_FREED_PER_SEAL: Final = 2  # A replay has no ticks, and must still free more than it adds.
 _ABOVE_ALL_REVISIONS: Final = 1 << 64
@@ -66,8 +67,8 @@ class History(Bounds):
     __slots__ = (
         "_bytes",
         "_count",
-        "_cut",
         "_dropped",
+        "_dropped_to",
         "_overflow_floor",
         "_segments",
         "_tail_bytes",
@@ -84,7 +85,7 @@ class History(Bounds):
         self._segments: list[Segment] = [_empty_segment()]
         # The changes up to this revision have left `_segments`. It equals `floor` between entries. A
         # compaction raises only `floor`, and `settle` then catches up.
-        self._cut = 0
+        self._dropped_to = 0
         self._count = 0  # this and `_bytes` are sums over `_segments`
         self._bytes = 0
         self._tail_bytes = 0  # the tail's share of `_bytes`
@@ -126,20 +127,21 @@ class History(Bounds):
 
     def settle(self, log_time_ms: int) -> None:
         """Ends a log entry: adds its changes, and drops those that have left the window."""
-        new = self.new
-        self.unsaved_writes += len(new.singles)
-        if new.runs:
+        singles = self.new.singles
+        self.unsaved_writes += len(singles)
+        if self.new.runs:
             self._absorb_runs(log_time_ms)
-        elif len(new.singles) == 1:  # as in every entry of a lone writer
-            ((revision, key, old, stored),) = new.singles
+        elif len(singles) == 1:  # as in every entry of a lone writer
+            ((revision, key, old, stored),) = singles
             self.append((revision,), (log_time_ms,), (key,), (old,), (stored,))
         else:
-            self._absorb(new.singles, log_time_ms)
-        new.singles.clear()
-        due = self._due(log_time_ms)
-        if due > self.floor:
-            self._set_floor(due)
-        if self._cut < self.floor:
+            self._absorb(singles, log_time_ms)
+        singles.clear()
+        if self.window is not None:
+            evicted = last_evicted(self._segments, self.window, self._count, self._bytes, log_time_ms)
+            if evicted is not None and evicted > self.floor:
+                self._set_floor(evicted)
+        if self._dropped_to < self.floor:
             self._drop_to(self.floor)
             self.free_some()
 
@@ -148,7 +150,7 @@ class History(Bounds):
         del self._dropped[-SEGMENTS_FREED_AT_ONCE:]
 
     def _absorb(self, changes: list[Changed], log_time_ms: int) -> None:
-        """Readers work through one segment at a time, so a large revision is spread over several."""
+        """Adds the changes. A large revision is spread over segments, since readers take one in each step."""
         for at in range(0, len(changes), SEGMENT_CHANGES):
             revisions, keys, olds, news = zip(*changes[at : at + SEGMENT_CHANGES], strict=True)
             self.append(revisions, repeat(log_time_ms, len(keys)), keys, olds, news)
@@ -191,56 +193,17 @@ class History(Bounds):
             self._seal_tail()
 
     def _seal_tail(self) -> None:
+        """Starts a new tail, unless the current one is empty."""
         if self._segments[-1].keys:
             self._segments[-1].seal(self._tail_bytes)
             self._segments.append(_empty_segment())
             self._tail_bytes = 0
         del self._dropped[-_SEGMENTS_FREED_PER_SEAL:]
 
-    def _due(self, log_time_ms: int) -> int:
-        """Returns the revision up to which changes must be dropped."""
-        window, first = self.window, self._segments[0]
-        if window is None or not first.times:
-            return self.floor
-        excess_changes = self._count - window.changes
-        excess_bytes = self._bytes - window.bytes
-        oldest_ms = log_time_ms - window.age_ms
-        is_too_old = first.times[0] < oldest_ms
-        if not is_too_old and excess_changes <= 0 and excess_bytes <= 0:
-            return self.floor
-        # Only a limit that is exceeded gets the slack.
-        keep_since_ms = oldest_ms + window.age_ms // _SLACK if is_too_old else 0
-        if excess_changes > 0:
-            excess_changes += window.changes // _SLACK
-        if excess_bytes > 0:
-            excess_bytes += window.bytes // _SLACK
-        return self._floor_that_drops(excess_changes, excess_bytes, keep_since_ms)
-
-    def _floor_that_drops(self, changes: int, size: int, since: int) -> int:
-        """Returns the lowest floor that drops at least `changes` changes, `size` bytes, and every change
-        before the log time `since`."""
-        floor = self.floor
-        for segment in self._segments:
-            count = len(segment.keys)
-            if segment.sealed and (changes >= count or size >= segment.bytes or segment.times[-1] < since):
-                floor = segment.revisions[-1]  # The whole segment goes, so its totals are enough.
-                changes -= count
-                size -= segment.bytes
-                continue
-            for revision, time, key, old, new in zip(
-                segment.revisions, segment.times, segment.keys, segment.olds, segment.news, strict=True
-            ):
-                if changes <= 0 and size <= 0 and time >= since:
-                    return floor
-                floor = revision
-                changes -= 1
-                size -= len(key) + len(old or b"") + len(new) + OVERHEAD_BYTES
-        return floor
-
     def _drop_to(self, floor: int) -> None:
         """Drops the changes up to `floor`: first whole segments, and then the beginning of the next one."""
         self._note_overflow(floor)
-        self._cut = floor
+        self._dropped_to = floor
         segments = self._segments
         whole = bisect_right(segments, floor, hi=len(segments) - 1, key=_last_revision)
         for segment in segments[:whole]:
@@ -266,9 +229,9 @@ class History(Bounds):
             self.drop_overflow()
             return
         # An earlier overflow is continued only if the watchers have yet to hear of it.
-        if not self.overflow or self._cut <= self.announced:
+        if not self.overflow or self._dropped_to <= self.announced:
             self.drop_overflow()
-            self._overflow_floor = self._cut
+            self._overflow_floor = self._dropped_to
         for segment in self._segments:
             end = bisect_right(segment.revisions, floor)
             if not end:
@@ -313,14 +276,15 @@ class History(Bounds):
 
     def load_bounds(self) -> None:
         super().load_bounds()
-        self._cut = self.floor
+        self._dropped_to = self.floor
 
     def copy_from(self, other: History) -> None:
         """Fills this empty history. Full segments are shared, since they never change."""
         self.bounds.copy_from(other.bounds)
         self.load_bounds()
         self._segments = [*other._segments[:-1], other._segments[-1].part(0)]
-        self._cut, self._count = other._cut, other._count
+        self._dropped_to = other._dropped_to
+        self._count = other._count
         self._bytes, self._tail_bytes = other._bytes, other._tail_bytes
         self.announced, self.unsaved_writes = other.announced, other.unsaved_writes
         self.overflow, self._overflow_floor = list(other.overflow), other._overflow_floor
