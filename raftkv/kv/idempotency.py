@@ -21,14 +21,17 @@ Four ordered tables hold everything, so that an image of the state machine inclu
     plain     key                          -> msgpack [queued_ms, fingerprint, result]
     clients   client                       -> session u64 | highest u64 | used_ms u64 | queued_ms u64
     outcomes  session u64 | n u64 (both big endian)  -> msgpack [fingerprint, result]
-    queue     sequence u64 big endian | "p"          -> key of `plain`
-              sequence u64 big endian | "c"          -> "c" client, or
-                                                        "d" session u64 | next_n u64 | highest u64
+    queue     sequence u64 big endian | "p"  -> key of `plain`                                a plain entry
+              sequence u64 big endian | "c"  -> "c" | client                                  a client entry
+              sequence u64 big endian | "c"  -> "d" | session u64 | next_n u64 | highest u64  a dropping entry
 
-The queue is first in, first out. Its first element is handled after 120 s in the queue. A plain key is then
-forgotten. A client that wrote something meanwhile goes to the end of the queue; any other one is forgotten.
-Its outcomes are deleted a few at a time ("d"), because no command may pay for a thousand deletions. A client
-that returns gets a new session, so its old outcomes are never mixed with new ones.
+The queue drives expiry. It is first in, first out, and its head is due once it has waited for 120 s:
+
+- A plain entry is removed, together with its outcome.
+- A client entry goes to the end of the queue if the client has written in the last 120 s. Otherwise the
+  client is forgotten, and the entry turns into a dropping entry.
+- A dropping entry deletes the session's outcomes one in each step, because no command may pay for a thousand
+  deletions. A client that returns meanwhile gets a new session, so old and new outcomes never mix.
 
 Expiry is part of applying commands, so it is the same on every node. Each command deletes more than it can
 add.
@@ -95,7 +98,10 @@ class Slot(NamedTuple):
 
 
 class IdempotencyTable:
-    """`Machine` consults it before each keyed command, and stores the outcome afterwards."""
+    """The stored outcomes. `Machine` looks up each keyed command, and calls `keep` if it has run it.
+
+    Each row of `plain` and of `clients` has exactly one entry in `queue`, so every outcome expires.
+    """
 
     __slots__ = ("clients", "due_ms", "outcomes", "plain", "queue", "sequence")
 
@@ -123,8 +129,8 @@ class IdempotencyTable:
         """Restores the counters after the tables were filled from a snapshot. Raises ValueError."""
         self.sequence = sequence
         try:
-            self.update_due()
-        except (struct.error, msgspec.MsgspecError, TypeError, IndexError) as error:
+            self._update_due()
+        except (struct.error, msgspec.MsgspecError, TypeError, LookupError) as error:
             raise ValueError(f"the queue of outcomes begins with an invalid entry: {error}") from error
 
     def copy_counters(self, other: IdempotencyTable) -> None:
@@ -133,15 +139,16 @@ class IdempotencyTable:
 
     def lookup(self, key: bytes, fingerprint: bytes) -> Known | Slot:
         """Returns the result if the command must not run, or else the `Slot` for `keep`. Changes nothing."""
-        known = self._lookup(key, fingerprint)
+        known = self._lookup_exact(key, fingerprint)
         if b"\0" in key and isinstance(known, Slot):
             _, _, without_owner = key.partition(b"\0")
-            unowned = self._lookup(without_owner, fingerprint)
+            unowned = self._lookup_exact(without_owner, fingerprint)
             if isinstance(unowned, Known) and unowned.replayed:
                 return unowned
         return known
 
-    def _lookup(self, key: bytes, fingerprint: bytes) -> Known | Slot:
+    def _lookup_exact(self, key: bytes, fingerprint: bytes) -> Known | Slot:
+        """Like `lookup`, without the fallback to an outcome that has no owner."""
         match = _CLIENT_KEY.fullmatch(key)
         if match is None:
             stored = self.plain.get(key)
@@ -192,7 +199,7 @@ class IdempotencyTable:
         match = _CLIENT_KEY.fullmatch(key)
         return match is None or self.clients.get(match[1]) is None
 
-    def find(self, key: bytes, fingerprint: bytes, now_ms: int) -> Known | Slot:
+    def lookup_and_touch(self, key: bytes, fingerprint: bytes, now_ms: int) -> Known | Slot:
         """Like `lookup`, for a command from the log. Also records that its client is active."""
         known = self.lookup(key, fingerprint)
         if isinstance(known, Known):  # For a new outcome, `keep` does this.
@@ -210,7 +217,7 @@ class IdempotencyTable:
             self.clients.set(client, _CLIENT.pack(session, highest, now_ms, queued_ms))
 
     def keep(self, slot: Slot, fingerprint: bytes, result: Result, now_ms: int) -> None:
-        """Stores a command's outcome at the `slot` that `find` has just returned."""
+        """Stores a command's outcome at the `slot` that `lookup_and_touch` has just returned."""
         name, n, session, highest, queued_ms = slot
         if n is None:
             self.plain.set(name, _encode((now_ms, fingerprint, to_array(result))))
@@ -220,7 +227,7 @@ class IdempotencyTable:
             session, highest, queued_ms = self.sequence, n, now_ms
             self._enqueue(_CLIENT_TAG, _CLIENT_TAG + name, now_ms)
         elif n > highest:  # The window moves up. However far `n` jumps, only the old window has outcomes.
-            lowest = max(highest - WINDOW, 0) + 1
+            lowest = max(highest - WINDOW + 1, 1)
             last_passed = min(n - WINDOW, highest)
             for passed in range(lowest, last_passed + 1):
                 self.outcomes.delete(_OUTCOME_KEY.pack(session, passed))
@@ -234,20 +241,20 @@ class IdempotencyTable:
             if now_ms < self.due_ms:
                 return
             self._step(now_ms)
-            self.update_due()
+            self._update_due()
 
-    def update_due(self) -> None:
+    def _update_due(self) -> None:
         """Recomputes `due_ms` from the head of the queue."""
         head = self.queue.first()
         if head is None:
             self.due_ms = _NEVER
             return
-        position, name = head
+        position, entry = head
         if position[-1:] == _PLAIN_TAG:
-            queued_ms, *_ = _decode(self.plain.get(name) or b"")
+            queued_ms, *_ = _decode(_queued_row(self.plain, entry))
             self.due_ms = queued_ms + KEEP_MS
-        elif name[:1] == _CLIENT_TAG:
-            _, _, _, queued_ms = _CLIENT.unpack(self.clients.get(name[1:]) or b"")
+        elif entry[:1] == _CLIENT_TAG:
+            _, _, _, queued_ms = _CLIENT.unpack(_queued_row(self.clients, entry[1:]))
             self.due_ms = queued_ms + KEEP_MS
         else:
             self.due_ms = 0  # The outcomes of a forgotten client need not wait.
@@ -256,14 +263,14 @@ class IdempotencyTable:
         """Handles the head of the queue, which is due. It deletes at most one outcome."""
         head = self.queue.first()
         assert head is not None
-        position, name = head
+        position, entry = head
         if position[-1:] == _PLAIN_TAG:
-            self.plain.delete(name)
+            self.plain.delete(entry)
             self.queue.delete(position)
-        elif name[:1] == _CLIENT_TAG:
-            self._expire_client(position, name[1:], now_ms)
+        elif entry[:1] == _CLIENT_TAG:
+            self._expire_client(position, entry[1:], now_ms)
         else:
-            _, session, n, highest = _DROPPING.unpack(name)
+            _, session, n, highest = _DROPPING.unpack(entry)
             self.outcomes.delete(_OUTCOME_KEY.pack(session, n))
             if n < highest:
                 self.queue.set(position, _DROPPING.pack(_DROPPING_TAG, session, n + 1, highest))
@@ -272,20 +279,28 @@ class IdempotencyTable:
 
     def _expire_client(self, position: bytes, client: bytes, now_ms: int) -> None:
         """Queues an active client again. An idle one is forgotten, and its entry then drops its outcomes."""
-        session, highest, used_ms, _ = _CLIENT.unpack(self.clients.get(client) or b"")
+        session, highest, used_ms, _ = _CLIENT.unpack(_queued_row(self.clients, client))
         if now_ms < used_ms + KEEP_MS:
             self.queue.delete(position)
             self.clients.set(client, _CLIENT.pack(session, highest, used_ms, now_ms))
             self._enqueue(_CLIENT_TAG, _CLIENT_TAG + client, now_ms)
             return
         self.clients.delete(client)
-        lowest = max(highest - WINDOW, 0) + 1
+        lowest = max(highest - WINDOW + 1, 1)
         self.queue.set(position, _DROPPING.pack(_DROPPING_TAG, session, lowest, highest))
 
-    def _enqueue(self, kind: bytes, name: bytes, now_ms: int) -> None:
-        self.queue.set(_QUEUE_KEY.pack(self.sequence, kind), name)
+    def _enqueue(self, kind: bytes, entry: bytes, now_ms: int) -> None:
+        self.queue.set(_QUEUE_KEY.pack(self.sequence, kind), entry)
         self.sequence += 1
         self.due_ms = min(self.due_ms, now_ms + KEEP_MS)
+
+
+def _queued_row(table: Table, key: bytes) -> bytes:
+    """Returns the row that an entry of the queue refers to. Only a damaged snapshot can lack it."""
+    row = table.get(key)
+    if row is None:
+        raise KeyError(key)
+    return row
 
 
 def _replay(outcome: list[Any], fingerprint: bytes) -> Known:

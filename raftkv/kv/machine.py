@@ -134,7 +134,7 @@ class Machine:
             if self.objects.count and command.needs(self):
                 return Applied(index, Cold())
             return Applied(index, command.apply(self, self.revision + 1))
-        found = self._idempotency.find(keyed.key, keyed.fingerprint, self.log_time_ms)
+        found = self._idempotency.lookup_and_touch(keyed.key, keyed.fingerprint, self.log_time_ms)
         if isinstance(found, Known):
             return Applied(index, found.result, found.replayed)
         if self.objects.count and command.needs(self):
