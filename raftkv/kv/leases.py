@@ -173,23 +173,27 @@ class LeaseTable:
             self.move(key, before, 0)
 
     def attach(self, lease: int, key: bytes) -> None:
-        prefix = _ID.pack(lease)
-        self.keys.set(prefix + key, _NO_WAITER)
-        self._count(prefix, 1)
+        """The lease must exist, and must not have the key yet."""
+        packed_id = _ID.pack(lease)
+        self.keys.set(packed_id + key, _NO_WAITER)
+        self._add_to_count(packed_id, 1)
 
     def detach(self, lease: int, key: bytes) -> None:
-        """An own lease ends with its last key."""
-        prefix = _ID.pack(lease)
-        self.keys.delete(prefix + key)
-        if not self._count(prefix, -1):
+        """Takes an attached key off the lease. An own lease ends with its last key."""
+        packed_id = _ID.pack(lease)
+        self.keys.delete(packed_id + key)
+        keys_left, is_own = self._add_to_count(packed_id, -1)
+        if is_own and not keys_left:
             self.remove(lease)
 
-    def _count(self, prefix: bytes, delta: int) -> bool:
-        """Adjusts the lease's key count. Returns False if an own lease has lost its last key."""
-        encoded = self.leases.get(prefix) or b""
+    def _add_to_count(self, packed_id: bytes, delta: int) -> tuple[int, bool]:
+        """Adjusts the lease's number of keys. Returns the new number, and whether it is an own lease."""
+        encoded = self.leases.get(packed_id)
+        assert encoded is not None
         ttl_ms, granted, keys, own = _LEASE.unpack_from(encoded)
-        self.leases.set(prefix, _LEASE.pack(ttl_ms, granted, keys + delta, own) + encoded[_LEASE.size :])
-        return keys + delta > 0 or not own
+        keys += delta
+        self.leases.set(packed_id, _LEASE.pack(ttl_ms, granted, keys, own) + encoded[_LEASE.size :])
+        return keys, own != 0
 
 
 def _is_lock_key(key: bytes, lease: int) -> bool:
@@ -204,8 +208,8 @@ def _key_range(lease: int) -> tuple[bytes, bytes | None]:
     return _ID.pack(lease), end
 
 
-def _lease(prefix: bytes, encoded: bytes) -> Lease:
+def _lease(packed_id: bytes, encoded: bytes) -> Lease:
     ttl_ms, granted, keys, own = _LEASE.unpack_from(encoded)
     renewed_ms = int.from_bytes(encoded[_LEASE.size :], "little")
-    (lease,) = _ID.unpack(prefix)
+    (lease,) = _ID.unpack(packed_id)
     return Lease(lease, ttl_ms, granted, keys, bool(own), renewed_ms)
