@@ -69,7 +69,9 @@ class Permission(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def end(self) -> bytes | None:
         """The first key after the range, or None if it has no end."""
-        return None if self.range_end == b"\0" else self.range_end or self.key + b"\0"
+        if not self.range_end:
+            return self.key + b"\0"
+        return None if self.range_end == b"\0" else self.range_end
 
 
 class RangeRole(Role, frozen=True, array_like=True, gc=False):
@@ -248,8 +250,8 @@ class TokenTable:
         keys, records, _ = self.table.read(start, None, RECORDS_MAX)
         return dict(zip(keys, records, strict=True))
 
-    def get(self, name: str) -> Token | None:
-        stored = self.table.get(name.encode()) if self.is_id(name) else None
+    def get(self, token_id: str) -> Token | None:
+        stored = self.table.get(token_id.encode()) if self.is_id(token_id) else None
         return None if stored is None else _token(stored)
 
     def __iter__(self) -> Iterator[Token]:
@@ -263,12 +265,12 @@ class TokenTable:
         _, records, _ = self.table.read(_ROLES, _STATE, ROLES_MAX)
         return {role.name: role for role in map(_role, records)}
 
-    def made_from(self, name: str) -> list[Token]:
+    def made_from(self, token_id: str) -> list[Token]:
         """Returns the tokens that are revoked with this one, directly or indirectly."""
         by_creator: dict[str, list[Token]] = {}
         for token in self:
             by_creator.setdefault(token.ends_with, []).append(token)
-        descendants = by_creator.pop(name, [])
+        descendants = by_creator.pop(token_id, [])
         for token in descendants:  # the list grows during the loop
             descendants += by_creator.pop(token.id, [])
         return descendants
@@ -276,10 +278,10 @@ class TokenTable:
     def check(self) -> None:
         """Call it after loading. Raises ValueError if the loaded data are not valid tokens."""
         try:
-            names, _, _ = self.table.read(b"", _ROLES, TOKENS_MAX)
-            for name, token in zip(names, self, strict=True):
-                if token.id.encode() != name:
-                    raise ValueError(f"the record of token {name!r} is that of {token.id!r}")
+            keys, _, _ = self.table.read(b"", _ROLES, TOKENS_MAX)
+            for key, token in zip(keys, self, strict=True):
+                if token.id.encode() != key:
+                    raise ValueError(f"the record of token {key!r} is that of {token.id!r}")
             _ = self.roles, self.state  # Reading them decodes their records.
         except msgspec.MsgspecError as error:
             raise ValueError(f"a record of a token can't be read: {error}") from error
@@ -288,8 +290,8 @@ class TokenTable:
         self.table.set(token.id.encode(), _encode(token))
         self.version += 1
 
-    def delete(self, name: str) -> None:
-        self.table.delete(name.encode())
+    def delete(self, token_id: str) -> None:
+        self.table.delete(token_id.encode())
         self.version += 1
 
     def replace(self, other: TokenTable) -> int:
