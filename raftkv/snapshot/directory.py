@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
@@ -25,6 +26,14 @@ from raftkv.snapshot import codec
 from raftkv.snapshot.codec import Manifest, chunk_name, manifest_name
 from raftkv.snapshot.encrypted import UNFINISHED, EncryptedDisk
 from raftkv.snapshot.store import damaged
+
+
+@dataclass(frozen=True, slots=True)
+class _Offer:
+    """A snapshot that is being received. It outlives its receiver, so that a broken transfer can resume."""
+
+    snapshot: str
+    durable: set[int] = field(default_factory=set)  # the chunks that this process has synced
 
 
 class DirectoryStore:
@@ -48,8 +57,7 @@ class DirectoryStore:
         """`make_room` is called when the disk is full: see `Reserve`."""
         self._disk = EncryptedDisk(DiskWithReserve(disk, make_room), keys)
         self._clock = clock
-        self._offered: str | None = None  # the snapshot that `receive` was last called for
-        self._received: set[int] = set()  # the chunks of that snapshot which this process has synced
+        self._offer: _Offer | None = None  # from the last call of `receive`
         # The snapshots under `hold`, once for each holder. It is a tuple, because another thread reads it.
         self._held: tuple[str, ...] = ()
         self._remove_unfinished()
@@ -77,11 +85,7 @@ class DirectoryStore:
         process has synced. Other files of the snapshot are written again: they may be truncated, or exist
         only in the page cache after a failed sync."""
         names = self._disk.names()
-        if self._offered != manifest.id:  # A new offer aborts the previous one, unless that was completed.
-            if self._offered is not None and manifest_name(self._offered) not in names:
-                DirectoryPublication(self._disk, self._offered).abort()
-            self._offered, self._received = manifest.id, set()
-        durable = self._received
+        durable = self._resume_offer(manifest.id, names).durable
         name = manifest_name(manifest.id)
         if name in names:  # its last commit failed at the end, or it could not be loaded
             self.delete(manifest.id)
@@ -90,6 +94,17 @@ class DirectoryStore:
             self._disk.unlink(name + UNFINISHED)
         _remove_chunks(self._disk, manifest.id, keep=durable)
         return DirectoryReceiver(self._disk, manifest, durable)
+
+    def _resume_offer(self, snapshot: str, file_names: Container[str]) -> _Offer:
+        """Continues the offer of this snapshot, or begins one. That aborts an unfinished offer of another."""
+        previous = self._offer
+        if previous is not None:
+            if previous.snapshot == snapshot:
+                return previous
+            if manifest_name(previous.snapshot) not in file_names:
+                DirectoryPublication(self._disk, previous.snapshot).abort()
+        self._offer = _Offer(snapshot)
+        return self._offer
 
     def delete(self, snapshot: str) -> None:
         """Raises SnapshotMissing."""
