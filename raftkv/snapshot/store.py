@@ -17,7 +17,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from operator import add
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -152,6 +152,14 @@ class _NullStore:
     def abort(self) -> None: ...
 
 
+class _Begun(NamedTuple):
+    """A publication, and the id under which the store has accepted it."""
+
+    publication: Publication
+    id: str
+    time_ms: int  # the Unix time in that id
+
+
 class SnapshotWriter:
     """Writes one snapshot from an image's pages. Only the constructor may run on the event loop. After any
     exception, call `abort`."""
@@ -167,10 +175,7 @@ class SnapshotWriter:
         self._membership = membership
         self._state = image.state
         self._sharing = image.sharing
-        # These three are set at the first write to the store, because the constructor must not block.
-        self._time_ms = 0
-        self._id = ""
-        self._publication: Publication | None = None
+        self._begun: _Begun | None = None  # set at the first write, because the constructor must not block
 
         # The page that is being filled.
         self._section = Section.ITEMS
@@ -207,18 +212,18 @@ class SnapshotWriter:
         """Writes the rest and the manifest. The snapshot is then durable and visible."""
         self._close_page()
         self._close_chunk()
-        publication = self._ensure_publication()
-        manifest = self._manifest()
+        begun = self._ensure_begun()
+        manifest = self._manifest(begun)
         if self._sharing is not None:
             manifest = _with_sharing(manifest, self._sharing)
-        publication.commit(manifest)
+        begun.publication.commit(manifest)
         return manifest
 
     def abort(self) -> None:
         """Idempotent."""
         self._keys, self._records, self._pages = [], [], []
-        if self._publication is not None:
-            self._publication.abort()
+        if self._begun is not None:
+            self._begun.publication.abort()
 
     def _fill_pages(self, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
         """Adds records to the open page. It is closed when it reaches `PAGE_RECORDS` or `PAGE_BYTES`."""
@@ -249,47 +254,46 @@ class SnapshotWriter:
     def _close_chunk(self) -> None:
         if not self._pages:
             return
-        publication = self._ensure_publication()
+        begun = self._ensure_begun()
         raw = b"".join(self._pages)
         self._pages, self._pages_bytes = [], 0
         self._digest.update(raw)
         data = compress(raw)
         number = len(self._chunks)
         digest = hashlib.sha256(data).hexdigest()
-        publication.write_chunk(number, data)
+        begun.publication.write_chunk(number, data)
         self.written_bytes += len(data)
-        self._chunks.append(Chunk(chunk_name(self._id, number), len(data), len(raw), digest))
+        self._chunks.append(Chunk(chunk_name(begun.id, number), len(data), len(raw), digest))
 
-    def _ensure_publication(self) -> Publication:
-        if self._publication is None:
-            self._publication = self._begin()
-        return self._publication
+    def _ensure_begun(self) -> _Begun:
+        if self._begun is None:
+            self._begun = self._begin()
+        return self._begun
 
-    def _begin(self) -> Publication:
+    def _begin(self) -> _Begun:
         """Chooses the snapshot's id. If it is taken, tries that of the next millisecond."""
         first_ms = self._store.time_ms()
         for time_ms in range(first_ms, first_ms + _ID_COLLISIONS_MAX):
-            self._time_ms = time_ms
-            self._id = snapshot_id(
+            snapshot = snapshot_id(
                 index=self._state.index,
                 term=self._term,
                 revision=self._state.revision,
-                time_ms=self._time_ms,
+                time_ms=time_ms,
                 cluster=self._cluster,
             )
             with contextlib.suppress(FileExistsError):
-                return self._store.begin(self._id)
-        raise FileExistsError(f"there are {_ID_COLLISIONS_MAX} snapshots of this state and time: {self._id}")
+                return _Begun(self._store.begin(snapshot), snapshot, time_ms)
+        raise FileExistsError(f"there are {_ID_COLLISIONS_MAX} snapshots of this state and time: {snapshot}")
 
-    def _manifest(self) -> Manifest:
+    def _manifest(self, begun: _Begun) -> Manifest:
         counts = self._counts
         return Manifest(
-            id=self._id,
+            id=begun.id,
             cluster=self._cluster,
             index=self._state.index,
             term=self._term,
             revision=self._state.revision,
-            time_ms=self._time_ms,
+            time_ms=begun.time_ms,
             log_time_ms=self._state.log_time_ms,
             sequence=self._state.sequence,
             membership=self._membership,
