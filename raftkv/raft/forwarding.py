@@ -200,7 +200,7 @@ class Forwarder:
         if session is None or not self._in_flight:
             return
         if term > session.term:
-            self._requeue(self._pop_in_flight(list(self._in_flight)))
+            self._requeue(self._pop_in_flight(list(self._in_flight), arrived=False))
             return
         # Each marker is followed by the results of its writes. The leader's own writes have no marker.
         at = 0
@@ -229,7 +229,7 @@ class Forwarder:
 
     def skipped_entries(self) -> None:
         """A snapshot has replaced entries that may have held markers."""
-        for write in self._pop_in_flight(list(self._in_flight)):
+        for write in self._pop_in_flight(list(self._in_flight), arrived=False):
             write.done(LeaderChanged("the node caught up through a snapshot while the write was in flight"))
 
     def tick(self) -> None:
@@ -248,7 +248,7 @@ class Forwarder:
                 NoLeader("no leader accepted the write in time; nothing was written, try again shortly")
             )
         overdue = [write.number for write in self._in_flight.values() if write.deadline <= now]
-        for write in self._pop_in_flight(overdue):
+        for write in self._pop_in_flight(overdue, arrived=False):
             write.done(
                 CommitTimeout(
                     "the write was forwarded to the leader, but was not committed in time. It may still "
@@ -256,10 +256,10 @@ class Forwarder:
                 )
             )
 
-    def _pop_in_flight(self, numbers: Iterable[int]) -> list[_Write]:
+    def _pop_in_flight(self, numbers: Iterable[int], *, arrived: bool = True) -> list[_Write]:
         """Removes and returns those of the writes that are still in flight.
 
-        If the timed write is among them, its time adjusts the window. That includes a rejected write: it
+        If the timed write is among them, its time adjusts the window. A rejected write has `arrived` too: it
         needed no sync, but it has crossed the link, and the link is what the window protects.
         """
         pop = self._in_flight.pop
@@ -267,7 +267,8 @@ class Forwarder:
         self._in_flight_bytes -= sum([len(write.command) for write in writes])
         sample = self._sample
         if sample is not None and sample.number not in self._in_flight:
-            self._window.delivered(sample.queue_bytes, self._clock() - sample.sent_at)
+            adjust = self._window.delivered if arrived else self._window.abandoned
+            adjust(sample.queue_bytes, self._clock() - sample.sent_at)
             self._sample = None
         return writes
 

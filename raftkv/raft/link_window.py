@@ -50,3 +50,9 @@ class LinkWindow:
         # A prompt delivery of few bytes does not show that the link could not have carried more.
         floor_bytes = self.bytes if seconds <= target_s else self._bytes_min
         self.bytes = min(max(self.carried_bytes(target_s), floor_bytes), self.bytes_max)
+
+    def abandoned(self, size_bytes: int, seconds: float) -> None:
+        """A message was given up after `seconds`. It may not have arrived, so the window can only shrink."""
+        before = self.bytes
+        self.delivered(size_bytes, seconds)
+        self.bytes = min(self.bytes, before)

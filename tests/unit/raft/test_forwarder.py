@@ -194,3 +194,14 @@ def test_no_more_is_in_flight_than_the_leader_handles_in_time(follower: Follower
     marker = Applied(2, ForwardedResults(follower.forwards[0].session, 1, 1))
     follower.forwarder.applied(1, [marker, Applied(2, None)])
     assert sum(map(len, follower.advance())) == writes
+
+
+@pytest.mark.parametrize(
+    "give_up", [Forwarder.tick, Forwarder.skipped_entries, lambda forwarder: forwarder.applied(2, [])]
+)
+def test_a_write_that_may_not_have_arrived_does_not_enlarge_the_window(follower: Follower, give_up) -> None:
+    follower.write(forwarding.WINDOW_BYTES_MIN, timeout_s=0.01)
+    follower.advance()
+    follower.clock.now += 0.02
+    give_up(follower.forwarder)
+    assert follower.forwarder._window.bytes == forwarding.WINDOW_BYTES_MIN
