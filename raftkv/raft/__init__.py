@@ -16,7 +16,7 @@ simulation replays any failure from its seed.
     election_timer.py     when a member campaigns, and when it helps another one to
     guards.py             a small function for each bug of PySyncObj that must not fire
     pysyncobj_adapter.py  PySyncObj behind a typed interface; the only module that knows its private names
-    engine.py             the core with its journal, state machine and snapshots; also `leadership.py`
+    engine.py             the core with its journal, state machine and snapshots; also `tenure.py`
     messages.py           the messages between members
     durability_gate.py    holds votes and acknowledgements back until they are on disk
     membership.py         who is a member, and the effect of each change
@@ -24,7 +24,7 @@ simulation replays any failure from its seed.
     fitness.py            whether a node that is alive is fit to lead; `fitness_monitor.py` acts on it
     lease_deadlines.py    the timers that end leases
     applier.py            applies committed entries; `long_entries.py` those with very many keys
-    compaction.py         when to take a snapshot, and to drop the entries before it
+    compaction.py         takes snapshots, and drops the entries before them; `snapshot_schedule.py` says when
     log_catch_up.py       entries from the journal, for a follower that is behind the log in memory
     catch_up.py           a snapshot for one that is further behind; see also `snapshot_sender.py`
 

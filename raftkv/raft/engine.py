@@ -38,7 +38,6 @@ from raftkv.raft.forwarding import Forwarder
 from raftkv.raft.full_journal import FullJournal
 from raftkv.raft.hooks import NO_HOOKS, Hooks
 from raftkv.raft.journal_syncs import JournalSyncs
-from raftkv.raft.leadership import Leadership
 from raftkv.raft.lease_deadlines import Deadlines
 from raftkv.raft.log_catch_up import LogCatchUp
 from raftkv.raft.membership import Change
@@ -67,6 +66,7 @@ from raftkv.raft.read_index import ReadIndex
 from raftkv.raft.snapshot_fetch import ChunkSource
 from raftkv.raft.snapshot_sender import SnapshotSender
 from raftkv.raft.sync_timer import SyncTimer
+from raftkv.raft.tenure import Tenure
 from raftkv.raft.transfer import Transfer
 from raftkv.raft.transitions import Transitions
 from raftkv.snapshot.codec import Manifest
@@ -85,11 +85,11 @@ class Engine:
     """
 
     __slots__ = (  # see docs/profile.md
-        "__dict__", "_advance_is_due", "_first_commands", "_leadership", "_log_catch_up",
-        "_membership_changed", "_ports", "_role_changed", "_snapshot_sender", "_sync_timer",
-        "agreement", "applier", "catch_up", "changes", "compaction", "core", "deadlines", "draining",
-        "fitness", "forwarder", "full_journal", "machine", "name", "on_applied", "on_membership", "on_role",
-        "proposals", "reads", "receiver", "stopped", "syncs", "transfer", "transitions", "wal",
+        "__dict__", "_advance_is_due", "_first_commands", "_log_catch_up", "_membership_changed", "_ports",
+        "_role_changed", "_snapshot_sender", "_sync_timer", "_tenure", "agreement", "applier", "catch_up",
+        "changes", "compaction", "core", "deadlines", "draining", "fitness", "forwarder", "full_journal",
+        "machine", "name", "on_applied", "on_membership", "on_role", "proposals", "reads", "receiver",
+        "stopped", "syncs", "transfer", "transitions", "wal",
     )  # fmt: skip
 
     def __init__(
@@ -206,7 +206,7 @@ class Engine:
         self.agreement = Agreement(core, machine, core.clock)
         self.deadlines = Deadlines(machine, self._propose_for_leases, core.clock)
         self._first_commands = FirstCommands(machine, core, self.proposals, settings, hooks.unix_time)
-        self._leadership = Leadership(
+        self._tenure = Tenure(
             core,
             machine=machine,
             proposals=self.proposals,
@@ -397,7 +397,7 @@ class Engine:
         if self.stopped or self.draining:
             raise Draining(f"{self.name} is stopping and accepts no new writes")
         if not self.core.is_leader or self.transfer.to is not None:
-            raise self._leadership.refusal()
+            raise self._tenure.refusal()
 
     def _advance_soon(self) -> None:
         if not self._advance_is_due:
@@ -427,8 +427,8 @@ class Engine:
 
             # 3. Act on those two. A leader's first commands must precede every write of its term.
             leading = core.leading
-            if leading and self._leadership.term != core.term:
-                self._leadership.begin()
+            if leading and self._tenure.term != core.term:
+                self._tenure.begin()
             if leading and self._first_commands.term != core.term:
                 self._first_commands.append()
             if self._membership_changed:
@@ -545,7 +545,7 @@ class Engine:
         self.transitions.log_role()
         self.on_role()
         self.reads.role_changed()
-        self._leadership.role_changed()
+        self._tenure.role_changed()
 
     def _on_membership(self) -> None:
         self._membership_changed = True

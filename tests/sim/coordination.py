@@ -37,7 +37,7 @@ from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import value
 from raftkv.model import Applied, Membership
 from raftkv.node.startup import found
-from raftkv.raft import leadership, lease_deadlines, replication
+from raftkv.raft import lease_deadlines, replication, tenure
 from raftkv.service import feeds, watches
 from raftkv.service.feeds import Revision, Taken
 from raftkv.service.watches import Watches
@@ -404,13 +404,13 @@ MUTANTS = tuple(
             "new-leader-keeps-old-deadlines",
             "a new leader counts a TTL from when it applied the grant",
             (
-                leadership.Leadership,
+                tenure.Tenure,
                 "begin",
                 "self._deadlines.restart(leads=True)",
                 "self._deadlines._leads = True",
             ),
             (
-                leadership.Leadership,
+                tenure.Tenure,
                 "role_changed",
                 "self._deadlines.restart(leads=False)",
                 "self._deadlines._leads = False",

@@ -19,7 +19,7 @@ from raftkv.raft.proposals import Proposals
 from raftkv.raft.transfer import Transfer
 
 
-class Leadership:
+class Tenure:
     def __init__(
         self,
         core: Core,
