@@ -127,8 +127,7 @@ _LAZY_IMPORTS = {
     "LineResult": "batch",
     **dict.fromkeys(("HeldLock", "Lock"), "coordination"),
     **dict.fromkeys(("Mirror", "Snapshot"), "mirror"),
-    **dict.fromkeys(("Job", "JobStatus"), "jobs"),
-    "Queue": "queues",
+    **dict.fromkeys(("Job", "JobStatus", "Queue"), "queues"),  # the module that their pickles name
     "SyncClient": "synchronous",
     "ValueFile": "value_file",
     "ValueReader": "downloads",

@@ -135,3 +135,11 @@ def not_a_raftkv(detail: str) -> NotARaftkv:
 
 def deadline_exceeded() -> Unavailable:
     return Unavailable(transient("deadline", "no response before the deadline"))
+
+
+# A pickle names the module of its class, and processes of earlier releases know these only by that name.
+for _kind in (
+    *(Problem, ClientError, BadRequest, Compacted, LockHeld, LockLost, NotARaftkv, NotFound),
+    *(OutcomeUnknown, PreconditionFailed, QueueEmpty, StreamCut, Unavailable),
+):
+    _kind.__module__ = "raftkv.client.responses"

@@ -98,3 +98,6 @@ def put_job(key: str, value: bytes) -> Json:
     """Returns the operation that stores a job. It uses base64, because JSON escapes could make a job six
     times as large and exceed the request limit."""
     return {"put": {"key": key, "base64": base64.b64encode(value).decode()}}
+
+
+Job.__module__ = JobStatus.__module__ = "raftkv.client.queues"  # for pickles, as in `errors.py`

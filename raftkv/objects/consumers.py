@@ -22,6 +22,7 @@ from raftkv.objects.lock_manager import awaitable_lock_method
 from raftkv.objects.nesting import OwnCode
 from raftkv.objects.pysyncobj_adapter import (
     NOT_STARTED,
+    CallFailed,  # noqa: F401 (its pickles name this module)
     check_is_ordinary,
     consumer_of,
     is_lock_manager,

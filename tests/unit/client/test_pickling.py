@@ -6,10 +6,12 @@ import copy
 import dataclasses
 import inspect
 import pickle
+import typing
 
 import pytest
 
 import raftkv.client
+import raftkv.objects
 from raftkv import errors
 from raftkv.client import Problem, Snapshot
 from raftkv.objects import CallFailed, ReplicaError
@@ -47,7 +49,15 @@ def test_every_result_keeps_its_fields(duplicate) -> None:
     assert (snapshot.revision, dict(snapshot)) == (7, {"key": b"value"})
 
 
-def test_errors_that_release_0_3_0_has_pickled_can_be_loaded() -> None:
-    for error in (example_of(kind) for kind in CLASSES if issubclass(kind, raftkv.client.ClientError)):
-        stored = pickle.dumps(error, protocol=0).replace(b"client.errors", b"client.responses")
-        assert type(pickle.loads(stored)) is type(error)
+def test_pickles_name_the_modules_that_earlier_releases_have() -> None:
+    errors = [kind for kind in CLASSES if issubclass(kind, raftkv.client.ClientError)]
+    released = {
+        b"raftkv.client.responses": [*errors, raftkv.client.Problem],
+        b"raftkv.client.queues": [raftkv.client.Job, raftkv.client.JobStatus],
+        b"raftkv.objects.consumers": [raftkv.objects.CallFailed],
+    }
+    for module, kinds in released.items():
+        for kind in kinds:
+            assert module in pickle.dumps(kind)
+            assert pickle.loads(pickle.dumps(kind)) is kind
+            typing.get_type_hints(kind)  # Libraries such as pydantic resolve annotations in that module.
