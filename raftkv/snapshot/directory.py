@@ -137,7 +137,7 @@ class DirectoryStore:
 
     @contextlib.contextmanager
     def hold(self, snapshot: str) -> Iterator[None]:
-        """Protects the snapshot from `retain` while it is being copied. Any thread may call this."""
+        """Protects the snapshot from `retain` during a copy. Only one thread at a time may call it."""
         self._held = (*self._held, snapshot)
         try:
             yield
