@@ -61,7 +61,7 @@ async def has_changed(request: Request, start: bytes, end: bytes | None) -> bool
     changed = await service.watches.changed(((start, end),), after, deadline=request.deadline)
     request.waited(monotonic() - began)
     if changed:  # the change may have woken many requests
-        request.base_deadline += LONG_POLL_GRACE_S
+        request.extend_deadline(LONG_POLL_GRACE_S)
         await turns.take(request)
     request.admission.recheck_token(request.caller)
     return changed

@@ -207,7 +207,7 @@ class RequestConnection(Carrier, Protocol):
         ...
 
     def identified(self, request: Request) -> None:
-        """Called when a request turns out to come from another than `caller`."""
+        """Called when a request turns out to come from someone other than `caller`."""
         ...
 
     def is_next(self, request: Request) -> bool:
@@ -408,6 +408,10 @@ class Request:
         if body is None:
             return self.base_deadline  # type: ignore[return-value]  # `Deadline()` is a call, on the hot path.
         return Deadline(self.base_deadline + body.waited_s)
+
+    def extend_deadline(self, seconds: float) -> None:
+        """Moves the deadline later, for a wait that should not count against the request's timeout."""
+        self.base_deadline += seconds
 
     def restart_deadline(self, seconds: float) -> None:
         """Sets the deadline to `seconds` from now. This is only for after the transfer of a body, and for

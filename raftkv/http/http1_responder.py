@@ -204,7 +204,7 @@ class Responder:
             return  # `Connection.check_timeouts` monitors the rest of the shutdown
         if socket.stalled is not None:  # The time that the client took to read does not count.
             for request in self.pending:
-                request.base_deadline += monotonic() - socket.active_at
+                request.extend_deadline(monotonic() - socket.active_at)
         socket.resume_writing()
         self.flush()
 

@@ -57,15 +57,15 @@ class LockBody(msgspec.Struct, forbid_unknown_fields=True):
 
 async def take_lock(request: Request) -> Response:
     prefix = _lock_prefix(request)
-    permit(request, Put(prefix, b""))
+    permit(request, Put(prefix, b""))  # Taking a lock needs the permission to write its keys.
     body = await read_body(request, LockBody, '{"ttl": "10s", "wait": "30s", "value": "who I am"}')
     ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
     wait_s = parse_wait_s(body.wait, "body.wait", request.limits)
     value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", request.limits)
     lease, comeback = _choose_lease(request, body, prefix)
-    await _check_present(request)
-    deadline = request.deadline
-    request.base_deadline += wait_s  # The client has asked to wait that long, beyond its timeout.
+    await _check_connected(request)
+    deadline = request.deadline  # without the wait, which `LockRequest` takes separately
+    request.extend_deadline(wait_s)  # The client has asked to wait that long, beyond its timeout.
     permit_renewal(request, (lease,))
     check_kept(request.service.machine)
     await lock_turn(request, prefix)
@@ -106,7 +106,7 @@ def _check_replay(request: Request, key: bytes, value: bytes) -> None:
     request.add_header("Raftkv-Replayed", "true")
 
 
-async def _check_present(request: Request) -> None:
+async def _check_connected(request: Request) -> None:
     """Raises ConnectionResetError if the client is gone. While this node was paused, the client may have
     acquired and released the lock through another. Granting it again would block the other waiters."""
     for _ in range(2):  # the loop sees the connection close only after the request
@@ -145,10 +145,10 @@ async def get_lock(request: Request) -> Response:
     queue = [claim.item for claim in claims(request.service.machine, prefix)]
     if sum(entry.size for entry in queue if entry.reference is not None) > request.service.list_bytes_max:
         raise ValueNotInline("the values of this lock's keys are too large to show; list its keys instead")
-    order = await request.service.resolver.items(queue, request.deadline)
-    if not order:
+    resolved = await request.service.resolver.items(queue, request.deadline)
+    if not resolved:
         return json_response(200, schemas.Lock(token=None, value=None, lease=None, waiting=[]))
-    holder, *waiting = map(_claim, order)
+    holder, *waiting = map(_described, resolved)
     return json_response(200, schemas.Lock(**holder, waiting=waiting))
 
 
@@ -167,7 +167,7 @@ async def release_lock(request: Request) -> Response:
     claim = claim_of(request.service.machine, prefix, token)
     if claim is not None:
         permit(request, Put(claim.item.key, b""))
-        result = await write(request, _release(request.service, claim.item))
+        result = await write(request, _release_command(request.service, claim.item))
         assert isinstance(result, LeaseEnded | Deleted)
         if result.deleted:
             return json_response(200, schemas.LockReleased(revision=result.revision, released=True))
@@ -176,7 +176,7 @@ async def release_lock(request: Request) -> Response:
     return json_response(200, schemas.LockReleased(revision=machine.revision, released=released))
 
 
-def _release(service: KVService, claim: Item) -> Command:
+def _release_command(service: KVService, claim: Item) -> Command:
     """Returns a command that removes the claim, and that every member understands."""
     if service.leadership.level >= ReleaseLock.since:
         return ReleaseLock(claim.key, claim.create_revision)
@@ -185,7 +185,7 @@ def _release(service: KVService, claim: Item) -> Command:
     return Delete(claim.key, Condition(revision=claim.mod_revision))
 
 
-def _claim(item: Item) -> schemas.Claim:
+def _described(item: Item) -> schemas.Claim:
     return {
         "token": item.create_revision,
         "value": item.value.decode(errors="replace"),
