@@ -60,8 +60,9 @@ NOT_WRITES = (Get, type(None))  # the types of `Line.operation` that are not pro
 
 async def batch(request: Request) -> Streamed:
     refuse_media_type(request, NDJSON, JSON, "application/jsonl", "application/octet-stream")
+    # A malformed idempotency key or lock is an error of the whole batch, not of each line.
     parse_idempotency_key(request.headers)
-    fence_of(request)  # A malformed lock is an error of the whole batch, not of each line.
+    fence_of(request)
     request.check_writable()
     request.body.send_continue()  # the response starts before the body is read
     return Streamed(Response(200, content_type=NDJSON), Batch(request).responses())
@@ -74,7 +75,7 @@ class Batch:
     def __init__(self, request: Request) -> None:
         self._request = request
         self._service = request.service
-        self._key = parse_idempotency_key(request.headers)
+        self._idempotency_key = parse_idempotency_key(request.headers)
         self._window = Window(request.body, request.limits)
         self._failure: RaftkvError | None = None  # why the body could not be read to its end
 
@@ -159,14 +160,15 @@ class Batch:
         try:
             if request.caller.bucket is not None:  # Each line counts against the rate limit.
                 admission.check_rate(request.caller)
-            if admission.audit.writes:  # The line must be one that can be audited. `_audit` does that.
+            if admission.audit.writes:
+                # This makes `permit` reject a line that can't be audited. `_audit` writes the record later.
                 request.touched = Touched()
             if isinstance(operation, Get):
                 permit(request, operation)
                 return line
             key = line.idempotency_key
-            if key is None and self._key is not None:
-                key = _key_of_line(self._key, number)
+            if key is None and self._idempotency_key is not None:
+                key = _key_of_line(self._idempotency_key, number)
             command = prepare(request, operation, key)
             return line if command is operation else replace(line, operation=command)
         except RaftkvError as error:
@@ -237,8 +239,8 @@ class Batch:
         """Records the outcome of `count` lines of the part."""
         lines = part.lines[start : start + count]
         if self._request.admission.audit.writes:
-            for number, line in enumerate(lines):
-                error = outcome if isinstance(outcome, RaftkvError) else refusal(outcome[number].result)
+            for index, line in enumerate(lines):
+                error = outcome if isinstance(outcome, RaftkvError) else refusal(outcome[index].result)
                 self._audit(line.operation, 200 if error is None else status_of(error).status)
         try:
             if isinstance(outcome, RaftkvError):
@@ -246,13 +248,13 @@ class Batch:
             else:
                 responses = b"".join(map(result_line, repeat(self._request), lines, outcome))
         except Exception as bug:  # noqa: BLE001  # a bug must not end the other lines
-            responses = bug_line(self._request, bug, part.first + start) * count
+            responses = bug_line(self._request, bug, part.first_line_number + start) * count
         self._window.respond(part, start, count, responses)
 
     def _audit(self, operation: Command | Get | None, status: int) -> None:
         """Writes one line's audit record."""
         request = self._request
-        request.touched = request.admission.touched(request.route, None, {})
+        request.touched = request.admission.touched(request.route, key=None, query={})
         if request.touched is not None and operation is not None:
             operation.permit(request.touched)
             audit_keys(request, status)
@@ -280,9 +282,9 @@ def cut(lines: Sequence[bytes | TooLongLine], lines_max: int) -> Sequence[Sequen
 
 def parsed(lines: Sequence[bytes | TooLongLine], limits: Limits) -> Sequence[Line | RaftkvError]:
     """Returns each line parsed, or its error."""
-    good = [line for line in lines if isinstance(line, bytes)]
-    results = parse_lines(good, limits)
-    if len(good) == len(lines):
+    within_limit = [line for line in lines if isinstance(line, bytes)]
+    results = parse_lines(within_limit, limits)
+    if len(within_limit) == len(lines):
         return results
     too_long = over_limit(BodyTooLarge, "line: it has", None, limits, "batch_line_bytes_max")
     rest = iter(results)

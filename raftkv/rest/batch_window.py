@@ -23,16 +23,24 @@ OVERHEAD_DIVISOR = 16  # An unfinished line was measured to take up to 3% more m
 class Part:
     """Consecutive lines, and the responses that they have so far."""
 
-    __slots__ = ("first", "groups", "lines", "responses", "size", "unanswered")
+    __slots__ = ("first_line_number", "groups", "held_bytes", "lines", "responses", "unanswered")
 
-    def __init__(self, lines: Sequence[Line], first: int, size: int) -> None:
+    def __init__(self, lines: Sequence[Line], first_line_number: int, size: int) -> None:
         self.lines = lines
-        self.first = first  # the number of its first line, from 1
-        self.size = size  # the bytes of its commands while it is pending, and then those of its responses
+        self.first_line_number = first_line_number  # in the batch, from 1
+        self.held_bytes = size  # the memory that it is charged: for its commands, and later its responses
         self.unanswered = len(lines)
         # Outcomes may arrive for a few lines at a time. These are their responses, by index in `lines`.
         self.groups: dict[int, bytes] = {}
         self.responses: bytes | None = None  # all groups joined, once no line is unanswered
+
+    def respond(self, start: int, count: int, responses: bytes) -> None:
+        """Records the responses to some lines. The last such call sets `responses`."""
+        self.groups[start] = responses
+        self.unanswered -= count
+        if not self.unanswered:
+            self.responses = b"".join([self.groups.pop(index) for index in sorted(self.groups)])
+            self.held_bytes = len(self.responses)
 
 
 class Window:
@@ -48,7 +56,7 @@ class Window:
         self._parts: deque[Part] = deque()  # oldest first
         self._parts_pending = 0
         self._lines = 0  # in all parts
-        self._bytes = 0  # the sum of the parts' sizes
+        self._bytes = 0  # the sum of the parts' `held_bytes`
         self._unfinished_bytes = 0  # of the body, after its last newline
         # Either side may end first.
         self._input_ended = False
@@ -97,14 +105,20 @@ class Window:
 
     def respond(self, part: Part, start: int, count: int, responses: bytes) -> None:
         """Records the responses to `count` lines of the part, from the index `start` on."""
-        part.groups[start] = responses
-        part.unanswered -= count
-        if not part.unanswered:
-            self._complete(part, b"".join([part.groups.pop(index) for index in sorted(part.groups)]))
+        held_before = part.held_bytes
+        part.respond(start, count, responses)
+        if part.unanswered:
+            return
+        self._bytes += part.held_bytes - held_before
+        self._account_memory()
+        self._parts_pending -= 1
+        self._output_ready.set()
+        self._progressed.set()
 
     def add_response(self, response: bytes) -> None:
         """Appends one line whose response is known already."""
-        self._complete(self.add((Line(None),)), response)
+        part = self.add((Line(operation=None),))
+        self.respond(part, start=0, count=1, responses=response)
 
     def end_input(self) -> None:
         """Announces that no more parts will be added."""
@@ -132,20 +146,11 @@ class Window:
         while parts and (responses := parts[0].responses) is not None and size < OUTPUT_BYTES:
             part = parts.popleft()
             self._lines -= len(part.lines)
-            self._bytes -= part.size
+            self._bytes -= part.held_bytes
             out.append(responses)
             size += len(responses)
         self._progressed.set()
         return b"".join(out)
-
-    def _complete(self, part: Part, responses: bytes) -> None:
-        part.responses = responses
-        self._bytes += len(responses) - part.size
-        part.size = len(responses)
-        self._account_memory()
-        self._parts_pending -= 1
-        self._output_ready.set()
-        self._progressed.set()
 
     async def _wait_for_progress(self) -> None:
         self._progressed.clear()
