@@ -119,8 +119,8 @@ class Admission:
         the token must be verified first."""
         guard = self._guard
         proof = head if certificate is None else self._proof(head, certificate)
-        # The caller is cached in the head or the certificate, and counts while the guard is in the same
-        # epoch.
+        # The caller is cached in the head or the certificate. The cached one is valid only while the guard is
+        # still in the epoch in which it was identified.
         caller = proof.caller
         if caller is not None and (caller.origin or caller).epoch is guard.current():
             guard.check_time(caller)

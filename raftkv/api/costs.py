@@ -35,7 +35,8 @@ async def check_work(
     """Raises BadRequest if a transaction would visit too many keys. Other commands visit each key only
     once, and a range that could not be deleted would be worse than a slow delete.
 
-    `keys` are its `many_range_keys`. Returns them, or a closer count if they exceed the limit."""
+    `keys` is the estimate of `many_range_keys`, and is returned if it is within the limit. Otherwise the keys
+    are counted more closely, after a read barrier, and that count decides and is returned."""
     limit = int(request.limits.transaction_keys_max * max(1.0, request.timeout_s / KEYS_LIMIT_TIMEOUT_S))
     transaction = command.command if isinstance(command, Fenced) else command
     if keys <= limit or not isinstance(transaction, Transaction):

@@ -24,7 +24,7 @@ PER_STEP: Final = 1_000  # leases or keys that a listing handles before other re
 
 def random_lease_id() -> int:
     """Ids are random, because anyone who guesses the id of an empty lease could revoke it."""
-    return secrets.randbits(63) or 1
+    return secrets.randbits(63) or 1  # positive as etcd's int64, where 0 means no lease
 
 
 async def grant(request: Request, ttl_ms: int, requested_id: int) -> LeaseGranted:
@@ -49,13 +49,15 @@ async def revoke(request: Request, lease: int) -> LeaseEnded:
 
 async def lock_turn(request: Request, prefix: bytes) -> None:
     """Waits for a turn to scan all keys under a lock's prefix, as a fenced write does."""
-    fenced_write = Fenced(prefix, 0, Put(prefix, b""))  # It is only measured, never proposed.
+    fenced_write = Fenced(lock=prefix, token=0, command=Put(prefix, b""))  # only measured, never proposed
     costs.charge(request, keys=await costs.range_turn(request, fenced_write))
 
 
 def lock_client(request: Request) -> Client:
     return Client(
-        request.body.abandoned, partial(request.admission.recheck_token, request.caller), request.waited
+        is_gone=request.body.abandoned,
+        recheck_token=partial(request.admission.recheck_token, request.caller),
+        waited=request.waited,
     )
 
 

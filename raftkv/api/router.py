@@ -58,9 +58,10 @@ class Router:
         self._metrics = metrics
         self._other_routes: dict[bytes, Route] = {}
         self._render = None if other is None else other.render
-        for route, handler in () if other is None else other.handlers:
-            self._other_routes[route.template.encode()] = route
-            self._handlers[route.name] = handler
+        if other is not None:
+            for route, handler in other.handlers:
+                self._other_routes[route.template.encode()] = route
+                self._handlers[route.name] = handler
         self._endpoints: dict[tuple[str, str, str], Endpoint] = {}  # by template, route name and method
         self._unmatched: dict[str, Endpoint] = {}  # by method
         self._queries: dict[tuple[Endpoint, bytes], Query] = {}  # a cache, which is emptied when it is full
@@ -82,7 +83,7 @@ class Router:
         endpoint = self._unmatched.get(name)
         if endpoint is None:
             times = self._metrics.times(UNMATCHED, name)
-            endpoint = self._unmatched[name] = Endpoint(name, UNMATCHED, "write", times)
+            endpoint = self._unmatched[name] = Endpoint(name, label=UNMATCHED, effect="write", times=times)
         return endpoint
 
     def planned(self) -> dict[tuple[bytes, bytes | None], Endpoint]:
@@ -164,8 +165,8 @@ def match(
     ops: bool = False,
     others: Mapping[bytes, Route] = MappingProxyType({}),
 ) -> Match:
-    """Finds the route of a request. `names` are its query parameters. `ops` restricts the search to the ops
-    listener's routes. `others` maps paths to the routes of another API.
+    """Finds the route of a request. `names` are its query parameters. `ops` restricts the search to the
+    routes of the listener for probes and metrics. `others` maps paths to the routes of another API.
 
     Raises NoSuchRoute, MethodNotAllowed, NotImplementedHere or BadRequest."""
     if path.startswith(KEY_PREFIX) and not ops:
@@ -189,10 +190,10 @@ def match(
         route = _choose(method, BY_TEMPLATE[template], template)
         if not ops or route.name in OPS_ROUTES:
             return Match(route, None)
-    for template, pattern in _PATH_PATTERNS.items():
-        named = None if ops else pattern.fullmatch(path)
-        if named is not None:
-            return Match(_choose(method, BY_TEMPLATE[template], template), b"/".join(named.groups()))
+    if not ops:
+        for template, pattern in _PATH_PATTERNS.items():
+            if found := pattern.fullmatch(path):
+                return Match(_choose(method, BY_TEMPLATE[template], template), b"/".join(found.groups()))
     raise NoSuchRoute(
         f"no route matches {quoted(path)}; keys are at /v1/kv/KEY, and /openapi.json and /docs list the "
         "other routes"

@@ -30,9 +30,8 @@ def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:
     if request.admission.guard is None or not request.service.leads:
         return  # the leader checks again, with the newest state
     check = partial(permit, request) if ends else partial(request.admission.operation, request.caller)
-    _check_lease_keys(
-        request.service, request.caller, lease, check, per_key=ends and request.touched is not None
-    )
+    audits_each_key = ends and request.touched is not None  # `permit` notes the keys for the audit log.
+    _check_lease_keys(request.service, request.caller, lease, check, per_key=audits_each_key)
 
 
 def permit_renewal(request: Request, ids: Iterable[int]) -> None:

@@ -57,12 +57,11 @@ async def write(
     if key is None or size_bytes <= HASHED_BYTES_MAX:
         command = prepare(request, command, key, extra=extra, requested=requested)
     else:
-        command = await asyncio.to_thread(
-            _under_key, request, prepare(request, command), key, extra, requested
-        )
+        authorized = prepare(request, command)  # This reads the state, so it must run on the event loop.
+        command = await asyncio.to_thread(_under_key, request, authorized, key, extra, requested)
     if conditions is not None and conditions.revisions:
         command = await choose_revision(request, command, conditions.revisions)
-    keys = await costs.range_turn(request, command)
+    scanned = await costs.range_turn(request, command)
     applied = await request.service.write(
         command,
         deadline=request.deadline,
@@ -71,7 +70,7 @@ async def write(
         forward=request.may_forward,
     )
     deleted = getattr(applied.result, "deleted", 0)  # Only some kinds of results have this count.
-    costs.charge(request, keys=max(keys, deleted), size_bytes=size_bytes)
+    costs.charge(request, keys=max(scanned, deleted), size_bytes=size_bytes)
     return result_of(request, applied, first=not attempt)
 
 
@@ -83,7 +82,7 @@ async def read_only(request: Request, command: Command, freshness: Freshness) ->
     await turns.take(request)
     result = await request.service.read(command, request.deadline)
     request.admission.recheck_token(request.caller)
-    return result_of(request, Applied(0, result))
+    return result_of(request, Applied(index=0, result=result))
 
 
 def prepare(

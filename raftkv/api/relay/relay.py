@@ -77,8 +77,9 @@ class Relay:
             own_response = await _serve_if_leader(request)
             return own_response or await relay_batch(request, self.leader, self._batch_slots)
         body = await request.body.read(*self._body_limit(request))
-        key = self._keys.make() if _takes_key(request) and "Idempotency-Key" not in request.headers else None
-        if key is not None:
+        key: GeneratedKey | None = None
+        if _takes_idempotency_key(request) and "Idempotency-Key" not in request.headers:
+            key = self._keys.make()
             request.head = request.head.under_key(key.text)
         began = monotonic()
         try:
@@ -86,7 +87,7 @@ class Relay:
         finally:
             if key is not None:
                 key.done()
-            if _waits(request) and request.went_to_leader:
+            if _may_wait_for_lock(request) and request.went_to_leader:
                 request.waited(monotonic() - began)
 
     async def call(self, method: str, target: str, headers: Mapping[str, str], body: bytes = b"") -> bool:
@@ -114,7 +115,7 @@ class Relay:
         of a later attempt does not rule that out, so only a response that settles the write ends the retries.
         """
         write = request.route.effect != "read"
-        attempts = Attempts(write=write, keyed=_takes_key(request), random=self._random)
+        attempts = Attempts(write=write, keyed=_takes_idempotency_key(request), random=self._random)
         cause: str | None = None  # why the last attempt without a response had none
         while True:
             attempt = _Attempt(request)
@@ -123,7 +124,7 @@ class Relay:
                 if isinstance(response, Streamed) or response.status < 400:
                     return response
                 problem = problem_of(_received(response), write=write)
-                step = attempts.refused(problem, {})
+                step = attempts.refused(problem, headers={})
                 is_worth_retrying = attempts.in_doubt or problem.code in LEADERSHIP_MOVES
                 if isinstance(step, Fail) or not is_worth_retrying:
                     return response
@@ -131,7 +132,7 @@ class Relay:
                 cause = str(lost)
                 step = attempts.lost(cause) if attempt.is_sent else attempts.not_sent(cause)
             except RaftkvError as error:  # from this node itself
-                step = attempts.refused(_problem(error), {})
+                step = attempts.refused(_problem(error), headers={})
                 if isinstance(step, Fail) or not attempts.in_doubt:
                     raise
             if attempt.is_abandoned:
@@ -139,14 +140,18 @@ class Relay:
                 raise ConnectionResetError("the client is gone")
             if not isinstance(step, Again) or step.delay_s >= seconds_until(request.deadline):
                 if attempts.in_doubt:
-                    raise _unknown(attempts.out_of_time().problem.detail)
+                    raise _outcome_unknown(attempts.out_of_time().problem.detail)
                 raise unreachable(cause)
             await asyncio.sleep(step.delay_s)
 
     async def _send(self, attempt: _Attempt, body: bytes) -> Response:
         """Waits for a slot, and returns the leader's response. Raises NoResponse or NoLeader."""
         request, leader = attempt.request, self.leader
-        slot = Part(self._waiter_slots if _waits(request) else self._slots, request.connection.who, attempt)
+        slot = Part(
+            self._waiter_slots if _may_wait_for_lock(request) else self._slots,
+            request.connection.who,
+            attempt,
+        )
         try:
             if not slot.resize(1):
                 await unless(attempt.reason_to_stop, self._wait_for(slot))
@@ -191,12 +196,12 @@ class _Attempt:
 
     @property
     def repeatable(self) -> bool:
-        return _takes_key(self.request) or self.request.route.effect == "read"
+        return _takes_idempotency_key(self.request) or self.request.route.effect == "read"
 
     @property
     def is_abandoned(self) -> bool:
         """Other requests are completed anyway, but a lock must not go to a client that is gone."""
-        return _waits(self.request) and self.request.body.abandoned()
+        return _may_wait_for_lock(self.request) and self.request.body.abandoned()
 
     def evict(self) -> bool:
         self.is_evicted = self.repeatable
@@ -250,12 +255,11 @@ async def _serve_if_leader(request: Request) -> Response | Streamed | None:
     return None
 
 
-def _waits(request: Request) -> bool:
-    """Whether the request may wait for a lock, which can take long."""
+def _may_wait_for_lock(request: Request) -> bool:
     return request.route.name.rpartition("/")[2].lower() in WAITING_ROUTES
 
 
-def _takes_key(request: Request) -> bool:
+def _takes_idempotency_key(request: Request) -> bool:
     return "Idempotency-Key" in request.route.headers
 
 
@@ -264,10 +268,18 @@ def _received(response: Response) -> Received:
 
 
 def _problem(error: RaftkvError) -> Problem:
-    return Problem(0, error.code, str(error), error.outcome, error.retryable, settled=error.settled)
+    """Describes an error of this node as a client would. Status 0 means that there was no response."""
+    return Problem(
+        status=0,
+        code=error.code,
+        detail=str(error),
+        outcome=error.outcome,
+        retryable=error.retryable,
+        settled=error.settled,
+    )
 
 
-def _unknown(detail: str) -> CommitTimeout:
+def _outcome_unknown(detail: str) -> CommitTimeout:
     return CommitTimeout(
         f"the request was forwarded to the leader, but no response arrived ({detail}). It may have been "
         "applied, or may still be. Retry with your own idempotency key to be sure"

@@ -22,6 +22,8 @@ PIECE_BYTES: Final = 256 << 10
 
 
 class Session:
+    """Sends each exchange on a pooled connection or on a fresh one, as its `way` says."""
+
     def __init__(self, credentials: Credentials | None) -> None:
         self._credentials = credentials
         resolver = cast(AbstractResolver, Resolver())
@@ -79,6 +81,7 @@ def _session(connector: aiohttp.BaseConnector) -> aiohttp.ClientSession:
 
 
 async def _before_sending(session: aiohttp.ClientSession, context: SimpleNamespace, details: object) -> None:
+    """A tracing hook. The request's context is its `Exchange`, which must know if it may have arrived."""
     context.trace_request_ctx.mark_sent()
 
 

@@ -174,12 +174,11 @@ def _security_alarms(security: Security) -> Iterator[Alarm]:
     first = min(ending, key=lambda cert: cert.not_after, default=None)
     if first is not None:
         days = first.seconds_left() / 86_400
-        yield Alarm(
-            "certificate_expiring",
-            f"{first.file} expires in {days:.1f} days"
-            if days > 0
-            else f"{first.file} has expired: replace the file, and don't restart the node before that",
-        )
+        if days > 0:
+            detail = f"{first.file} expires in {days:.1f} days"
+        else:
+            detail = f"{first.file} has expired: replace the file, and don't restart the node before that"
+        yield Alarm("certificate_expiring", detail)
     if security.problems:
         yield Alarm("certificate_reload_failing", "; ".join(security.problems))
     if errors := security.issuer_errors():

@@ -1,4 +1,4 @@
-"""Estimates the load by caller and by the first segment of the key.
+"""Estimates the load by caller and by the first segment of the key. Each such pair is a *cause*.
 
 About one request in `SAMPLED_EVERY` is sampled, and stands for all since the previous sample. The others cost
 one addition. The table keeps the largest causes (space-saving algorithm, Metwally et al., 2005): a new cause
@@ -33,19 +33,20 @@ class Causes:
         self._random = random or Random()
         self._requests: dict[_Cause, int] = {}
         self._inherited: dict[_Cause, int] = {}  # the count that a cause inherited
-        self._since = 0  # requests since the last sample
-        self._due = 1  # sample the first request, so that a quiet node reports something
+        self._unsampled = 0  # requests since the last sample
+        self._interval = 1  # between samples. It begins at 1, so that a quiet node reports something.
 
     def due(self) -> bool:
         """Counts a request. If this returns True, call `note` with it."""
-        self._since += 1
-        return self._since >= self._due
+        self._unsampled += 1
+        return self._unsampled >= self._interval
 
     def note(self, caller: str, key: bytes) -> None:
         """Records a sample. `key` is the request's key or prefix, or empty if it has neither."""
-        cause, count = _Cause(caller, prefix_of(key)), self._since
-        self._since = 0
-        self._due = self._random.randrange(1, 2 * SAMPLED_EVERY)  # a fixed step could always hit one client
+        cause, count = _Cause(caller, prefix_of(key)), self._unsampled
+        self._unsampled = 0
+        # A fixed interval could always hit the same client.
+        self._interval = self._random.randrange(1, 2 * SAMPLED_EVERY)
         if cause not in self._requests and len(self._requests) >= CAUSES_MAX:
             smallest = min(self._requests, key=self._requests.__getitem__)
             self._inherited.pop(smallest, None)

@@ -73,7 +73,7 @@ class RequestLog:
         self._clock = clock
         # The rate limit counts the lines that were due in a window of one second.
         self._window_began = -math.inf
-        self._lines = 0
+        self._lines_in_window = 0
         self._suppressed = 0  # since the last line that was written
 
     def ended(self, request: Ended, span: AnySpan = None) -> None:
@@ -84,15 +84,16 @@ class RequestLog:
         slow = request.seconds >= self._slow_s and not request.streamed
         if slow:
             self.slow += 1
-        if (slow or _failed(request)) and self._may_write():
+        if (slow or _failed(request)) and self._count_line():
             self._write(request)
 
-    def _may_write(self) -> bool:
+    def _count_line(self) -> bool:
+        """Counts a line against the rate limit, and returns whether it may be written."""
         now = self._clock()
         if now - self._window_began >= 1.0:
-            self._window_began, self._lines = now, 0
-        self._lines += 1
-        if self._lines > LINES_PER_SECOND:
+            self._window_began, self._lines_in_window = now, 0
+        self._lines_in_window += 1
+        if self._lines_in_window > LINES_PER_SECOND:
             self._suppressed += 1
             return False
         return True
