@@ -123,11 +123,11 @@ def _plain_line(body: PlainPut, limits: Limits) -> Line:
     """The second half of `parse_line`, for a line that is already decoded."""
     key = check_key(body.key.encode(), "line.key", limits)
     condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
-    value, kind = parse_value(body.value, body.base64, UNSET, body.content_type, "line", limits)
-    operation = Put(key, value, kind, condition, body.prev)
-    if body.lease is not UNSET and body.mod_revision is UNSET:  # as in `parse_line`
+    value, content_type = parse_value(body.value, body.base64, UNSET, body.content_type, "line", limits)
+    operation = Put(key, value, content_type, condition, body.prev)
+    if body.lease is not UNSET and body.mod_revision is UNSET:  # An exported item's lease is ignored.
         lease = lease_of(body.lease, "line.lease")
-        operation = LeasedPut(key, value, kind, condition, body.prev, lease=lease)
+        operation = LeasedPut(key, value, content_type, condition, body.prev, lease=lease)
     return Line(operation, _idempotency_key(body.idempotency_key), body.prev)
 
 
@@ -136,14 +136,15 @@ def parse_line(line: bytes, limits: Limits) -> Line:
     check_utf8(line, "line")
     head = decode_json(_head_decoder, line, "line", {"": "op and key"})
     if head.end:
-        return Line(None)
+        return Line(operation=None)
     if head.op not in LINE_BODIES:
         raise BadRequest(f"line.op: must be one of {', '.join(LINE_BODIES)}, not {quoted(head.op)}")
     allowed = ", ".join(LINE_BODIES[head.op].__struct_fields__)
     body: Any = decode_json(_line_decoders[head.op], line, "line", {"": allowed})
     if not issubclass(ON_KEY[head.op], KeyWrite):
-        return Line(key_operation(head.op, body, None, "line", limits))
-    if getattr(body, "mod_revision", UNSET) is not UNSET:
+        return Line(key_operation(head.op, body, condition=None, at="line", limits=limits))
+    is_exported = getattr(body, "mod_revision", UNSET) is not UNSET
+    if is_exported:
         body.lease = UNSET  # an export names a lease of the cluster that it came from
     condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
     operation = _fenced(key_operation(head.op, body, condition, "line", limits), body, limits)

@@ -84,29 +84,30 @@ def members_of(takes: Iterable[Parameter]) -> dict[str, Member]:
 def parse_arguments(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -> dict[str, Any]:
     """Converts the body's members to the operation's arguments."""
     arguments: dict[str, Any] = {}
-    for param in takes:
-        if param.kind == "value":
+    for parameter in takes:
+        if parameter.kind == "value":
             arguments["value"], arguments["content_type"] = parse_value(
                 body.value, body.base64, body.json, body.content_type, at, limits
             )
             continue
-        argument = getattr(body, param.name)
+        argument = getattr(body, parameter.name)
         if argument is UNSET:
-            if param.limit and not param.unbounded:  # The default is the most that this node allows.
-                argument = getattr(limits, param.limit)
+            if parameter.limit and not parameter.unbounded:  # The default is the most that this node allows.
+                argument = getattr(limits, parameter.limit)
             else:
-                argument = param.missing
-        elif param.kind == "ttl":
-            argument = parse_ttl_ms(argument, f"{at}.{param.name}")
-        elif param.kind == "lease":
-            argument = lease_of(argument, f"{at}.{param.name}")
-        elif param.kind == "integer":
-            maximum = getattr(limits, param.limit) if param.limit else param.maximum
-            if not param.minimum <= argument <= maximum:
+                argument = parameter.missing
+        elif parameter.kind == "ttl":
+            argument = parse_ttl_ms(argument, f"{at}.{parameter.name}")
+        elif parameter.kind == "lease":
+            argument = lease_of(argument, f"{at}.{parameter.name}")
+        elif parameter.kind == "integer":
+            maximum = getattr(limits, parameter.limit) if parameter.limit else parameter.maximum
+            if not parameter.minimum <= argument <= maximum:
                 raise BadRequest(
-                    f"{at}.{param.name}: must be an integer from {param.minimum} to {maximum}, not {argument}"
+                    f"{at}.{parameter.name}: must be an integer from {parameter.minimum} to {maximum}, "
+                    f"not {argument}"
                 )
-        arguments[param.name] = argument
+        arguments[parameter.name] = argument
     return arguments
 
 
@@ -118,7 +119,9 @@ def parse_value(
     at: str,
     limits: Limits,
 ) -> tuple[bytes, str]:
-    """Returns `(value, content type)`. A `json` member is stored verbatim, by default as JSON."""
+    """Returns the bytes and the content type to store. The first three arguments are the members `value`,
+    `base64` and `json`, of which exactly one must be given. The last is stored verbatim, by default as JSON.
+    """
     if document == _NULL and (value is not UNSET or encoded is not UNSET):
         document = UNSET  # Generated clients send null for a member that was not given.
     given = (value is not UNSET) + (encoded is not UNSET) + (document is not UNSET)
@@ -135,13 +138,14 @@ def parse_value(
         assert not isinstance(document, UnsetType)
         location, data = f"{at}.json", bytes(document)
         content_type = content_type or "application/json"
-    kind = DEFAULT_CONTENT_TYPE
+    stored_type = DEFAULT_CONTENT_TYPE
     if content_type is not None:
-        kind = stored_content_type(content_type, f"{at}.content_type", limits)
-    return check_value(data, location, limits), kind
+        stored_type = stored_content_type(content_type, f"{at}.content_type", limits)
+    return check_value(data, location, limits), stored_type
 
 
 def key_operation(name: str, payload: Any, condition: Condition | None, at: str, limits: Limits) -> Any:
+    """Builds the operation `ON_KEY[name]` from its decoded JSON object."""
     kind = ON_KEY[name]
     return kind.of(
         parse_key(payload, at, limits), condition, parse_arguments(payload, kind.takes, at, limits), limits

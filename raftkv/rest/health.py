@@ -68,7 +68,7 @@ async def _check_ready(request: Request) -> None:
 
 
 def _is_in_contact(service: KVService) -> bool:
-    """Returns whether a follower has just heard its leader, or a leader a majority."""
+    """Returns whether this node has recently heard from its leader, or from a majority if it leads."""
     voters = [member for member in service.consensus.status().peers if member.role != "learner"]
     heard = [
         each for each in voters if each.last_contact_ms is not None and each.last_contact_ms < CONTACT_MS

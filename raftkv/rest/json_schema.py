@@ -55,10 +55,11 @@ def _schema(kind: Any) -> Json:
     return schema
 
 
+# The schemas of named types. The statements below fill it at import, and it does not change afterwards.
 COMPONENTS: Final[dict[str, Json]] = {}
 RESPONSE_SCHEMAS: Final = {route: _schema(kind) for route, kind in RESPONSES.items()}
 REQUEST_SCHEMAS: Final = {route: _schema(kind) for route, (kind, _) in REQUESTS.items()}
-_schema(Problem)
+_schema(Problem)  # No route lists this type, but `COMPONENTS` must have it.
 _EXAMPLES: Final = {_REFERENCE + kind.__name__: example for kind, example in EXAMPLES.items()}
 
 

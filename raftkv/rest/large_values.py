@@ -53,8 +53,8 @@ FIRST_RESERVED_BYTES: Final = 4 * PART_BYTES  # For a body of unknown length. It
 async def accepts_uploads(request: Request) -> bool:
     """Whether the cluster keeps values in the store, or is about to. `upload` finds out for certain.
 
-    A member without the flag learns the mode from the log. It catches up before it rejects a value as too
-    large, because clients don't retry after that error."""
+    A member that was started without `--values-in-store` learns the mode from the log. It catches up before
+    it rejects a value as too large, because clients don't retry after that error."""
     service, body, limit = request.service, request.body, request.limits.value_bytes_max
     if service.values is not None and service.machine.objects.mode != "on":
         if service.values.enabled:
@@ -105,7 +105,7 @@ async def _upload(request: Request, put: Put, conditions: WriteConditions) -> tu
             copy = SecondCopy(values, reserved.object, left_s)
             await write_object(values.transfers, reserved.object, parts, copy)
             request.restart_deadline(left_s)
-            reference = Reference(reserved.object, 0, parts.length, parts.digest)
+            reference = Reference(reserved.object, offset=0, length=parts.length, digest=parts.digest)
             command = PutReference.of_put(put, reference)
             earlier.refresh()
             if earlier.has_outcome():  # The earlier attempt was committed during this transfer.
@@ -119,7 +119,7 @@ async def _replay(
 ) -> tuple[Result, Reference]:
     """Responds to a retry without storing anything. Its body must still be read, because only the digest
     tells whether this is the same request."""
-    parts = Parts(_pieces(request, earlier, None))
+    parts = Parts(_pieces(request, earlier, reservation=None))
     async for _ in parts:
         pass
     reference = Reference(object=0, offset=0, length=parts.length, digest=parts.digest)  # in no object
@@ -162,7 +162,7 @@ async def _pieces(
     async for piece in request.body.pieces(stall_s=limits.write_stall_seconds_max):
         size += len(piece)
         if size > limits.large_value_bytes_max:
-            raise _too_large(request, None)
+            raise _too_large(request, size=None)
         earlier.refresh()
         if reservation is not None:
             await reservation.cover(size, deadline_in(request.timeout_s))
@@ -203,8 +203,9 @@ class _EarlierAttempt:
         prepared = writes.prepare(
             request, command, parse_idempotency_key(request.headers), extra=conditions.fingerprint
         )
-        is_same = prepared.idempotency == self._key
-        return writes.result_of(request, self._outcome if is_same else Applied(0, IdempotencyMismatch()))
+        if prepared.idempotency != self._key:
+            return writes.result_of(request, Applied(index=0, result=IdempotencyMismatch()))
+        return writes.result_of(request, self._outcome)
 
 
 async def download(
@@ -254,9 +255,10 @@ def _transferring(request: Request, size: int, *shares: Budget) -> Iterator[None
     transfer = _Transfer(connection)
     began = monotonic()
     budgets = (*shares, share, memory)  # the smallest first
+    charged_bytes = min(size, budgets[0].capacity)  # so that a single transfer always fits
     parts = [Part(budget, connection.who, transfer) for budget in budgets]
     try:
-        if not all(part.resize(min(size, budgets[0].capacity)) for part in parts):
+        if not all(part.resize(charged_bytes) for part in parts):
             raise Overloaded(
                 f"transfers of large values use {share.taken} bytes, and may use half of "
                 f"{request.limits.flag('buffered_body_bytes_max')}, downloads three quarters of that; try "

@@ -29,7 +29,7 @@ class LeaseBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 async def grant_lease(request: Request) -> Response:
-    permit(request, GrantLease(0))  # before the body is read
+    permit(request, GrantLease(ttl_ms=0))  # The permission does not depend on the body, so it comes first.
     body = await read_body(request, LeaseBody, '{"ttl": "30s"}')
     ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
     requested_id = 0 if isinstance(body.id, UnsetType) else lease_of(body.id, "body.id")

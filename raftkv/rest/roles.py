@@ -117,10 +117,10 @@ def described_grants(grants: Iterable[Grant]) -> list[schemas.Grant]:
 def described_ranges(permissions: Iterable[Permission]) -> list[schemas.Grant]:
     """Returns etcd's permissions as grants, each with a key, a prefix, or a start and perhaps an end."""
     return [
-        cast(schemas.Grant, {"role": role, **_key_fields(grant)})
-        for grant in permissions
-        for role, has in (("read", grant.reads), ("write", grant.writes))
-        if has
+        cast(schemas.Grant, {"role": role, **_key_fields(permission)})
+        for permission in permissions
+        for role, is_granted in (("read", permission.reads), ("write", permission.writes))
+        if is_granted
     ]
 
 

@@ -174,8 +174,8 @@ def _chunk_address(request: Request) -> tuple[str, int]:
 
 
 def _format_max(request: Request) -> int:
-    """Returns the newest format that the client reads. Those up to 0.3.0 don't say. It is a header, because
-    older nodes reject unknown query parameters."""
+    """Returns the newest format that the client reads. Clients up to 0.3.0 don't name one. The format
+    comes in a header, because older nodes reject unknown query parameters."""
     oldest = FORMAT_WITH_RENEWALS
     given = request.headers.get("Raftkv-Snapshot-Format", str(oldest))
     if not _NUMBER.fullmatch(given.encode()) or int(given) < oldest:

@@ -68,10 +68,10 @@ async def create_token(request: Request) -> Response:
         )
     body = await read_body(request, CreateBody, _ALLOWED)
     token_id, text = new_token()
-    token = _token(body, token_id, request)
+    token = _requested_token(body, token_id, request)
     request.audit_target = token_id
     if body.identity is not None:
-        return await _create_for(body.identity, token, request)
+        return await _create_identity_token(body.identity, token, request)
     permit(request, CreateToken(token))
     request.service.check_leads()
     _check_token_count(request)
@@ -86,7 +86,7 @@ async def create_token(request: Request) -> Response:
     return json_response(201, schemas.TokenCreated(**described(token), token=text, revision=result.revision))
 
 
-def _token(body: CreateBody, token_id: str, request: Request) -> Token:
+def _requested_token(body: CreateBody, token_id: str, request: Request) -> Token:
     """Returns the requested token, still without its hash."""
     if not NAME.fullmatch(body.name):
         raise BadRequest(
@@ -136,7 +136,7 @@ def _check_token_count(request: Request) -> None:
         )
 
 
-async def _create_for(identity: IdentityBody, token: Token, request: Request) -> Response:
+async def _create_identity_token(identity: IdentityBody, token: Token, request: Request) -> Response:
     """Creates a token without a secret, whose owner signs in at an identity provider."""
     for field, text in (("issuer", identity.issuer), ("subject", identity.subject)):
         if not (0 < len(text) <= IDENTITY_CHARACTERS_MAX and text.isascii() and text.isprintable()):
@@ -146,7 +146,7 @@ async def _create_for(identity: IdentityBody, token: Token, request: Request) ->
             )
     fields = msgspec.structs.asdict(token)
     record = IdentityToken(**fields, issuer=identity.issuer, subject=identity.subject)
-    record = msgspec.structs.replace(record, salt=b"", cost=(0, 0, 0))
+    record = msgspec.structs.replace(record, salt=b"", cost=(0, 0, 0))  # There is no secret to hash.
     permit(request, CreateIdentityToken(record))
     request.service.check_leads()
     await check_roles(request, record.grants)
@@ -172,10 +172,10 @@ async def get_own_token(request: Request) -> Response:
 
 
 async def revoke_token(request: Request) -> Response:
-    name = path_parameter(request, "id")
+    token_id = path_parameter(request, "id")
     await no_body(request)
     tokens = (await leader_read(request)).tokens
-    token = tokens.get(name)
+    token = tokens.get(token_id)
     if token is not None:
         request.audit_target = token.id
         if request.admission.guard is not None:
@@ -185,17 +185,17 @@ async def revoke_token(request: Request) -> Response:
             assert refused is not None
             raise refused
     elif "Idempotency-Key" not in request.headers:  # with a key, this may be a retry
-        raise NoSuchToken(f"there is no token with the id {quoted(name)}")
-    result = await write(request, RevokeToken(name))
+        raise NoSuchToken(f"there is no token with the id {quoted(token_id)}")
+    result = await write(request, RevokeToken(token_id))
     assert isinstance(result, TokenRevoked)
     # The tokens that end with this one are unusable already, so a failure to remove them does no harm. The
     # caller's own token may be among them, so they are revoked last.
-    derived = request.service.machine.tokens.made_from(name)
+    derived = request.service.machine.tokens.made_from(token_id)
     await asyncio.gather(
         *(request.service.write(RevokeToken(other.id), deadline=request.deadline) for other in derived),
         return_exceptions=True,
     )
-    return json_response(200, schemas.TokenRevoked(revision=result.revision, revoked=name))
+    return json_response(200, schemas.TokenRevoked(revision=result.revision, revoked=token_id))
 
 
 def described(token: Token) -> schemas.Token:
@@ -205,9 +205,9 @@ def described(token: Token) -> schemas.Token:
         "name": token.name,
         "grants": described_grants(token.grants),
         "rate": token.rate,
-        "created": _time(token.created_ms),
+        "created": _time_text(token.created_ms),
         "created_by": token.maker or None,
-        "expires": _time(token.expires_ms) if token.expires_ms else None,
+        "expires": _time_text(token.expires_ms) if token.expires_ms else None,
         "identity": None,
         "expired": bool(token.expires_ms) and time.time() * 1000 >= token.expires_ms,
     }
@@ -218,5 +218,5 @@ def described(token: Token) -> schemas.Token:
     return body
 
 
-def _time(ms: int) -> str:
+def _time_text(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="seconds").replace("+00:00", "Z")

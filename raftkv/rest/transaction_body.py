@@ -68,11 +68,11 @@ class CompareBody(_RangeBody, kw_only=True):
 
 def _operation_body(name: str) -> type[msgspec.Struct]:
     """Returns the type of the operation's member in the body."""
-    key = ON_KEY[name]
+    kind = ON_KEY[name]
     if name not in ON_RANGE:
-        return defstruct(f"{key.__name__}Body", members_of(key.takes).values(), bases=(KeyBody,))
-    members = members_of(ON_RANGE[name].takes) | members_of(key.takes)
-    return defstruct(f"{key.__name__}Body", members.values(), bases=(_RangeBody,))
+        return defstruct(f"{kind.__name__}Body", members_of(kind.takes).values(), bases=(KeyBody,))
+    members = members_of(ON_RANGE[name].takes) | members_of(kind.takes)
+    return defstruct(f"{kind.__name__}Body", members.values(), bases=(_RangeBody,))
 
 
 _OPERATION_BODIES = {name: _operation_body(name) for name in ON_KEY}
@@ -118,13 +118,13 @@ def parse_transaction(body: bytes, limits: Limits) -> Transaction:
     """Raises BadRequest, KeyTooLarge, ValueTooLarge, BodyTooLarge."""
     check_utf8(body, "body")
     parsed = decode_json(_transaction_decoder, body, "body", _ALLOWED)
-    count = _count(parsed, 1)
+    count = _count(parsed, depth=1)
     if count > limits.transaction_operations_max:
         what, name = "body: the transaction has", "transaction_operations_max"
         raise over_limit(BodyTooLarge, what, count, limits, name, "compares and operations")
     if not count:
         raise BadRequest("body: the transaction is empty; expected the lists compare, success and failure")
-    return _transaction(parsed, "", limits)
+    return _transaction(parsed, at="", limits=limits)
 
 
 def _count(body: TransactionBody, depth: int) -> int:
@@ -146,8 +146,8 @@ def _transaction(body: TransactionBody, at: str, limits: Limits, *, nested: bool
     failure = _branch(body.failure, at + "failure", limits) if body.failure else ()
     plain: list[Compare] = []
     ranges: list[RangeCompare] = []
-    for number, operation in enumerate(body.compare):
-        compare = _compare(operation, f"{at}compare[{number}]", limits)
+    for number, compare_body in enumerate(body.compare):
+        compare = _compare(compare_body, f"{at}compare[{number}]", limits)
         if isinstance(compare, Compare):
             plain.append(compare)
         else:
@@ -165,6 +165,7 @@ def _branch(operations: list[OperationBody], at: str, limits: Limits) -> tuple[S
 
 
 def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
+    """Builds one step of a branch. An operation of `ON_RANGE` applies to a range unless it names a key."""
     payloads = astuple(body)
     if body.put is not UNSET and payloads.count(UNSET) == len(payloads) - 1:  # the most common operation
         return key_operation("put", body.put, None, at + ".put", limits)

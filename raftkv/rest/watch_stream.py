@@ -110,9 +110,9 @@ class WatchStream(asyncio.Protocol):
         "_memory",
         "_paused",
         "_server",
+        "_share_bytes",
         "_slot",
         "_transport",
-        "_written_bytes",
         "form",
         "position",
         "ranges",
@@ -135,10 +135,10 @@ class WatchStream(asyncio.Protocol):
         self._check = check
         self._slot = Part(server.slots, who, self)
         self._memory = Part(server.memory, who, self)  # charged while the client is not reading
-        self._written_bytes = 0  # this watch's share of the last message, which others may share
+        self._share_bytes = 0  # the size of the last message, divided among the watchers of the feed
         self._paused = False  # The transport's buffer is full. This may still change after the end.
         self._ended = False  # Set once, when the watch leaves its feed and releases its slot.
-        self._transport: asyncio.Transport
+        self._transport: asyncio.Transport  # `connection_made` sets this and `_feed`, the source of changes.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -163,7 +163,7 @@ class WatchStream(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._paused = True
         # One large message must get through, even when the memory limit is low.
-        size = min(self._written_bytes, self._server.memory.capacity // 2)
+        size = min(self._share_bytes, self._server.memory.capacity // 2)
         if not self._ended and not self._memory.resize(size):
             asyncio.get_running_loop().call_soon(self.abort)
 
@@ -194,7 +194,7 @@ class WatchStream(asyncio.Protocol):
             return Taken.NOT_READING  # type: ignore[unreachable]  # writing may have paused it
         caught_up = self._feed.is_caught_up(batch.position)
         if last and caught_up:
-            self._finish(b"")
+            self._finish()
             return Taken.NOT_READING
         return Taken.CAUGHT_UP if caught_up else Taken.MORE
 
@@ -234,11 +234,12 @@ class WatchStream(asyncio.Protocol):
 
     def _write(self, data: bytes) -> None:
         self._server.bytes_sent += len(data)
-        self._written_bytes = len(data) // max(1, len(self._feed.watchers))
+        self._share_bytes = len(data) // max(1, len(self._feed.watchers))
         self._transport.write(data)
 
-    def _finish(self, last: bytes) -> None:
-        self._write(last + (_LAST_CHUNK if self.form.chunked else b""))
+    def _finish(self, last_message: bytes = b"") -> None:
+        """Ends the response and closes the connection, after what has been written is delivered."""
+        self._write(last_message + (_LAST_CHUNK if self.form.chunked else b""))
         self._transport.close()
         self._end()
 
