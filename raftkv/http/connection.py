@@ -80,7 +80,8 @@ class Stall:
     __slots__ = ("_mark", "_since")
 
     def __init__(self, mark: object = None) -> None:
-        """`mark` is the transport's `unsent_mark`. Without it, the timeout begins at the first check."""
+        """`mark` is the transport's `unsent_mark`, which changes as the client reads. Without a mark, the
+        timeout begins at the first check."""
         self._since = monotonic()
         self._mark = mark
 
@@ -129,7 +130,9 @@ def certificate_of(transport: asyncio.BaseTransport) -> Certificate | None:
 def address_of(transport: asyncio.BaseTransport) -> str:
     """Returns the client's address. For IPv6 that is the /64, since a client can use all addresses in it."""
     peer = transport.get_extra_info("peername")
-    host = peer[0].partition("%")[0] if isinstance(peer, tuple) else ""
+    if not isinstance(peer, tuple):
+        return ""
+    host: str = peer[0].partition("%")[0]  # without the zone of a link-local address
     if ":" not in host:
         return host
     address = IPv6Address(host)

@@ -39,7 +39,7 @@ class Chunks:
     def __init__(self) -> None:
         self._state = _SIZE
         self._remaining = 0  # the bytes left in this chunk; positive exactly in DATA
-        self._kept = b""  # an incomplete line
+        self._partial_line = b""  # waits for its CRLF
 
     @property
     def ended(self) -> bool:
@@ -47,7 +47,7 @@ class Chunks:
 
     def take(self, data: bytes) -> tuple[list[bytes], bytes]:
         """Returns the decoded pieces, and the bytes after the body's end. Raises BadRequest."""
-        data, self._kept = self._kept + data, b""
+        data, self._partial_line = self._partial_line + data, b""
         pieces: list[bytes] = []
         at = 0
         while at < len(data) and self._state is not _ENDED:
@@ -60,7 +60,9 @@ class Chunks:
                     self._state = _DATA_END
                 continue
             end = data.find(b"\r\n", at)
-            if end < 0 or (self._state is _DATA_END and end > at):
+            if self._state is _DATA_END and end > at:  # The chunk is longer than its size says.
+                raise _broken(data[at:])
+            if end < 0:
                 self._keep(data[at:])
                 return pieces, b""
             self._take_line(data[at:end])
@@ -71,7 +73,7 @@ class Chunks:
         """Raises BadRequest unless these bytes can still become the expected line."""
         if len(line) > LINE_BYTES_MAX or (self._state is _DATA_END and not b"\r\n".startswith(line)):
             raise _broken(line)
-        self._kept = line
+        self._partial_line = line
 
     def _take_line(self, line: bytes) -> None:
         if self._state is _DATA_END:

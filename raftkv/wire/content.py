@@ -39,9 +39,9 @@ class BodyClaims:
 
     def __init__(self, method: str, headers: Mapping[str, str], length: int | None) -> None:
         self._range = headers.get("Content-Range") if method == "PUT" else None
-        self._claims = list(_claims(headers))
+        self._digests = list(_claimed_digests(headers))
         self._hashes = {
-            claim.algorithm: hashlib.new(claim.algorithm, usedforsecurity=False) for claim in self._claims
+            claim.algorithm: hashlib.new(claim.algorithm, usedforsecurity=False) for claim in self._digests
         }
         self._received_bytes = 0
         _refuse_partial(self._range, length)
@@ -54,7 +54,7 @@ class BodyClaims:
     def check(self) -> None:
         """Call this at the end of the body. Raises BadRequest."""
         _refuse_partial(self._range, self._received_bytes)
-        for header, name, expected in self._claims:
+        for header, name, expected in self._digests:
             actual = self._hashes[name].digest()
             if actual != expected:
                 raise BadRequest(
@@ -68,7 +68,8 @@ def _refuse_partial(content_range: str | None, length: int | None) -> None:
     if content_range is None:
         return
     if found := _FROM_START.fullmatch(content_range):
-        size = int(found["last"]) + 1 if found["size"] == "*" else int(found["size"])
+        is_size_unknown = found["size"] == "*"  # Then the range's last byte is taken for the value's.
+        size = int(found["last"]) + 1 if is_size_unknown else int(found["size"])
         if length in (None, size):
             return
     raise BadRequest(
@@ -77,23 +78,25 @@ def _refuse_partial(content_range: str | None, length: int | None) -> None:
     )
 
 
-def _claims(headers: Mapping[str, str]) -> Iterator[_Digest]:
+def _claimed_digests(headers: Mapping[str, str]) -> Iterator[_Digest]:
     if "Content-MD5" in headers:
-        yield _Digest("Content-MD5", "md5", _decoded("Content-MD5", "md5", headers["Content-MD5"]))
+        yield _Digest("Content-MD5", "md5", _decode_digest("Content-MD5", "md5", headers["Content-MD5"]))
     for header in DIGEST_HEADERS:
         for member in filter(str.strip, headers.get(header, "").split(",")):
             algorithm, _, text = member.partition(";")[0].strip().partition("=")
             if (name := _ALGORITHMS.get(algorithm.lower())) is not None:
-                yield _Digest(header, name, _decoded(header, name, text.strip(':"')))
+                yield _Digest(header, name, _decode_digest(header, name, text.strip(':"')))
 
 
-def _decoded(header: str, name: str, text: str) -> bytes:
+def _decode_digest(header: str, name: str, text: str) -> bytes:
     """Accepts base64 in either alphabet, and the hexadecimal that `md5sum` prints, also within base64."""
     size = hashlib.new(name, usedforsecurity=False).digest_size
+    hex_length = 2 * size
     try:
-        digest = text.encode() if len(text) == 2 * size else base64.urlsafe_b64decode(text + "==")
-        if len(digest) >= 2 * size:
-            digest = bytes.fromhex(digest[: 2 * size].decode())
+        # The decoder requires padding, which clients may omit, and ignores any excess.
+        digest = text.encode() if len(text) == hex_length else base64.urlsafe_b64decode(text + "==")
+        if len(digest) >= hex_length:  # `md5sum` prints a file name after the digits.
+            digest = bytes.fromhex(digest[:hex_length].decode())
     except ValueError:
         digest = b""
     if len(digest) != size:

@@ -20,7 +20,8 @@ PREFIX: Final = struct.Struct(">BI")
 PREFIX_BYTES: Final = PREFIX.size
 ENCODINGS: Final = "identity,gzip"
 
-_GZIP: Final = 16 + zlib.MAX_WBITS
+_GZIP: Final = 16 + zlib.MAX_WBITS  # Adding 16 makes zlib expect gzip's header and trailer.
+_TIMEOUT_DIGITS_MAX: Final = 8  # followed by one of these units
 _UNIT_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 
 
@@ -71,8 +72,8 @@ def decompress(message: bytes, encoding: str, bytes_max: int, too_large: Callabl
 
 
 def timeout_s(header: str) -> float:
-    """Returns the value of grpc-timeout in seconds, or 0 if it is malformed."""
+    """Returns the value of grpc-timeout, such as `500m`, in seconds, or 0 if it is malformed."""
     digits = header[:-1]
-    if not (digits.isascii() and digits.isdigit() and len(digits) <= 8):
+    if not (digits.isascii() and digits.isdigit() and len(digits) <= _TIMEOUT_DIGITS_MAX):
         return 0.0
     return int(digits) * _UNIT_S.get(header[-1], 0.0)

@@ -74,7 +74,8 @@ def waited_s(transport: asyncio.BaseTransport) -> float:
     try:
         # Nothing was sent on it yet, so Linux counts from the moment when it was established.
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_LAST_DATA_SENT.size)
-        return float(_TCP_LAST_DATA_SENT.unpack(info)[0]) / 1000
+        (waited_ms,) = _TCP_LAST_DATA_SENT.unpack(info)
+        return float(waited_ms) / 1000
     except (AttributeError, OSError, struct.error):
         return 0.0
 

@@ -70,12 +70,12 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
         return parse_ttl_ms(text, what)
     if parameter.kind == "lease":
         return lease_of(text, what)
-    parsed: Any = None
+    parsed: Any = None  # It stays None if the text is invalid.
     match parameter.kind:
         case "integer":
-            parsed = int(text) if _INTEGER.fullmatch(text) else None
-            if parsed is not None and not parameter.minimum <= parsed <= _maximum(parameter, limits):
-                parsed = None
+            if _INTEGER.fullmatch(text):
+                number = int(text)
+                parsed = number if parameter.minimum <= number <= _maximum(parameter, limits) else None
         case "boolean":
             parsed = _BOOLEANS.get(text)
         case "choice":

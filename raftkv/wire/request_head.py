@@ -43,7 +43,7 @@ from raftkv.wire.problems import (
 
 T = TypeVar("T")
 
-# It also finds the key of a single-key request, which saves those the router.
+# This also captures the key of a single-key request, so that such a request can skip the router.
 REQUEST_LINE = re.compile(
     rb"([A-Z]+) "  # group 1: the method
     rb"("  # group 2: the target, in printable ASCII without "#"
@@ -217,6 +217,7 @@ def read_headers(lines: bytes, limits: Limits, *, is_http_1_0: bool) -> Head:
         headers = collect_headers(pairs)
         if is_http_1_0:
             headers.pop("Expect", None)  # HTTP/1.0 has no 100 Continue (RFC 9110 §10.1.1)
+        # These only validate. `Head` reads the values that it needs.
         parse_request_id(headers)
         check_expect(headers)
         route_of(headers)
@@ -265,7 +266,7 @@ def _ending(options: list[bytes], *, is_http_1_0: bool) -> str:
 
 # Placeholders for requests that could not be parsed.
 NO_LINE = cast(re.Match[bytes], REQUEST_LINE.match(b"NONE  HTTP/1.1\r\n"))
-NO_HEAD = Head({}, 0, CLOSES, None, Limits())
+NO_HEAD = Head(headers={}, length=0, ending=CLOSES, refusal=None, limits=Limits())
 
 
 def check_unfinished(data: bytes, limits: Limits) -> None:

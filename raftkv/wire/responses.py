@@ -62,8 +62,8 @@ def item_response(item: Item) -> Response:
         ("X-Content-Type-Options", "nosniff"),
         ("Content-Security-Policy", "default-src 'none'; sandbox"),
     )
-    fits = kind.isascii() and kind.isprintable()
-    return Response(200, item.value, kind if fits else DEFAULT_CONTENT_TYPE, headers)
+    is_valid_header = kind.isascii() and kind.isprintable()
+    return Response(200, item.value, kind if is_valid_header else DEFAULT_CONTENT_TYPE, headers)
 
 
 def value_response(revision: int, value: bytes) -> Response:
