@@ -42,7 +42,8 @@ class Agreement:
         self._clock = clock
         self._next_send_at = float("-inf")
         self._sent_index = 0  # at which this node, as the leader, last took its hash
-        # The pending comparison, if any. The engine checks `expected_index` after each entry.
+        # The pending comparison, if any. `expected_index` repeats its index as a plain attribute, because the
+        # engine checks that after each entry.
         self._expected: _Expected | None = None
         self.expected_index: int | None = None
         self.checked_index = 0  # of the latest comparison
@@ -79,7 +80,7 @@ class Agreement:
         peer, message = self._expected
         self._expected, self.expected_index = None, None
         own = self._machine().state_hash
-        if not own:
+        if not own:  # The hash is unknown, so there is nothing to compare.
             return
         self.checks += 1
         self.checked_index = message.index

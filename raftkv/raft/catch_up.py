@@ -91,7 +91,7 @@ class CatchUp:
         self._clock = core.clock
         self._fetch: Fetch | None = None  # the transfer to this node; there is at most one
         self._failure: _Failure | None = None  # the last snapshot that could not be fetched
-        self._acknowledgement = _Acknowledgement(0, -math.inf)  # the latest
+        self._acknowledgement = _Acknowledgement(position=0, held_at=-math.inf)  # the latest
         self.installed = 0  # snapshots received from a leader since startup
 
     @property
@@ -181,6 +181,7 @@ class CatchUp:
         fetch.abandon()
 
     def _ended(self, fetch: Fetch) -> None:
+        """Allows the next transfer. A late job of an earlier one must not end the current one."""
         if self._fetch is fetch:
             self._fetch = None
 
@@ -217,6 +218,7 @@ class CatchUp:
             self.run_job(fetch, receiver.commit, discard_when_idle)
 
     def _discard_and_load(self, fetch: Fetch) -> None:
+        """Frees a large state, and then loads the durable snapshot. Compaction must be suspended."""
         if fetch.manifest.index <= self._core.last_applied:  # A leader has sent the entries meanwhile.
             self._ended(fetch)
             self._compaction.adopt_foreign(fetch.manifest)

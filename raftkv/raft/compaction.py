@@ -89,7 +89,7 @@ class Compaction:
         self._schedule = SnapshotSchedule(core, machine, limits)
         self._next_requesters: list[Done] = []
         self._suspended = False  # from `suspend` until `resume`
-        self._not_before = float("-inf")  # After a failure, only a request starts one before this time.
+        self._retry_at = float("-inf")  # After a failure, only a request starts one before this time.
         self._failed_index: int | None = None  # of the last snapshot that failed
         self._forced_layout: Layout | None = None  # see `HistoryDisagrees`; it lasts until a restart
         self._room_bytes: int | None = None  # what a nearly full disk has left; None if it has enough
@@ -103,7 +103,7 @@ class Compaction:
 
         # The log.
         self._trimmer = LogTrimmer(core, wal)
-        self._attempt_end = LogPoint(0, 0)  # where the latest attempt ends
+        self._attempt_end = LogPoint(index=0, offset=0)  # where the latest attempt ends
         self._cached_snapshot_end: LogPoint | None = None  # None until `_snapshot_end` looks it up
         self._eviction_index = 0  # the applied index at the last eviction
         self._next_drop_at = float("-inf")
@@ -117,7 +117,7 @@ class Compaction:
         # The snapshots on this disk.
         self.manifest: Manifest | None = None
         self.manifest_bytes: bytes | None = None  # the same, encoded for offers
-        self._has_listed = False  # until then, `kept` may lack an older snapshot
+        self._kept_is_complete = False  # Until the store is first listed, `kept` may lack older snapshots.
         self.kept: tuple[Manifest, ...] = () if snapshot is None else (snapshot,)  # oldest first
         if snapshot is not None:
             self._adopt(snapshot)
@@ -154,7 +154,7 @@ class Compaction:
 
     def keep_one_snapshot(self) -> None:
         """Deletes the older snapshots, to save space."""
-        if len(self.kept) > 1 or not self._has_listed:
+        if len(self.kept) > 1 or not self._kept_is_complete:
             self._retain(1)
 
     def save_space(self, room_bytes: int | None, *, gain_bytes_min: int = 0) -> None:
@@ -208,9 +208,9 @@ class Compaction:
     def _snapshot_end(self) -> LogPoint:
         """Where the latest snapshot ends in the log. It is remembered, because that entry may be evicted."""
         if self._cached_snapshot_end is None:
-            self._cached_snapshot_end = self._trimmer.point_at(
-                1 if self.manifest is None else self.manifest.index
-            )
+            # Without a snapshot, the log is measured from entry 1, the founding membership.
+            index = 1 if self.manifest is None else self.manifest.index
+            self._cached_snapshot_end = self._trimmer.point_at(index)
         return self._cached_snapshot_end
 
     def start_if_idle(self) -> None:
@@ -219,7 +219,7 @@ class Compaction:
 
     def _is_idle(self) -> bool:
         """Whether no snapshot is being written, and none has failed recently."""
-        return not self.running and self._clock() >= self._not_before
+        return not self.running and self._clock() >= self._retry_at
 
     def _may_start(self) -> bool:
         """Whether an unrequested snapshot may start, and would cover any new entries."""
@@ -325,7 +325,7 @@ class Compaction:
         self._failed_index = self._attempt_end.index
         self.failures_in_row += 1
         log.error("snapshot_failed node=%s error=%s", self._core.name, error)
-        self._not_before = self._clock() + RETRY_S
+        self._retry_at = self._clock() + RETRY_S
         if isinstance(error, HistoryDisagrees):
             self._forced_layout = Layout.REPEATED
         if isinstance(error, Fatal):
@@ -364,7 +364,7 @@ class Compaction:
         if isinstance(result, BaseException):
             log.warning("snapshot_retention_failed node=%s error=%s", self._core.name, result)
         else:
-            self.kept, self._has_listed = tuple(result), True
+            self.kept, self._kept_is_complete = tuple(result), True
 
     def _adopt(self, manifest: Manifest) -> None:
         self.manifest = manifest
@@ -380,7 +380,7 @@ class Compaction:
         fetched = [manifest.index for manifest in self.kept if manifest.id in self.served()]
         needed_index = min(self.archived(), self._core.replication.matched_by_all, *fetched)
         backlog_bytes = self._limits.backlog_bytes_max
-        if self._room_bytes is not None:
+        if self._room_bytes is not None:  # Entries kept for others may take only half of the room left.
             backlog_bytes = min(backlog_bytes, max(0, self._room_bytes) // 2)
         self._trimmer.evict(needed_index, backlog_bytes)
         if self.manifest is not None:

@@ -189,8 +189,8 @@ def cut_delay_s(
     `stage` and `disk` are the worst that the leader depends on. `low_rooms` are those of all other members
     that are short, and `spaces` the sizes of the snapshots that those with a full disk could still receive.
     """
-    if not holds(disk.room.bytes, 0):
-        return 0.0
+    if not holds(disk.room.bytes, value_bytes=0):
+        return 0.0  # Even the room for deletes is running out.
     if stage is Stage.RECLAIMING and not _recovers(disk, cut_bytes=0):
         return 0.0  # Only the cut ends this shortage, so any other leader would make it too.
     if stage >= Stage.RECLAIMING:

@@ -28,6 +28,11 @@ class _Candidacy:
 
 
 class Election:
+    """One member's part in elections, as a candidate and as a voter.
+
+    A timeout leads to a pre-vote, a majority of pre-votes to `campaign`, and a majority of votes to office.
+    """
+
     def __init__(
         self,
         raft: PySyncObjAdapter,
@@ -59,6 +64,7 @@ class Election:
         self._pre_votes = self._candidacy = None
 
     def peer_connected(self, peer: str) -> None:
+        """Repeats the open requests, which the peer may have missed without a connection."""
         if self._candidacy is not None and peer in self._members.voters:
             self._request_vote(peer, self._candidacy)
         if self._pre_votes is not None:
@@ -82,6 +88,7 @@ class Election:
         self.tick(now)
 
     def _on_timeout(self) -> None:
+        """A voter begins a pre-vote. A learner can't campaign, so it only forgets its leader."""
         self._timer.ran_out(self._clock(), len(self._members.voters))
         if self._members.is_voter:
             self._start_pre_vote()
@@ -147,6 +154,7 @@ class Election:
         self._send(peer, candidacy.request, guards.after_sync(self._raft))
 
     def on_request_vote(self, peer: str, message: RequestVote) -> None:
+        """A granted vote waits for the disk, or a restart could grant a second one in the same term."""
         raft = self._raft
         now = self._clock()
         if self._timer.is_promised(now) and not message.handed_over:

@@ -51,6 +51,8 @@ class Timing:
 
 
 class State(Enum):
+    """The event that last set the timer; see the module's table."""
+
     FOLLOWING = auto()
     VOTED = auto()
     LEADER_GONE = auto()
@@ -65,7 +67,7 @@ class ElectionTimer:
         self._timing = timing
         self._rng = rng
         self._since = now  # When the state was last entered, plus the time spent in syncs since.
-        self._deadline = now
+        self._deadline = now  # When the timer runs out, unless the member `goes_last`.
         self._ticked_at = now
         self._leader_heard_at = -math.inf
         self._votes = 0  # How often the member has voted since there last was a leader.
@@ -94,6 +96,7 @@ class ElectionTimer:
             self._enter(State.SEARCHING, now)
 
     def ran_out(self, now: float, voters: int) -> None:
+        """Sets the timer for the next attempt. Taking turns ends after one election timeout."""
         if self.state is State.LEADER_GONE and now < self._since + self._timing.election_timeout_s_max:
             self._deadline = now + self._turns_s(voters)  # The others may not have noticed yet.
         else:

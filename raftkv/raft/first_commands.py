@@ -41,6 +41,7 @@ class FirstCommands:
         # The term in which they were last appended. A leader of any other term must call `append`.
         self.term: int | None = None
         self._level = 0  # The cluster's level at that time.
+        # The state still belongs to the cluster that it was restored from. Once false, this stays false.
         self.awaits_adoption = self._is_restored()
         # These are found now, because reading every leased key would cost a new leader its first heartbeats.
         self._locked_leases = machine().leases.with_locks() if self.awaits_adoption else []
@@ -51,6 +52,7 @@ class FirstCommands:
             self._locked_leases = []
 
     def append(self) -> None:
+        """Appends the commands to the leader's log, unless the cluster's level is too low for any."""
         core = self._core
         level = core.committed_membership.level
         if level < WITH_HISTORY:
@@ -76,7 +78,7 @@ class FirstCommands:
         else:
             yield [KeepHistory(*self._window, time_ms)]
         if machine.history.cluster == self._cluster:
-            return
+            return  # The state is adopted already.
         adopt = Adopt(self._cluster, machine.history.adoption_point(machine.revision, time_ms))
         leases = filter(None, map(machine.leases.get, self._locked_leases))
         commands: list[Command] = [adopt, *(EndLease(lease.id, granted=lease.granted) for lease in leases)]

@@ -77,6 +77,7 @@ class FitnessMonitor:
         self._assess_at = self._report_at = _OVERDUE
 
     def tick(self) -> None:
+        """Assesses this node, reports the result if that is due, and compares it with the other voters."""
         now = self._clock()
         if now < self._assess_at:
             return
@@ -84,6 +85,10 @@ class FitnessMonitor:
         self._assess()
         if now >= self._report_at:
             self._report()
+        self._compare_with_voters(now)
+
+    def _compare_with_voters(self, now: float) -> None:
+        """A follower lets fitter voters campaign first. A leader notes since when each has been fitter."""
         core = self._core
         fitter = [peer for peer in core.members.peers if peer != core.leader and self._is_fitter(peer)]
         core.timer.goes_last = bool(fitter)

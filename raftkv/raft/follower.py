@@ -85,9 +85,11 @@ class Follower:
         elif message.acknowledged:  # We have acknowledged the very entry that we now lack.
             raise older_copy(raft.name, raft.last_index, prev_index)
         else:
-            self._send(peer, AppendReply(term, sequence, False, self._skip_term(index, prev_index)), AT_ONCE)
+            probe_index = self._skip_term(index, prev_index)
+            self._send(peer, AppendReply(term, sequence, success=False, match_index=probe_index), AT_ONCE)
 
     def part_received(self, peer: str, now: float) -> None:
+        """Treats a part of the leader's long message as a heartbeat, at most once per heartbeat interval."""
         if peer == self._raft.leader and now >= self._partial_message_at + self._timing.heartbeat_s:
             self._partial_message_at = now
             self._timer.leader_heard(now)
@@ -101,7 +103,8 @@ class Follower:
         """Returns whether PySyncObj followed `peer`. It ignores a stale leader, which is told our term."""
         raft = self._raft
         if term != raft.term:
-            self._send(peer, AppendReply(raft.term, sequence, False, raft.last_index), AT_ONCE)
+            reply = AppendReply(raft.term, sequence, success=False, match_index=raft.last_index)
+            self._send(peer, reply, AT_ONCE)
             return False
         self._liveness.last_leader_contact = now = self._clock()
         self._timer.leader_heard(now)

@@ -67,6 +67,7 @@ class Receiver:
         self._sessions: dict[str, _Incoming] = {}  # the latest one of each peer
 
     def on_forward(self, peer: str, message: Forward) -> None:
+        """Skips the writes that were sent before, and admits the rest in runs that belong to one token."""
         if not self._core.is_leader or message.term != self._core.term:
             return  # A rejection could be false: this may repeat a message that was accepted in that term.
         incoming = self._sessions.get(peer)

@@ -107,11 +107,11 @@ class Forwarder:
         # The link also carries this node's reads and acknowledgements, which must not queue behind many large
         # values. A write is in flight until it is applied, so the window allows for the syncs too.
         self._window = LinkWindow(WINDOW_BYTES_MIN, core.timing.lag_s_max, self._round_trip_s)
-        self._sample: _Sample | None = None
+        self._sample: _Sample | None = None  # At most one write is timed at once.
         self._session: _Session | None = None  # It is replaced only while nothing is in flight.
         self._retry_at = -math.inf  # A closed session gets no successor in its term before then.
-        self._expire_at = -math.inf
-        self.writes = 0  # accepted since the start
+        self._expire_at = -math.inf  # when `tick` next checks the deadlines
+        self.writes = 0  # accepted since the start, and so the number of the latest one
 
     def holds_writes(self) -> bool:
         """Whether a write that is proposed directly could overtake one that was forwarded before it."""
@@ -215,6 +215,7 @@ class Forwarder:
             at += marker.count
 
     def on_rejected(self, message: ForwardRejected) -> None:
+        """Queues the writes for the next session if leadership is moving, and otherwise fails them."""
         session = self._session
         if session is None or session.id != message.session:
             return

@@ -58,6 +58,8 @@ class JournalSyncs:
         self._write(batch)
 
     def _write(self, batch: Batch) -> None:
+        """Lets the kernel sync the batch in the background if it can, and otherwise the journal's thread."""
+
         def synced(result: Any) -> None:
             if isinstance(result, BaseException) and self._wal.may_retry(result):
                 self._full_journal.wait(lambda: self._write(self._wal.for_retry(batch)))

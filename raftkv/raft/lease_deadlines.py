@@ -35,9 +35,9 @@ from raftkv.kv.operations import EndLease, RenewLeases
 from raftkv.levels import WITH_LOGGED_LEASES
 
 STEP_S_MAX = 0.25  # ticks come every 20 ms
-READS_PER_TICK = 5_000
+READS_PER_TICK = 5_000  # leases whose timers are set in one tick after a `restart`
 EXPIRIES_PER_TICK_MAX = 200  # each may delete thousands of keys
-RETRY_S = 0.1
+RETRY_S = 0.1  # before an expiry that could not be proposed is tried again
 GRACE_S = 2.0
 # The time since the last entry is lost when the leader changes. Within these bounds, checkpoints keep that
 # loss below a tenth of the next lease to end, and below a quarter of the leader's time in office.
@@ -144,6 +144,7 @@ class Deadlines:
                 self._set(lease, end)
             self._ending.discard(lease)
         updates.clear()
+        # An ended lease stays in the heap until it comes up, which on a follower it never does.
         if len(self._queue) > 2 * len(self._ends) + _STALE_ENTRIES_MAX:
             self._queue = [(end, lease) for lease, end in self._ends.items()]
             heapq.heapify(self._queue)
@@ -158,6 +159,7 @@ class Deadlines:
         self._expire_due()
 
     def _expire_due(self) -> None:
+        """On the leader, proposes the end of each lease whose deadline has passed."""
         queue = self._queue
         for _ in range(EXPIRIES_PER_TICK_MAX):
             if not self._leads or not queue:
@@ -172,10 +174,10 @@ class Deadlines:
             if end > self._now:  # it was renewed in the meantime
                 heapq.heappush(queue, (end, lease))
                 continue
-            granted = self._machine().leases.get(lease)
-            assert granted is not None, lease  # `news` would have reported its end
+            stored = self._machine().leases.get(lease)
+            assert stored is not None, lease  # `news` would have reported its end
             try:
-                self._propose(encode(EndLease(lease, expired=True, granted=granted.granted)))
+                self._propose(encode(EndLease(lease, expired=True, granted=stored.granted)))
                 self._ending.add(lease)
             except RaftkvError:  # too many proposals are pending, or leadership is moving
                 heapq.heappush(queue, (self._now + RETRY_S, lease))

@@ -44,9 +44,11 @@ class LogCatchUp:
         return True
 
     def _prev_term(self, peer: str) -> int | None:
+        """Returns the term of the entry before the peer's next one, or None unless that is only on disk."""
         return self._wal.evicted_term(self._core.next_index[peer] - 1)
 
     def _read(self, peer: str) -> None:
+        """Starts reading the peer's next entries, unless its position is a guess or its window is full."""
         progress, index = self._core.replication.progress[peer], self._core.next_index[peer]
         if peer in self._reading or progress.state is PROBE or not progress.window_open:
             return

@@ -18,6 +18,7 @@ from raftkv.raft.core import Core
 from raftkv.snapshot.codec import Manifest
 
 LOG_BYTES_MAX = 64 << 20  # the default
+KEPT_SHARE_DIVISOR = 10  # This share of the limits stays in memory; see `CompactionLimits`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,11 +39,11 @@ class CompactionLimits:
 
     @property
     def log_entries_kept(self) -> int:
-        return self.log_entries_max // 10
+        return self.log_entries_max // KEPT_SHARE_DIVISOR
 
     @property
     def log_bytes_kept(self) -> int:
-        return self.log_bytes_max // 10
+        return self.log_bytes_max // KEPT_SHARE_DIVISOR
 
     def are_reached(self, growth: LogSize, factor: float) -> bool:
         """Whether the log has grown by `factor` times what the limits leave beside the part that is kept."""

@@ -30,6 +30,7 @@ from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.quorum import quorum_of
 
 MEMBERS_MAX = 9  # more than five voters only add latency; nine leaves room for learners
+_NO_DISK = ""  # the instance of a member between `Add` and `Bind`
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +121,8 @@ def changed(before: Membership, change: Change, *, term: int, index: int) -> Mem
         case Reserve():
             if before.level < WITH_PLACEHOLDERS:
                 raise BadRequest("until all nodes are upgraded, use `raftkv member add`")
-            after = _added(before, Add(Member(f"unstarted-{index}", change.peer, ""), change.promote))
+            placeholder = Member(f"unstarted-{index}", change.peer, client_url="")
+            after = _added(before, Add(placeholder, change.promote))
         case Introduce():
             promote = change.placeholder in before.promoting
             after = _added(_removed(before, change.placeholder), Add(change.member, promote))
@@ -128,7 +130,7 @@ def changed(before: Membership, change: Change, *, term: int, index: int) -> Mem
                 after, placeholders=(*after.placeholders, (change.member.name, change.placeholder))
             )
         case Bind():
-            assert before.instance(change.name) == ""
+            assert before.instance(change.name) == _NO_DISK
             instances = {**dict(before.instances), change.name: change.instance}
             after = replace(before, instances=tuple(sorted(instances.items())))
         case Promote():
@@ -162,7 +164,7 @@ def _added(before: Membership, change: Add) -> Membership:
     return replace(
         before,
         members=_sorted_by_name([*before.members, member]),
-        instances=tuple(sorted([*before.instances, (member.name, "")])),
+        instances=tuple(sorted([*before.instances, (member.name, _NO_DISK)])),
         learners=tuple(sorted([*before.learners, member.name])),
         promoting=tuple(sorted([*before.promoting, member.name])) if change.promote else before.promoting,
     )
@@ -208,7 +210,7 @@ def _check_learner(membership: Membership, name: str) -> None:
     _check_known(membership, name)
     if name not in membership.learners:
         raise BadRequest(f"{name} is a voter already; only a learner can be promoted")
-    if membership.instance(name) == "":
+    if membership.instance(name) == _NO_DISK:
         raise NotCaughtUp(f"{name} has not joined yet: start it with --join")
 
 

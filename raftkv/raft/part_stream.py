@@ -55,8 +55,8 @@ class PartStream:
         self._requested: dict[_Part, _Request] = {}  # oldest first
         self._requested_bytes = 0
         self._arrived: dict[_Part, bytes] = {}
-        self._probe_s = PROBE_S_MIN
-        self._probe_at = math.inf
+        self._probe_s = PROBE_S_MIN  # the silence that is tolerated now
+        self._probe_at = math.inf  # when it ends; each request and each arrival postpones that
 
     def want(self, chunks: Iterable[int]) -> None:
         self._wanted.extend(part for chunk in chunks for part in self._parts_of(chunk))
@@ -77,6 +77,7 @@ class PartStream:
             return None  # The response to a needless probe, or one for an earlier transfer.
         if len(message.data) != self._size_of(part):
             raise SnapshotMissing(f"the sender no longer has the snapshot {message.snapshot}")
+        # Responses keep their order, so every earlier request that is still open was lost.
         overtaken = list(takewhile(lambda each: each != part, self._requested))
         for lost in overtaken:
             self._end_request(lost)

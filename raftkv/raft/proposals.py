@@ -151,6 +151,7 @@ class Proposals:
         self._append(payload, [ticket])
 
     def _append(self, payload: bytes, tickets: list[Ticket]) -> None:
+        """Appends an entry, and keeps its tickets until an entry at that index is applied."""
         index = self._core.append(payload)
         self._proposed.setdefault(index, {})[self._core.term] = tickets
         self._core.replication.broadcast_due = True

@@ -183,6 +183,7 @@ class ReadIndex:
         self._complete_applied()
 
     def _start_round(self) -> None:
+        """Starts a leader's round for the new reads and requests. Under a lease, it is confirmed at once."""
         core = self._core
         if not (self._new or self._follower_requests):
             return
@@ -220,6 +221,7 @@ class ReadIndex:
             core.send(core.leader, ReadIndexRequest(core.term, self._request_id), AT_ONCE)
 
     def _has_started_within(self, seconds: float) -> bool:
+        """Whether a round that is still unconfirmed began less than `seconds` ago."""
         return bool(self._rounds) and self._clock() - self._rounds[-1].started < seconds
 
     def _new_round(self, index: int, sequence: int) -> _Round:

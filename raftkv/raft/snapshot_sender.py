@@ -85,7 +85,8 @@ class SnapshotSender:
 
     def rescue(self, peer: str, applied_index: int, space_bytes: int, image_bytes: int) -> None:
         """Offers a snapshot to a follower whose disk is too full for the log, if one fits in `space_bytes`.
-        With it, the follower skips the values that have been deleted since."""
+        With it, the follower skips the values that were deleted after its `applied_index`. If only a new
+        snapshot would do, whose size is at most `image_bytes`, that is taken first."""
         compaction, manifest = self._compaction, self._compaction.manifest
         if manifest is not None and manifest.index > applied_index and manifest.bytes <= space_bytes:
             if self._is_offer_due(peer):

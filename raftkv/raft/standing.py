@@ -23,6 +23,8 @@ class _Report(NamedTuple):
 
 
 class Standing:
+    """Calls `on_role` for each change, and tracks how long requests should wait for the next leader."""
+
     def __init__(
         self, raft: PySyncObjAdapter, timing: Timing, clock: Callable[[], float], on_role: Callable[[], None]
     ) -> None:
@@ -34,6 +36,7 @@ class Standing:
         self._awaits_leader_until = clock() + AWAITED_ELECTIONS * timing.election_timeout_s_max
 
     def report(self) -> None:
+        """Does nothing unless the role, the leader or the term has changed since the last call."""
         raft = self._raft
         before = self._reported
         if before == (raft.role, raft.leader, raft.term):

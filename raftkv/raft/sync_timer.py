@@ -1,4 +1,9 @@
-"""Tells a slow disk from a single slow sync. No I/O."""
+"""Tells a slow disk from a single slow sync. No I/O.
+
+The durations of slow syncs add up, and `fitness.py` judges the sum. It returns to zero only after several
+fast syncs in a row. Until then the disk is under suspicion, and is synced now and then even if nothing was
+written. Such a sync is a *probe*.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,8 @@ class SyncTimer:
     def __init__(self, clock: Callable[[], float]) -> None:
         self.running = False
         self._clock = clock
-        self._began_at = self._probe_at = 0.0
+        self._began_at = 0.0  # of the latest sync
+        self._probe_at = 0.0  # the earliest time for the next probe
         self._slow_s = 0.0  # `slow_s` without the current sync
         self._fast_syncs = 0  # in a row, counted only while the disk is under suspicion
 

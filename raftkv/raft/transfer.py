@@ -85,18 +85,20 @@ class Transfer:
     def _hand_over_if_disk_hangs(self) -> None:
         """While older members report no fitness, only a hung disk is a reason, since nothing commits then."""
         hung_s = self._sync_timer.hung_s
-        if hung_s and self.begin(None):
+        if hung_s and self.begin(to=None):
             log.error("disk_hangs node=%s seconds=%.0f next_leader=%s", self._core.name, hung_s, self.to)
 
     def cancel(self) -> None:
         self.to = None
 
     def expire(self) -> None:
+        """Gives up a transfer that takes too long, so that writes continue."""
         if self.to is None:
             return
         timing = self._core.timing
-        is_near = self.to in self._core.replication.reachable and is_caught_up(self._core, self.to)
-        if self._clock() - self._began_at >= (timing.lag_s_max if is_near else timing.election_timeout_s_max):
+        keeps_up = self.to in self._core.replication.reachable and is_caught_up(self._core, self.to)
+        patience_s = timing.lag_s_max if keeps_up else timing.election_timeout_s_max
+        if self._clock() - self._began_at >= patience_s:
             self.to = None
 
     def send_timeout_now(self) -> None:
