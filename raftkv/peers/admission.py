@@ -111,7 +111,8 @@ def check_admission(hello: Hello, admission_state: AdmissionState) -> Refusal | 
     identity = admission_state.identity
     committed, effective = admission_state.membership, admission_state.effective
     if committed is None:
-        return admit(hello, identity, None, admission_state.initial_members, joining=admission_state.joining)
+        initial = admission_state.initial_members
+        return admit(hello, identity, membership=None, initial=initial, joining=admission_state.joining)
     if hello.instance in admission_state.departing and hello.target == identity.name:
         return None
     own = [committed]
@@ -122,7 +123,7 @@ def check_admission(hello: Hello, admission_state: AdmissionState) -> Refusal | 
         for membership in (hello.membership, *admission_state.reported)
         if membership and membership.version > committed.version
     ]
-    refusals = [admit(hello, identity, view, ()) for view in (*own, *reported)]
+    refusals = [admit(hello, identity, view, initial=()) for view in (*own, *reported)]
     return None if None in refusals else refusals[0]
 
 

@@ -123,5 +123,4 @@ class Dialing:
             ssl_shutdown_timeout=SHUTDOWN_S,
         )
         assert secured is not None
-        link.tcp_transport = transport
-        link.connection_made(secured)
+        link.tls_started(secured, tcp_transport=transport)

@@ -58,6 +58,7 @@ _GREETING = struct.Struct(f"<{len(_MAGIC)}sBB{NONCE_BYTES}s")
 _LENGTH = struct.Struct("<H")
 _MAC_BYTES = 32
 _STATEMENT_HEADER_BYTES = _LENGTH.size + _MAC_BYTES
+_NO_STATEMENT = b""  # A MAC also covers the statement before its own, but the dialer's is the first.
 
 
 class HandshakeFailed(Exception):
@@ -136,7 +137,7 @@ class Dialer:
             if greeting is None:
                 return ()
             self._keys = _Keys(self._secret, dialer=self.greeting, acceptor=greeting)
-            self._statement = _statement(self._keys.hello, b"", msgspec.msgpack.encode(self._hello))
+            self._statement = _statement(self._keys.hello, _NO_STATEMENT, msgspec.msgpack.encode(self._hello))
             events.append(Send(self._statement))
         statement = self._received.take_statement((self._keys.reply,), self._statement)
         if statement is not None:
@@ -198,7 +199,7 @@ class Acceptor:
                 _Keys(secret, dialer=greeting, acceptor=self._greeting) for secret in self._secrets
             )
             events.append(Send(self._greeting))
-        statement = self._received.take_statement([keys.hello for keys in self._keys], b"")
+        statement = self._received.take_statement([keys.hello for keys in self._keys], _NO_STATEMENT)
         if statement is not None:
             events.extend(self._finish(statement))
         return tuple(events)
@@ -218,10 +219,12 @@ class Acceptor:
 
 
 class _OtherVersion(HandshakeFailed):
-    pass
+    """The peer is a raftkv node, but speaks another version of the handshake."""
 
 
 class _Keys:
+    """The keys of one connection, derived as the module docstring shows."""
+
     def __init__(self, secret: bytes, *, dialer: bytes, acceptor: bytes) -> None:
         self.secret = secret
         base = _hmac(secret, b"raftkv raft port 1" + dialer + acceptor)

@@ -86,7 +86,7 @@ def load_or_create(directory: Path, name: str, *, draw: Callable[[], str] = draw
             return _load(directory / FILE, name)
         _refuse_data_without_identity(directory)
         refuse_foreign_directory(directory)
-        stored = Stored(Identity(name, draw(), ""), None)
+        stored = Stored(Identity(name, instance=draw(), cluster=""), founding=None)
         _write(directory, stored)
     except OSError as error:
         raise Fatal(f"can't read or write the identity in the data directory {directory}: {error}") from error
@@ -166,7 +166,7 @@ def begin_join(directory: Path, stored: Stored, joined: Membership) -> Stored:
 
     Its first entry will not name the node. Raises Fatal, after which the node must stop.
     """
-    beginning = Stored(stored.identity, None, joined)
+    beginning = Stored(stored.identity, founding=None, joined=joined)
     try:
         _write(directory, beginning)
     except OSError as error:
@@ -286,6 +286,7 @@ def _write(directory: Path, stored: Stored) -> None:
 
 
 def _replace(path: Path, content: bytes) -> None:
+    """Replaces the file atomically and durably."""
     temporary = path.with_name(path.name + ".tmp")
     with open(temporary, "wb") as handle:
         handle.write(content)

@@ -140,6 +140,7 @@ class Listener:
         return self._active_caller(name) is not None and self.admitted[name].has_partial_message
 
     def check_peer(self, hello: Hello) -> Refusal | None:
+        """Returns None if the peer is a member, and no other process is connected in its name."""
         connected = self._dialed(hello.name) or self._active_caller(hello.name)
         return self.context.check_peer(hello) or check_duplicate(hello, connected, self._both_run)
 
@@ -206,7 +207,8 @@ class InboundConnection(asyncio.Protocol):
         self._address = "?"
         self._closed = False  # Once set, nothing more is delivered, although the socket may still be open.
         self._session: _Session | None = None  # None during the handshake
-        self._receipt_at = math.inf  # Bytes that arrive after this time are confirmed.
+        # Bytes that arrive after this time get a receipt. None do before the first ping; see `pings.py`.
+        self._receipt_at = math.inf
         self._accepted_at = asyncio.get_running_loop().time()  # before the TLS handshake, if there is one
         self.heard_at = monotonic()  # when bytes last arrived
         self._handshake = Acceptor(
@@ -357,6 +359,7 @@ class InboundConnection(asyncio.Protocol):
                 self._respond(RECEIPT)
 
     def _respond(self, payload: bytes) -> None:
+        """Sends a pong or a receipt. Either shows that bytes arrive, so the next receipt is postponed."""
         assert self._transport is not None
         assert self._session is not None
         self._receipt_at = monotonic() + RECEIPT_S

@@ -77,8 +77,15 @@ class KnownMembers:
         running = {name: hello.me for name, hello in self._inbound.items()}
         for old in before.members:
             new = after.member(old.name)
-            if new is not None and new.peer != old.peer and old in (self._own, running.get(old.name)):
+            is_redirected = new is not None and new.peer != old.peer
+            runs_at_old_address = old in (self._own, running.get(old.name))
+            if is_redirected and runs_at_old_address:
                 self._settled.add(old.name)
+
+    def take_effect(self, membership: Membership, *, departing: Mapping[str, str]) -> None:
+        """Records the newest membership in this node's own log, and the disks of the `departing` members."""
+        self.keep_departing(departing)
+        self.effective = membership
 
     def keep_departing(self, disks: Mapping[str, str]) -> None:
         """Keeps the connections to these former members. Call it before their removal is recorded here."""
@@ -187,7 +194,7 @@ class KnownMembers:
         """
         own = identity.name
         others = [] if self.committed is None else [name for name in self.committed.voters if name != own]
-        added = [
+        including_us = [
             membership
             for membership in self._reported.values()
             if membership.instance(own) in ("", identity.instance)
@@ -198,7 +205,8 @@ class KnownMembers:
             agree = [
                 membership
                 for membership in known
-                if membership is not None and all(membership.version > reported.version for reported in added)
+                if membership is not None
+                and all(membership.version > other.version for other in including_us)
             ]
             if len(agree) >= majority(len(others)):
                 return Exclusion(code, agree[0])
@@ -229,7 +237,10 @@ class KnownMembers:
         return awaiting
 
     def change_due(self, name: str) -> Change | None:
-        """Returns the change that is needed if `name` has a disk or an address that the membership lacks."""
+        """Returns the change that is needed if `name` has a disk or an address that the membership lacks.
+
+        It also marks the member as settled, if that runs where the committed membership says.
+        """
         membership = self.effective or self.committed
         member = membership.member(name) if membership is not None else None
         if membership is None or member is None:

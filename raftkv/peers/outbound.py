@@ -84,12 +84,12 @@ class Connector:
 
     async def _run(self) -> None:
         while True:
-            link, self._renewed = self._renewed, None
+            renewed, self._renewed = self._renewed, None
             began_at = monotonic()
-            found = link or await self._find_peer()
+            found = renewed if renewed is not None else await self._find_peer()
             dialing_s = monotonic() - began_at
             reason = found.reason if isinstance(found, Unreachable) else await self._use(found)
-            if self._renewed is None:
+            if self._renewed is None:  # Otherwise the connection ended only to be replaced.
                 self._record_problem(reason)
                 await self._back_off(dialing_s)
 
@@ -144,9 +144,9 @@ class Connector:
         self._secret_index = 0
         if self.link is not None and self.link.secret not in self._context.secrets:
             self.link.end(SECRET_REVOKED)
-        self._renew()
+        self._renew_if_outdated()
 
-    def _renew(self) -> None:
+    def _renew_if_outdated(self) -> None:
         if self._uses_old_secret() and (self._renewal is None or self._renewal.done()):
             name = f"raft dialer of {self._name} with the newest secret"
             self._renewal = self._tasks.create_task(self._renew_link(), name=name)
@@ -178,7 +178,7 @@ class Connector:
             link.end(SECRET_REVOKED)
             return
         self.link, self.peer = link, peer
-        self._renew()
+        self._renew_if_outdated()
         self.problem = ""
         logger.info("peer_connected peer=%s address=%s release=%s", self._name, self.found_at, peer.release)
         self._on_linked()
@@ -190,6 +190,7 @@ class Connector:
             self._context.callbacks.on_disconnected(self._name)
 
     def _refused(self, outcome: Refused) -> str:
+        """Tells the node if it is the one that was refused, and returns the text for `problem`."""
         reason = outcome.refusal.reason
         if outcome.by_peer:
             self._context.callbacks.on_refused(self._name, outcome)

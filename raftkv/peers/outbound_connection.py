@@ -49,7 +49,7 @@ class OutboundConnection(asyncio.Protocol):
         self._address = address
         self.secret = secret
         self.transport: asyncio.Transport | None = None
-        self.tcp_transport: asyncio.Transport | None = None  # the TCP transport under TLS, if there is TLS
+        self._tcp_transport: asyncio.Transport | None = None  # the TCP transport under TLS, if there is TLS
         self.sealer: Sealer | None = None  # None until the handshake has succeeded
         loop = asyncio.get_running_loop()
         self.ready: asyncio.Future[Established | Refused] = loop.create_future()
@@ -60,6 +60,11 @@ class OutboundConnection(asyncio.Protocol):
             hello=context.hello(name),
             check_admission=context.check_peer,
         )
+
+    def tls_started(self, transport: asyncio.Transport, *, tcp_transport: asyncio.Transport) -> None:
+        """Takes over a secured connection. Both transports buffer bytes, so both count as backlog."""
+        self._tcp_transport = tcp_transport
+        self.connection_made(transport)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -94,7 +99,7 @@ class OutboundConnection(asyncio.Protocol):
     def backlog_bytes(self) -> int:
         """Returns the number of bytes that the kernel has not accepted yet."""
         size = 0 if self.transport is None else self.transport.get_write_buffer_size()
-        return size if self.tcp_transport is None else size + self.tcp_transport.get_write_buffer_size()
+        return size if self._tcp_transport is None else size + self._tcp_transport.get_write_buffer_size()
 
     def data_received(self, data: bytes) -> None:
         assert self.transport is not None
@@ -129,7 +134,10 @@ class OutboundConnection(asyncio.Protocol):
         self.ready.set_result(event)
 
     async def watch(self, is_sending: Callable[[], bool]) -> str:
-        """Keeps pinging the peer until the connection ends, and returns why it did."""
+        """Keeps pinging the peer until the connection ends, and returns why it did.
+
+        `is_sending` returns whether a large message of the peer is arriving, which may delay its pongs.
+        """
         while self._pongs is not None and not self.lost.done():
             await asyncio.wait((self.lost,), timeout=self._context.limits.ping_seconds)
             is_excused = self.pings.may_be_crowded_out and is_sending()

@@ -59,8 +59,8 @@ class Pings:
         self.alive_after = dialed_at
         self._unanswered: deque[_Ping] = deque()
         self._round_trips_s: deque[float] = deque(maxlen=ROUND_TRIPS_KEPT)
-        self._silent_pings = 0
-        self._heard_at = -math.inf
+        self._silent_pings = 0  # sent since the last response, not counting probes
+        self._heard_at = -math.inf  # when the last pong or receipt arrived
 
     @property
     def is_silent(self) -> bool:

@@ -34,7 +34,7 @@ from raftkv.system.futures import callback_for
 
 WINDOW_BYTES: Final = 64 << 10  # at first, and the most credit that one segment can carry
 WINDOW_BYTES_MAX: Final = 2 << 20  # A reader that stops holds this much, and there may be many.
-NUMBER_BITS: Final = 63  # of a stream's random number
+STREAM_ID_BITS: Final = 63  # of a stream's random ID
 
 
 class Segment(msgspec.Struct, frozen=True, array_like=True):
@@ -74,12 +74,14 @@ class Tunnel:
         self.send = send
         self.round_trip_s = round_trip_s
         self._accept = accept
-        self.streams: dict[tuple[str, int], Stream] = {}  # by peer and number
+        self.streams: dict[tuple[str, int], Stream] = {}  # by peer and ID
 
     async def open(self, peer: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Connects `protocol` to the peer. Raises ConnectionError. The caller sets a timeout."""
         accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        stream = Stream(self, peer, secrets.randbits(NUMBER_BITS), protocol, on_opened=callback_for(accepted))
+        stream = Stream(
+            self, peer, secrets.randbits(STREAM_ID_BITS), protocol, on_opened=callback_for(accepted)
+        )
         stream.send(credit=WINDOW_BYTES, opens=True)
         try:
             await accepted
@@ -97,11 +99,11 @@ class Tunnel:
         elif not segment.closes:
             self.send(peer, Segment(segment.stream, closes=True))
 
-    def _accept_stream(self, peer: str, number: int) -> Stream | None:
+    def _accept_stream(self, peer: str, stream_id: int) -> Stream | None:
         protocol = self._accept()
         if protocol is None:
             return None
-        stream = Stream(self, peer, number, protocol)
+        stream = Stream(self, peer, stream_id, protocol)
         stream.send(credit=WINDOW_BYTES)
         return stream
 
@@ -115,12 +117,13 @@ class _ReadWindow:
     """Decides how much credit a reader gives, from the time that it takes to read one window."""
 
     def __init__(self, round_trip_s: Callable[[], float], now: float) -> None:
-        self._window = LinkWindow(WINDOW_BYTES, 0.0, round_trip_s)
+        self._window = LinkWindow(WINDOW_BYTES, queue_s=0.0, round_trip_s=round_trip_s)
         self._granted_bytes = WINDOW_BYTES  # The credit for bytes that have not been read yet.
         self._read_bytes = 0  # Since `_began_at`.
         self._began_at = now
 
     def credit_for(self, size_bytes: int, now: float) -> int:
+        """Notes that these bytes were read, and returns the credit that fills the window again."""
         self._granted_bytes -= size_bytes
         self._read_bytes += size_bytes
         if self._read_bytes >= self._window.bytes:
@@ -151,7 +154,7 @@ class Stream(asyncio.Transport):
         self,
         tunnel: Tunnel,
         peer: str,
-        number: int,
+        stream_id: int,
         protocol: asyncio.Protocol,
         on_opened: Callable[[ConnectionError | None], None] = lambda error: None,
     ) -> None:
@@ -159,7 +162,7 @@ class Stream(asyncio.Transport):
         self.peer = peer
         self._on_opened = on_opened  # called once, when the stream leaves OPENING
         self._tunnel = tunnel
-        self._number = number
+        self._id = stream_id
         self._protocol = protocol
         self._loop = asyncio.get_running_loop()
         self._credit = 0  # how many more bytes the peer accepts
@@ -172,10 +175,10 @@ class Stream(asyncio.Transport):
         self._is_writing = True  # false while the protocol has been told to pause writing
         self._is_closing = False  # Writes are ignored, and the stream ends once everything is sent.
         self._peer_closed = False  # The stream ends once everything is read.
-        tunnel.streams[peer, number] = self
+        tunnel.streams[peer, stream_id] = self
 
     def send(self, data: bytes = b"", *, credit: int = 0, opens: bool = False) -> None:
-        if not self._tunnel.send(self.peer, Segment(self._number, data, credit, opens)):
+        if not self._tunnel.send(self.peer, Segment(self._id, data, credit, opens)):
             self.abort()
 
     def receive(self, segment: Segment) -> None:
@@ -255,13 +258,14 @@ class Stream(asyncio.Transport):
         self._loop.call_soon(self._deliver)
 
     def abort(self) -> None:
+        """Ends the stream at both ends, and drops what is unsent. An orderly close finishes here too."""
         if self._phase is _ENDED:
             return
         was_open = self._phase is _OPEN
         self._phase = _ENDED
         self._is_closing = True
-        del self._tunnel.streams[self.peer, self._number]
-        self._tunnel.send(self.peer, Segment(self._number, closes=True))
+        del self._tunnel.streams[self.peer, self._id]
+        self._tunnel.send(self.peer, Segment(self._id, closes=True))
         if was_open:
             self._loop.call_soon(self._protocol.connection_lost, None)
         else:
