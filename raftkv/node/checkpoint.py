@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Sequence
 from functools import cached_property
 
-from raftkv.backup.replay import apply_entry
+from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
 from raftkv.errors import READMIT, JournalDamaged
 from raftkv.journal.record import LogEntry
 from raftkv.journal.writer import journal_failure
@@ -63,7 +63,8 @@ class Checkpoint:
         for payload, index, term in entries:
             if index <= machine.applied_index:
                 continue
-            if index > machine.applied_index + 1 or (index == 1 and payload[:1] != MEMBERSHIP):
+            lacks_founding = index == FOUNDED_INDEX and payload[:1] != MEMBERSHIP
+            if index > machine.applied_index + 1 or lacks_founding:
                 raise JournalDamaged(
                     f"the journal in {self._journal_directory} starts at index {index}, and the newest "
                     f"snapshot ends at {machine.applied_index}: the entries between are missing. Put back "
@@ -93,6 +94,6 @@ class Checkpoint:
         except OSError as error:
             action = "replacing the older entries with a snapshot"
             failure = journal_failure(error, self._journal_directory, action, self.machine.bytes)
-            del self.machine  # it is ahead of the snapshot now
+            del self.machine  # It is ahead of the snapshot now, so the next access must load it again.
             raise failure from error
         log.info("snapshot_at_startup snapshot=%s", self.snapshot.id)

@@ -45,9 +45,10 @@ class CommitDelay:
         self._clock = clock
         self._call_later = call_later
         self._peers: defaultdict[str, _Peer] = defaultdict(_Peer)
-        self._timer_runs = False
+        self._timer_runs = False  # One timer serves all peers.
 
     def send(self, name: str, message: Message) -> None:
+        """Sends any message to the peer `name`. Only a `Commit` may be held."""
         peer = self._peers[name]
         if type(message) is Commit:
             now = peer.committed_at = self._clock()
@@ -58,7 +59,7 @@ class CommitDelay:
                 return
             peer.held = None
         elif type(message) is AppendEntries:
-            peer.held = None
+            peer.held = None  # This message carries the commit index too.
             peer.busy = bool(message.entries) and self._clock() - peer.committed_at < HOLD_S
         elif peer.held is not None:  # for example before a read index, which the follower must apply up to
             self._release(name, peer)

@@ -64,6 +64,17 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
     target = Target(cluster=expected.cluster, to_index=expected.index, tokens_index=expected.index)
     recovered = recover(store, target, report)
     restored = manifest_like(expected, recovered.machine)
+    if difference := _difference(expected, restored):
+        return difference
+    objects = Objects(store.bucket, expected.cluster)
+    lost = verify_values(recovered.machine, objects, threads=1)
+    if affects_keys(recovered.machine, objects, lost):
+        return describe_lost(recovered.machine, objects, lost)
+    return f"a restore still gives the right state, but only without a part: {damage[0]}" if damage else ""
+
+
+def _difference(expected: Manifest, restored: Manifest) -> str:
+    """Describes how the restored state differs from the node's own, or returns an empty string."""
     compared = ["keys", "state_hash"]
     if restored.cutting == expected.cutting:  # It differs if an older release made the node's snapshot.
         compared.append("sha256")
@@ -74,11 +85,7 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
                 f"log entry {expected.index}: a restore gives {attribute} {actual_value}, and this node has "
                 f"{expected_value}"
             )
-    objects = Objects(store.bucket, expected.cluster)
-    lost = verify_values(recovered.machine, objects, threads=1)
-    if affects_keys(recovered.machine, objects, lost):
-        return describe_lost(recovered.machine, objects, lost)
-    return f"a restore still gives the right state, but only without a part: {damage[0]}" if damage else ""
+    return ""
 
 
 def new_losses(store: BackupStore, cluster: str, since_ms: int) -> str:
@@ -134,9 +141,9 @@ def main() -> None:
     threading.Thread(target=_exit_when_stdin_closes, daemon=True).start()
     try:
         store = BackupStore(open_bucket(request.url, os.environ, request.keys))
-        problem = _drill(store, request.expected) or new_losses(
-            store, request.expected.cluster, request.since_ms
-        )
+        problem = _drill(store, request.expected)
+        if not problem:
+            problem = new_losses(store, request.expected.cluster, request.since_ms)
     except MemoryError:
         problem = f"a restore needs more than the {request.memory_bytes >> 20} MiB of memory that it may have"
     except RaftkvError as error:

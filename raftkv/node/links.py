@@ -77,7 +77,7 @@ class Links:
         self._waits_for: tuple[str, ...] = ()  # as last logged
         self._witness: Witness | None = None  # once the engine runs
         self._addresses: dict[str, str] = {}  # that the transport dials, by member
-        self._dial_by: float | None = None  # while `_dial` postpones new addresses, when it stops waiting
+        self._postponed_until: float | None = None  # None unless `_dial` holds back new addresses
         self._forming = Forming(
             disk.stored.identity, members, founding=disk.stored.founding, draw=draw_id, joining=joining
         )
@@ -140,7 +140,7 @@ class Links:
         return f"the cluster has not formed yet: {self._name} waits for {waiting}"
 
     def tick(self) -> None:
-        if self._dial_by is not None:
+        if self._postponed_until is not None:
             self._dial()
         if self._witness is None:
             self._log_waiting()
@@ -154,6 +154,7 @@ class Links:
             log.info("node_waits node=%s for=%s", self._name, "; ".join(waits_for))
 
     def _act(self, actions: Sequence[Action]) -> None:
+        """Carries out what `Forming` has decided, which does no I/O itself."""
         for action in actions:
             match action:
                 case SendControl():
@@ -193,8 +194,7 @@ class Links:
                 protocol.check_level(engine.membership, self._name)
             except ReleaseTooOld as error:
                 self._on_fatal(error)
-            self.known.keep_departing(engine.core.members.departing)
-            self.known.effective = engine.membership
+            self.known.take_effect(engine.membership, departing=engine.core.members.departing)
             if engine.membership.level >= WITH_DECODED_SECRET:
                 self.transport.drop_legacy_secret()
             self.known.learn(engine.core.committed_membership)
@@ -210,15 +210,15 @@ class Links:
         That is postponed while a member whose address has changed relays a request, which may be the one
         that changed it. The response would be lost with the old connection.
         """
-        if self._dial_by is None:
-            self._dial_by = now_s() + RELAY_S_MAX
+        if self._postponed_until is None:
+            self._postponed_until = now_s() + RELAY_S_MAX
         dialed = self.known.dialed
         relaying = {peer for peer, _ in self.tunnel.streams}
         moved = {
             member.name for member in dialed if self._addresses.get(member.name, member.peer) != member.peer
         }
-        if moved.isdisjoint(relaying) or now_s() >= self._dial_by:
-            self._dial_by = None
+        if moved.isdisjoint(relaying) or now_s() >= self._postponed_until:
+            self._postponed_until = None
             self._addresses = {member.name: member.peer for member in dialed}
             self.transport.set_members(dialed)
 

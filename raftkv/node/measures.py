@@ -69,9 +69,9 @@ Samples = Iterable[Sample | Distribution]
 def engine_samples(engine: Engine | None) -> Samples:
     """Yields every metric even before the cluster has formed, so that rates have a starting point."""
     for name, help, value in _GAUGES:
-        yield Sample(name, help, 0.0 if engine is None else float(value(engine)), {})
+        yield Sample(name, help, 0.0 if engine is None else float(value(engine)), labels={})
     for name, help, value in _COUNTERS:
-        yield Sample(name, help, 0.0 if engine is None else float(value(engine)), {}, counter=True)
+        yield Sample(name, help, 0.0 if engine is None else float(value(engine)), labels={}, counter=True)
     batches = _NO_BATCHES if engine is None else engine.proposals.batch_commands
     yield Distribution("batch_commands", "Client commands per log entry, on the leader.", batches)
     applying = _NO_APPLIES if engine is None else engine.applier.batch_seconds
@@ -144,7 +144,7 @@ def node_samples(measures: Measures) -> Samples:
         "leader_changes",
         "New leaders, or new terms of the same leader.",
         measures.leader_changes,
-        {},
+        labels={},
         counter=True,
     )
     yield Distribution("journal_sync_seconds", "Duration of one journal fdatasync.", measures.sync_seconds)
@@ -155,7 +155,7 @@ def node_samples(measures: Measures) -> Samples:
         measures.late_seconds,
     )
     yield Sample(
-        "gc_seconds", "Time spent in garbage collection.", measures.collector_seconds, {}, counter=True
+        "gc_seconds", "Time spent in garbage collection.", measures.collector_seconds, labels={}, counter=True
     )
     for generation, stats in enumerate(gc.get_stats()):
         labels = {"generation": str(generation)}
@@ -169,7 +169,7 @@ def membership_samples(status: NodeStatus) -> Samples:
     for role, count in roles.items():
         yield Sample("members", "Number of voters and learners.", float(count), {"role": role})
     help = "How many more voters may fail. Below 0 there is no quorum."
-    yield Sample("failures_tolerated", help, float(status.quorum.tolerance), {})
+    yield Sample("failures_tolerated", help, float(status.quorum.tolerance), labels={})
     for role in ("leader", "follower", "candidate", "learner"):
         yield Sample("role", "1 for this node's role.", float(status.role == role), {"role": role})
     for peer in status.peers:
@@ -208,8 +208,8 @@ def disk_samples(data_dir: Path) -> Samples:
     free, total = disk_room(data_dir)
     if free is not None and total is not None:
         help = "Free space in the data directory's file system."
-        yield Sample("disk_free_bytes", help, float(free), {})
-        yield Sample("disk_bytes", "Size of the data directory's file system.", float(total), {})
+        yield Sample("disk_free_bytes", help, float(free), labels={})
+        yield Sample("disk_bytes", "Size of the data directory's file system.", float(total), labels={})
 
 
 def disk_room(data_dir: Path) -> tuple[int, int] | tuple[None, None]:

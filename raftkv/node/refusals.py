@@ -24,6 +24,7 @@ from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.node")
 
+# The errors with which a node without data stops, by the code of the refusal.
 EMPTY_DISK_REFUSED: dict[str, type[IdentityRefused]] = {"empty_disk": DiskLost, "unknown_name": NotAMember}
 
 
@@ -100,11 +101,11 @@ class Refusals:
             self._on_fatal(IdentityRefused(f"{peer} refuses this node: {refusal.reason}"))
 
     def _stop_if_refused_by_majority(self, refusal: Refusal) -> None:
-        agreed = self._known.refused_by_majority(self._forming.identity)
+        exclusion = self._known.refused_by_majority(self._forming.identity)
         engine = self._engine()
         has_leader = engine is not None and engine.core.leader in self._known.reached
-        if agreed is not None and not has_leader:  # The leader lets a removed member finish its requests.
-            code, surviving = agreed
+        if exclusion is not None and not has_leader:  # The leader lets a removed member finish its requests.
+            code, surviving = exclusion
             if code == "other_cluster":
                 self._on_fatal(IdentityRefused(f"a majority refuses this node: {refusal.reason}"))
             else:

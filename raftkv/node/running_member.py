@@ -252,7 +252,7 @@ class RunningMember:
         """If this node is the leader, tries to transfer leadership."""
         if self.engine.core.is_leader:
             with suppress(TransferFailed):
-                await self.transfer_leadership(None)
+                await self.transfer_leadership(to=None)
 
     async def leave(self, timeout_s: float) -> None:
         """Finishes the accepted writes, then transfers leadership."""

@@ -21,7 +21,7 @@ from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, JournalDamaged, SnapshotDamaged
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.opening import read_all
-from raftkv.journal.record import LogEntry
+from raftkv.journal.record import INDEX, LogEntry
 from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL
 from raftkv.node.startup import reconcile_log
@@ -91,7 +91,7 @@ def _final_state(
         cluster=_cluster_of(manifest, entries, directory),
         snapshot=manifest,
         entries=len(later),
-        ranges=0,
+        ranges=0,  # This and the next two describe a restore from a backup store.
         time_ms=0,
         target=Target(),
         source_level=FIRST_LEVEL if membership is None else membership.level,
@@ -121,7 +121,7 @@ def _entries_after(
 ) -> list[LogEntry]:
     """Returns the entries that continue the state at `start`. A log that contradicts it has none."""
     positions = [(index, term) for _, index, term in entries]
-    first, _ = positions[0] if positions else (0, 0)
+    first = entries[0][INDEX] if entries else 0
     verdict = "keep" if manifest is None else reconcile_log(positions, start, manifest.term)
     if verdict == "refuse" or first > start:
         raise JournalDamaged(

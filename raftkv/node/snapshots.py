@@ -1,5 +1,8 @@
-"""The operations on snapshots that the API offers. They use the backup store if there is one, or else the
-node's own disk."""
+"""The operations on snapshots that the API offers.
+
+They use the backup store if there is one, or else the node's own disk. A client that is too old for a
+snapshot's format downloads a *conversion* to an older format, which the node makes on demand.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +68,10 @@ class Snapshots:
             None if values is None else PublishedSnapshots(values.stores.of(values.recorded), self._cluster())
         )
 
+    def _reader(self) -> PublishedSnapshots | DirectoryStore:
+        published = self.published()
+        return self._local if published is None else published
+
     async def create(self) -> Manifest:
         """Takes a durable snapshot. With a backup store it also uploads it, which only the leader can do.
 
@@ -105,7 +112,7 @@ class Snapshots:
     async def manifest(self, name: str, format_max: int = FORMATS[-1]) -> Manifest:
         """`format_max` is the newest format that the client reads. Raises SnapshotMissing, SnapshotDamaged or
         StoreUnavailable."""
-        reader = self.published() or self._local
+        reader = self._reader()
         stored = await self._executors.call_store(lambda: reader.manifest(name))
         if _needs_conversion(stored, format_max):
             return (await self._converter.convert(reader, stored)).manifest
@@ -113,7 +120,7 @@ class Snapshots:
 
     async def chunk(self, name: str, number: int, format_max: int) -> tuple[Chunk, bytes]:
         """Returns a verified chunk of that `manifest`, and raises like it."""
-        reader = self.published() or self._local
+        reader = self._reader()
         if format_max < FORMATS[-1]:
             stored = await self.manifest(name)
             if _needs_conversion(stored, format_max) and number < len(stored.chunks):
@@ -123,7 +130,7 @@ class Snapshots:
 
     async def verify(self, name: str) -> Manifest:
         """Reads back the whole snapshot. Raises SnapshotMissing, SnapshotDamaged or StoreUnavailable."""
-        reader = self.published() or self._local
+        reader = self._reader()
 
         def work() -> Manifest:
             manifest = reader.manifest(name)

@@ -19,6 +19,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Literal
 
+from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import READMIT, JournalDamaged
 from raftkv.journal.disk import Volume
@@ -79,7 +80,7 @@ def open_state(
 def found(wal: Wal, membership: Membership) -> None:
     """Durably writes the first entry of a new cluster's log, which is the same on every member."""
     if len(wal) == 0:
-        wal.add(encode_membership(membership), idx=1, term=0)
+        wal.add(encode_membership(membership), idx=FOUNDED_INDEX, term=0)
         sync(wal)
 
 
@@ -132,12 +133,12 @@ def configurations_of(
         return ()
     if snapshot is None:
         payload, index, _ = wal[0]
-        if index != 1 or payload[:1] != MEMBERSHIP:
+        if index != FOUNDED_INDEX or payload[:1] != MEMBERSHIP:
             raise JournalDamaged(
                 f"the journal in {directory} starts at index {index} and there is no snapshot of what came "
                 f"before: put back the snapshots directory, or {READMIT}"
             )
-        base_index, base = 1, _read_membership(payload, 1, directory)
+        base_index, base = index, _read_membership(payload, index, directory)
     else:
         base_index, base = snapshot.index, snapshot.membership
     later = [

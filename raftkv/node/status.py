@@ -30,9 +30,7 @@ def node_status(
 ) -> NodeStatus:
     """Returns what any node can report. `RunningMember` and `StoreDuties` complete it."""
     peers = tuple(
-        replace(peer, client_url_error=client_url_error)
-        if client_url_error and peer.name == settings.name
-        else peer
+        replace(peer, client_url_error=client_url_error) if peer.name == settings.name else peer
         for peer in peer_statuses(settings.name, leadership, links)
     )
     return NodeStatus(
@@ -107,10 +105,10 @@ def leadership_of(engine: Engine, links: Links) -> Leadership:
     # A node that has just joined knows the membership that added it, and so its etcd id, before its log does.
     newest = committed if committed is not None and committed.version > membership.version else membership
     return Leadership(
-        role,
-        core.term,
-        core.leader,
-        url,
+        role=role,
+        term=core.term,
+        leader=core.leader,
+        leader_url=url,
         level=membership.level,
         placeholders=newest.placeholders,
         promoting=membership.promoting,

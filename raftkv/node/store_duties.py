@@ -72,7 +72,7 @@ class StoreDuties:
 
     def start(self, engine: Engine, local: DirectoryStore, supervisor: Supervisor) -> None:
         """`local` has the node's own snapshots, which the backup uploads."""
-        self._current_backup(engine, local)
+        self._ensure_backup(engine, local)
         self.maintenance.start(supervisor)
         for role, probe in self._probes.items():
             supervisor.repeat(f"probe_{role}", probe.step)
@@ -81,16 +81,16 @@ class StoreDuties:
         """Tells the backup how far the log has come, and takes a snapshot if it needs one."""
         core = engine.core
         membership = core.committed_membership
-        backup = self._current_backup(engine, local)
+        backup = self._ensure_backup(engine, local)
         if core.leading:
             self.values.retention.update(engine.name, membership, engine.machine.objects)
         position = Position(
-            core.term if core.leading else None,
-            engine.wal,
-            core.last_applied,
-            engine.machine.revision,
-            engine.proposals.log_time_ms if core.leading else 0,
-            engine.wal.tail_start(WAITING_BYTES_MAX),
+            term=core.term if core.leading else None,
+            journal=engine.wal,
+            applied=core.last_applied,
+            revision=engine.machine.revision,
+            log_time_ms=engine.proposals.log_time_ms if core.leading else 0,
+            urgent_index=engine.wal.tail_start(WAITING_BYTES_MAX),
         )
         wants_snapshot = backup.advance(
             position,
@@ -103,7 +103,7 @@ class StoreDuties:
         if wants_snapshot and not engine.compaction.running:
             engine.compaction.request(lambda _: None)
 
-    def _current_backup(self, engine: Engine, local: DirectoryStore) -> Backup:
+    def _ensure_backup(self, engine: Engine, local: DirectoryStore) -> Backup:
         """Returns the backup to the cluster's store. It begins anew when the cluster moves to another."""
         settings, values = self._settings, self.values
         before, store = self._backup, values.stores.of(engine.core.committed_membership.store)

@@ -24,7 +24,10 @@ RETRY_S: Final = 1.0
 
 
 class StoreProbe:
-    """`error` says why the last probe failed, or is empty. `step` is a job for the supervisor."""
+    """`error` says why the last probe failed, or is empty. `step` is a job for the supervisor.
+
+    `is_recorded` returns whether the membership names the store. Until then, a missing store is no error.
+    """
 
     def __init__(
         self,

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from raftkv.system.clock import Deadline, seconds_until
 
-_SPARE = 1_000  # abandoned waiters tolerated between sweeps, in addition to one per live waiter
+_ABANDONED_MAX = 1_000  # waiters tolerated between sweeps, in addition to one per live waiter
 
 
 class _Waiter(NamedTuple):
@@ -21,12 +21,14 @@ class _Waiter(NamedTuple):
 
 
 class Waiting:
+    """Waiters for a revision are woken in order, by `reached`. All others recheck after each `changed`."""
+
     def __init__(self) -> None:
         self._changed = asyncio.Event()
         self._revisions: list[_Waiter] = []  # a heap
         self._numbers = itertools.count()
         # Abandoned waiters behind a live one would pile up, so the heap is swept when it has this length.
-        self._sweep_at = _SPARE
+        self._sweep_at = _ABANDONED_MAX
 
     def changed(self) -> None:
         """Call this when entries are applied, or the role, term or leader changes."""
@@ -45,7 +47,7 @@ class Waiting:
         if len(self._revisions) >= self._sweep_at:
             self._revisions = [waiter for waiter in self._revisions if not waiter.future.done()]
             heapq.heapify(self._revisions)
-            self._sweep_at = 2 * len(self._revisions) + _SPARE
+            self._sweep_at = 2 * len(self._revisions) + _ABANDONED_MAX
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         heapq.heappush(self._revisions, _Waiter(revision, next(self._numbers), future))
         async with asyncio.timeout(seconds_until(deadline)):
