@@ -199,7 +199,7 @@ class OsDisk:
             raise
 
     def reopen(self, name: str) -> OsFile:
-        return self._open(name, 0)
+        return self._open(name, flags=0)
 
     def _open(self, name: str, flags: int) -> OsFile:
         descriptor = os.open(self._path / name, os.O_RDWR | flags, 0o600)

@@ -114,7 +114,7 @@ def read_all(
     try:
         return recover(disk.names(), disk.read, on_segment, on_frame, keys, overflow)
     except OSError as error:
-        raise journal_failure(error, disk.directory, "reading the journal", 0) from error
+        raise journal_failure(error, disk.directory, "reading the journal", needed_bytes=0) from error
 
 
 def _copy_log(writer: Writer, recovered: Recovered, overflow: Overflow | None) -> None:

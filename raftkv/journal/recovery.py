@@ -1,4 +1,4 @@
-"""Recovers the log from the segments on disk, at startup. PURE: it is given their names and bytes.
+"""Recovers the log from the segments on disk, at startup. Pure: it is given their names and bytes.
 
 1. The segments' headers tell which of them are live. They must form a chain without a gap.
 2. `scan.py` reads the frames of each. It leaves out a torn last frame, and refuses any other damage.
@@ -28,6 +28,7 @@ from raftkv.journal.segment_header import (
     segment_name,
 )
 
+_WHOLE_FILE = -1  # as the size of a read
 _JOURNAL_ID_AT, _NUMBER_AT = 16, 32  # offsets in a segment's header, for error messages
 
 
@@ -64,11 +65,13 @@ def recover(
     Raises JournalDamaged, which names the file, the offset and what to do. Raises ConfigError if a key is
     missing.
     """
-    ours = sorted((*parsed, name) for name in names if (parsed := parse_name(name)))
-    chain = _chain([number for number, finished, _ in ours if finished], read)
-    result = Recovered(journal_id=chain[0].journal_id if chain else None)
-    result.ours = tuple(name for _, _, name in ours)
-    result.next_number = max((number for number, _, _ in ours), default=0) + 1
+    ours = sorted((found, name) for name in names if (found := parse_name(name)))
+    chain = _chain([parsed.number for parsed, _ in ours if parsed.finished], read)
+    result = Recovered(
+        journal_id=chain[0].journal_id if chain else None,
+        ours=tuple(name for _, name in ours),
+        next_number=max((parsed.number for parsed, _ in ours), default=0) + 1,
+    )
     if not chain:
         return result
     replay = Replay()
@@ -82,7 +85,7 @@ def recover(
                 f"it begins with frame {header.first_sequence}, but the segment before it ends with "
                 f"frame {sequence - 1}: frames are missing",
             )
-        data = read(name, -1)
+        data = read(name, _WHOLE_FILE)
         if on_segment is not None:
             on_segment(name, header, len(data))
         scan = Scan(name, data, header, cipher_of(name, header, keys), last=header is chain[-1])

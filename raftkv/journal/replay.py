@@ -1,4 +1,4 @@
-"""Rebuilds the log, the term and the vote from the journal's records, at startup. PURE.
+"""Rebuilds the log, the term and the vote from the journal's records, at startup. Pure.
 
 The journal is a list of changes to the log: entries, truncations, compactions and resets. Each must fit the
 state before it, so replaying them also finds what checksums cannot, such as a segment that is gone.
@@ -41,7 +41,7 @@ from raftkv.journal.segment_header import (
 )
 
 _ENTRY_OVERHEAD_BYTES = 128  # the memory that an entry takes beyond its payload
-_SLACK = 8  # Eviction waits until the limit is exceeded by an eighth, so that it works in batches.
+_SLACK_DIVISOR = 8  # Eviction waits until the limit is exceeded by an eighth, so that it works in batches.
 
 
 class Overflow(Protocol):
@@ -71,7 +71,7 @@ class Replay:
         self._present_from = 0  # the first entry of the log that was read
         self._held_from = 0  # the first one in `entries`
         self._next_index = 0  # what the next entry must have
-        self._blank = True  # No record has been applied yet.
+        self._is_first_record = True  # No record has been applied yet.
 
     def frame(self, frame: FrameFound, header: SegmentHeader) -> None:
         """Applies the frame's records. Raises JournalDamaged."""
@@ -106,7 +106,7 @@ class Replay:
                 self._reset((payload, index, term))
             case Carry():
                 self._carry(record)
-        self._blank = False
+        self._is_first_record = False
 
     def finish(self, name: str) -> None:
         """Checks that no entry is missing. If the first one was only carried over, adds it to `entries`."""
@@ -126,11 +126,12 @@ class Replay:
 
     def evict(self, overflow: Overflow) -> None:
         """Hands the oldest committed entries to `overflow` if too many are held. Call it between frames."""
-        if self._held_bytes <= overflow.bytes_kept + overflow.bytes_kept // _SLACK:
+        if self._held_bytes <= overflow.bytes_kept + overflow.bytes_kept // _SLACK_DIVISOR:
             return
-        committed = min(self.commit_index - self._held_from, len(self.entries) - 1)
+        # The last entry that is handed over stays as the first of the log, so it must be committed too.
+        count_max = min(self.commit_index - self._held_from, len(self.entries) - 1)
         count = 0
-        while count < committed and self._held_bytes - _size(self.entries[count]) >= overflow.bytes_kept:
+        while count < count_max and self._held_bytes - _size(self.entries[count]) >= overflow.bytes_kept:
             self._held_bytes -= _size(self.entries[count])
             count += 1
         if count:
@@ -211,7 +212,8 @@ class Replay:
         self._next_index = entry[INDEX] + 1
 
     def _carry(self, carry: Carry) -> None:
-        if not self._blank:  # there was a segment before: both must agree
+        """The oldest segment's `Carry` supplies the initial state. Any later one is only checked."""
+        if not self._is_first_record:  # there was a segment before: both must agree
             ours = (self.term, self.voted_for, *_extent(self._base, self._next_index))
             theirs = (carry.term, carry.voted_for, *_extent(carry.base, carry.next_index))
             if ours != theirs:

@@ -30,6 +30,7 @@ LAST_FILES: Final = 2
 CREATED_AT_ONCE_MAX: Final = 256  # so that a large reserve does not delay the next measurement of the disk
 RESCUE_DIVISOR: Final = 8  # `rescue_bytes` is this share of a file.
 MINIMAL_SEGMENT_DIVISOR: Final = 16  # A segment up to this share of `rescue_bytes` may use them.
+_LEAST_SPACE: Final = 0  # as the size for `with_room`: each attempt releases a single file
 _SUFFIX: Final = ".reserve"
 
 
@@ -126,7 +127,7 @@ class Reserve:
         if self._disk is not None and self._files and not _is_allocated(self._disk, self._files[0]):
             self._forget()
         if self._disk is None:
-            with _unless_full(), suppress(FileNotFoundError):
+            with _ignoring_full_disk(), suppress(FileNotFoundError):
                 self._disk = disk = self._open_disk()
                 self._adopt_files(disk)
 
@@ -153,7 +154,7 @@ class Reserve:
         name = f"{os.urandom(8).hex()}{_SUFFIX}"
         is_allocated = False
         try:
-            with _unless_full(), closing(disk.create(name)) as file:
+            with _ignoring_full_disk(), closing(disk.create(name)) as file:
                 try:
                     is_allocated = self._can_grow = file.preallocate(RESERVE_FILE_BYTES)
                 finally:
@@ -175,13 +176,13 @@ class Reserve:
 def _is_allocated(disk: Volume, name: str) -> bool:
     """Whether the file exists and has its full size."""
     try:
-        return bool(disk.read(name, 1, RESERVE_FILE_BYTES - 1))
+        return bool(disk.read(name, size=1, offset=RESERVE_FILE_BYTES - 1))
     except FileNotFoundError:
         return False
 
 
 @contextmanager
-def _unless_full() -> Iterator[None]:
+def _ignoring_full_disk() -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -215,13 +216,13 @@ class DiskWithReserve:
 
     def create(self, name: str) -> File:
         self._before_create()
-        return _FileWithReserve(self.with_room(0, self._disk.create, name), self)
+        return _FileWithReserve(self.with_room(_LEAST_SPACE, self._disk.create, name), self)
 
     def reopen(self, name: str) -> File:
         return _FileWithReserve(self._disk.reopen(name), self)
 
     def rename(self, name: str, to: str) -> None:
-        self.with_room(0, self._disk.rename, name, to)
+        self.with_room(_LEAST_SPACE, self._disk.rename, name, to)
 
     def with_room(self, size_bytes: int, call: Callable[..., T], *arguments: object) -> T:
         """Runs a call that needs this much space. The loop ends because each round shrinks the reserve."""
@@ -253,4 +254,4 @@ class _FileWithReserve:
         return self._file.preallocate(size)
 
     def write(self, offset: int, data: bytes) -> None:
-        self._disk.with_room(0, self._file.write, offset, data)
+        self._disk.with_room(_LEAST_SPACE, self._file.write, offset, data)

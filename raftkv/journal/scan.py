@@ -1,4 +1,4 @@
-"""Reads the frames of one segment at startup, and tells a torn write from damage. PURE.
+"""Reads the frames of one segment at startup, and tells a torn write from damage. Pure.
 
 A crash may leave a last write that is incomplete. It was never acknowledged, so it can be removed.
 Any other damage may concern acknowledged writes, so it is an error. Three facts distinguish the two:
@@ -7,7 +7,7 @@ Any other damage may concern acknowledged writes, so it is an error. Three facts
   incomplete, with nothing but zeros after it.
 - A disk writes a sector of 512 bytes completely or not at all, and frames go into preallocated zeros. So an
   incomplete frame lacks whole sectors or its end. A complete frame with a wrong checksum was changed later.
-  (etcd's WAL decides in the same way: `isTornEntry` in server/storage/wal/decoder.go.) "Spaced body" in
+  (etcd's WAL decides in the same way: `isTornEntry` in server/storage/wal/decoder.go.) "Spaced bodies" in
   `frame.py` makes sure that no written sector is all zeros.
 - A segment gets its name once its first frames are synced. So its header and these frames are always
   complete.
@@ -122,8 +122,8 @@ class Scan:
         self.torn: TornTail | None = None
         self._data = data
         self._cipher = cipher
-        self._last = last
-        self._used = _used_bytes(data)
+        self._last = last  # No segment follows, so this one may end with a torn frame.
+        self._used = _used_bytes(data)  # Only zeros follow this offset.
 
     def frames(self) -> Iterator[FrameFound]:
         """Yields the intact frames in order. Raises JournalDamaged."""
@@ -216,7 +216,8 @@ def classify(
         return Found.FRAME, "", head
     if used > end:
         return Found.DAMAGE, f"frame {expected} does not match its checksum and is not the last one", head
-    if end > len(data) or used < end or _has_blank_sector(data, at, end):
+    lacks_end = end > len(data) or used < end  # The last byte of a whole frame is never zero.
+    if lacks_end or _has_blank_sector(data, at, end):
         return Found.TORN, f"frame {expected} of {end - at} bytes was not written to its end", head
     return Found.DAMAGE, f"frame {expected} is complete, but does not match its checksum", head
 

@@ -36,6 +36,7 @@ import struct
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from raftkv.encryption import Cipher, decrypted_bytes, pieces_in
 from raftkv.journal.frame import SECTOR_BYTES
@@ -100,13 +101,18 @@ def unfinished_name(number: int) -> str:
     return segment_name(number) + UNFINISHED_SUFFIX
 
 
-def parse_name(name: str) -> tuple[int, bool] | None:
-    """Returns `(number, finished)`, or None if the file does not belong to the journal."""
+class ParsedName(NamedTuple):
+    number: int
+    finished: bool  # False for an `unfinished_name`
+
+
+def parse_name(name: str) -> ParsedName | None:
+    """Returns None if the file does not belong to the journal."""
     match = _SEGMENT_NAME.match(name)
     if match is None:
         return None
     number, unfinished_suffix = match.groups()
-    return int(number), unfinished_suffix is None
+    return ParsedName(int(number), finished=unfinished_suffix is None)
 
 
 def encode_header(header: SegmentHeader) -> bytes:

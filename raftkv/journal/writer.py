@@ -214,11 +214,11 @@ class Writer:
 
     def _publish(self, groups: Sequence[Group], *, anew: bool, minimal: bool = False) -> None:
         """Creates the next segment with these frames, in the order that the module docstring gives."""
-        content = HEADER_BYTES if self._key is None else HEADER_BYTES_MAX
-        content += sum(map(self._frame_bytes, groups))
+        content_bytes = HEADER_BYTES if self._key is None else HEADER_BYTES_MAX
+        content_bytes += sum(map(self._frame_bytes, groups))
         name = segment_name(self._next_number)
-        with self._fail_on_error(f"making {name}", content):
-            size = _whole_sectors(content if minimal else max(content, self._affordable_bytes()))
+        with self._fail_on_error(f"making {name}", content_bytes):
+            size = _whole_sectors(content_bytes if minimal else max(content_bytes, self._affordable_bytes()))
         file, preallocated = self._allocate(size)
         with self._fail_on_error(f"making {name}", size):
             self.close()
@@ -227,8 +227,9 @@ class Writer:
             self._sync(file)
             self._disk.rename(unfinished_name(self._next_number), name)
             self._disk.sync_directory()
-        self.segments.append(Segment(self._next_number, size if preallocated else content, needed_index=0))
-        self.disk_bytes += self.segments[-1].bytes
+        file_bytes = size if preallocated else content_bytes
+        self.segments.append(Segment(self._next_number, file_bytes, needed_index=0))
+        self.disk_bytes += file_bytes
         self._limit = size
         self._next_number += 1
 
