@@ -24,7 +24,7 @@ ANNOUNCE_S: Final = 0.25  # between two rounds
 
 
 class Announcements:
-    """`name` is this member's."""
+    """Keeps the cluster's record of the member `name` equal to that member's settings."""
 
     def __init__(
         self,
@@ -41,7 +41,8 @@ class Announcements:
     async def announce_stores(self) -> float:
         """Announces `--snapshots`, `--mirror` and the retention. Returns the seconds until the next round."""
         store, machine = self._store, self._machine()
-        if store.recorded is None or store.level < NominateStore.since or machine.level < WITH_STORED_VALUES:
+        can_announce = store.level >= NominateStore.since and machine.level >= WITH_STORED_VALUES
+        if store.recorded is None or not can_announce:
             return ANNOUNCE_S
         if not self._is_store_announced(store.recorded):
             await self._announce(NominateStore(self._name, store.stores.own.url, store.stores.own_id))

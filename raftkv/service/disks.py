@@ -142,11 +142,12 @@ class Disks:
             self._onset = _Onset(self._reading.taken_at, self._data_bytes)
         before, disk = self.own_stage, self.own_disk()
         self.own_stage = Stage.AMPLE if self.room_bytes is None else stage_of(disk, shortage)
-        for what, low, left, minimum in (
-            ("disk", Stage.LOW, disk.room.bytes, disk.room_bytes_min),
-            ("inodes", Stage.NO_INODES, disk.room.inodes or 0, ROOM_INODES_MIN),
-        ):
-            log_shortage(what, left, minimum, was_low=before is low, is_low=self.own_stage is low)
+
+        def log_change(what: str, stage: Stage, *, left: int, minimum: int) -> None:
+            log_shortage(what, left, minimum, was_low=before is stage, is_low=self.own_stage is stage)
+
+        log_change("disk", Stage.LOW, left=disk.room.bytes, minimum=disk.room_bytes_min)
+        log_change("inodes", Stage.NO_INODES, left=disk.room.inodes or 0, minimum=ROOM_INODES_MIN)
 
     def _shortage(self) -> Shortage | None:
         """Returns what has happened since this node's disk became short, or None if it is not short."""

@@ -17,7 +17,11 @@ from raftkv.values.garbage import Holds
 
 
 class Exports:
-    """An export counts toward the share of `caller`. `holder` is evicted if another caller needs the slot."""
+    """The exports in progress on one node. Each takes one of `count_max` slots.
+
+    An export counts toward the share of its `caller`. Its `holder` is evicted if another caller needs the
+    slot. While it runs, `holds` keeps the garbage collector from deleting the values that it refers to.
+    """
 
     def __init__(self, machine: Callable[[], Machine], holds: Holds, *, count_max: int) -> None:
         self._holds = holds

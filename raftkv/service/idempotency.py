@@ -70,11 +70,11 @@ class IdempotencyKeys:
     def known_outcome(self, idempotency: Idempotency) -> Applied | None:
         """Returns the result for a key that was used before, or None for a new key. Raises InFlight."""
         outcome = self._consensus.machine.outcome(idempotency)
-        first = self._in_flight.get(idempotency.key)
-        if outcome is not None or first is None:
+        pending_fingerprint = self._in_flight.get(idempotency.key)
+        if outcome is not None or pending_fingerprint is None:
             return outcome
-        if first != idempotency.fingerprint:
-            return Applied(0, IdempotencyMismatch())
+        if pending_fingerprint != idempotency.fingerprint:
+            return Applied(0, IdempotencyMismatch())  # No log entry has decided this, so it has no index.
         raise InFlight(
             "the first request with this idempotency key is still in progress; retry to get its outcome"
         )
@@ -186,8 +186,8 @@ class IdempotencyKeys:
 
     def charge(self, owner: str, keys: Sequence[Idempotency], response_bytes: int) -> None:
         """Charges the owner for storing these writes' outcomes. Most replace the client's older outcomes."""
-        more = sum(map(self._consensus.machine.keeps_more, keys))
-        self._shares.note(owner, more * OUTCOME_BYTES + response_bytes)
+        added_outcomes = sum(map(self._consensus.machine.keeps_more, keys))
+        self._shares.note(owner, added_outcomes * OUTCOME_BYTES + response_bytes)
 
     def refusal(self) -> Overloaded:
         """Returns the error for a new key whose outcome can't be stored."""

@@ -27,7 +27,7 @@ from raftkv.system.clock import Deadline
 RENEWALS_PER_COMMAND: Final = 1_000  # applying them takes 4 ms
 DEADLINE_STEP_S: Final = 0.1  # Renewals share a command only if their deadlines are this close.
 
-Renewed = Callable[[int | RaftkvError], None]
+Renewed = Callable[[int | RaftkvError], None]  # gets the TTL in ms, or 0 if the lease does not exist
 
 
 @dataclass(slots=True)
@@ -43,7 +43,7 @@ class _Batch:
 
 
 class Leases:
-    """The caller checks that the client may renew the leases."""
+    """Collects one node's renewals into batches. The caller checks that the client may renew the leases."""
 
     def __init__(self, consensus: Consensus, writes: Writes, reads: Reads) -> None:
         self._consensus = consensus
@@ -105,6 +105,7 @@ class Leases:
 
 
 def _finish(batch: _Batch, outcome: Sequence[Applied] | RaftkvError) -> None:
+    """Passes the outcome of the batch's command to everyone who waits for it."""
     if not isinstance(outcome, RaftkvError):
         result = outcome[0].result
         assert isinstance(result, LeasesRenewed)

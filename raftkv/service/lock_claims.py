@@ -178,12 +178,12 @@ class _Removal:
     """Removes a claim. It runs on callbacks, so it outlives a request that is cancelled."""
 
     def __init__(self, service: KVService, request: LockRequest, command: Command, *, retries: bool) -> None:
-        self._retries = retries
+        self._retries = retries  # whether a failed attempt is repeated
         self._service = service
         self._request = request
         self._command = command
-        self._attempted = asyncio.Event()
-        self._retries_while_draining = DRAINING_RETRIES_MAX
+        self._attempted = asyncio.Event()  # lets `wait` return
+        self._draining_retries_left = DRAINING_RETRIES_MAX
         self._attempt()
 
     async def wait(self) -> None:
@@ -201,8 +201,8 @@ class _Removal:
         """Schedules the next attempt after a failure. A node that is shutting down has no later chance, so it
         retries quickly, a limited number of times, before it lets `wait` return."""
         retries = self._retries and isinstance(outcome, RaftkvError)
-        if retries and isinstance(outcome, Draining) and self._retries_while_draining:
-            self._retries_while_draining -= 1  # the request stays open, which keeps the node running
+        if retries and isinstance(outcome, Draining) and self._draining_retries_left:
+            self._draining_retries_left -= 1  # the request stays open, which keeps the node running
             asyncio.get_running_loop().call_later(RETRY_S, self._attempt)
             return
         self._attempted.set()

@@ -67,7 +67,7 @@ def check_after(machine: Machine, revision: int, *, linearizable: bool) -> int:
 async def record_at(machine: Callable[[], Machine], revision: int, key: Key) -> Record | None:
     """Returns the key's record at `revision`. `machine()` returns the node's current state machine. Raises
     the same errors as `check_revision`, and NotReady if a snapshot is installed meanwhile."""
-    return (await table_at(machine, revision, key, key + b"\0", 1)).get(key)
+    return (await table_at(machine, revision, key, key + b"\0", rows=1)).get(key)
 
 
 async def table_at(
@@ -95,15 +95,15 @@ async def count_at(machine: Callable[[], Machine], revision: int, start: Key, en
     check_revision(original, revision)
     # It is the current count, less the growth since. Writes go on meanwhile, so this repeats until it has
     # caught up with them.
-    at, growth = revision, 0
-    while segments := list(original.history.after(at)):
+    counted_to, growth = revision, 0
+    while segments := list(original.history.after(counted_to)):
         for number, segment in enumerate(segments, 1):
             if number % STEPS_AT_ONCE == 0:
                 await asyncio.sleep(0)
             growth += segment.growth(start, end)
-        at = segments[-1].revisions[-1]
+        counted_to = segments[-1].revisions[-1]
         _check_not_replaced(machine, original)
-        if not original.history.has(at):
+        if not original.history.has(counted_to):
             raise Compacted(revision, oldest_revision=original.history.floor)
     return original.items.count_within(start, end) - growth
 
@@ -126,8 +126,9 @@ async def latest_changes(
         for at in reversed(segment.within(start, end)):
             change = Change(segment.revisions[at], segment.keys[at], segment.olds[at], segment.news[at])
             changes.append(ChangeAt(history.unix_ms(segment.times[at]), change))
-            records = (data for data in (change.old, change.new) if data is not None)
-            size += sum(len(data) + (0 if is_gone(data) else cold_bytes(data)) for data in records)
+            for stored in (change.old, change.new):
+                if stored is not None:  # A cold value counts at the size that it has once it is fetched.
+                    size += len(stored) + (0 if is_gone(stored) else cold_bytes(stored))
             if len(changes) == limit or size >= bytes_max:
                 return changes
         if number % STEPS_AT_ONCE == 0:

@@ -54,6 +54,7 @@ class Reservation:
         self._renew_at = now + RENEW_S
 
     async def _write(self, command: Command, deadline: Deadline) -> int:
+        """Makes or extends the reservation, and returns the object's id. Raises ReservationEnded."""
         try:
             applied = await self._service.write(command, deadline=deadline, owner=NODE_OWNER, forward=True)
         except RaftkvError as error:
@@ -74,10 +75,13 @@ async def reserve(service: KVService, size: int, *, deadline: Deadline) -> Async
         yield reservation
     finally:
         entry = service.machine.objects.get(reservation.object)
-        if entry is None or not entry.first_index:
-            abandon = AbandonObject(reservation.object, reservation.size)
+        was_used = entry is not None and entry.first_index > 0
+        if not was_used:
+            abandon: AbandonObject
             if service.leadership.level >= AbandonUpload.since:
                 abandon = AbandonUpload(reservation.object, reservation.received)
+            else:
+                abandon = AbandonObject(reservation.object, reservation.size)
             service.writes.write_own(abandon, lambda _: None)  # If this fails, the reservation expires.
 
 

@@ -125,7 +125,7 @@ async def scan(
         revision, table = machine().revision, machine().items
     else:  # One more row shows whether the range goes on.
         table = await table_at(machine, revision, start, end, limit + 1, fold)
-    selection = Selection(revision, [], [], has_references=table.extra_bytes is not None)
+    selection = Selection(revision, keys=[], records=[], has_references=table.extra_bytes is not None)
     keys, records = selection.keys, selection.records
     step = KEYS_PER_STEP if fold is None else 1  # Any key may be folded, which skips those after it.
     with closing(table.view(start, end)) as view:
@@ -164,8 +164,8 @@ async def select(
         revision, count = None, machine().items.count_within(start, end)
     else:
         count = await count_at(machine, revision, start, end)
-    if not query.limit:
-        return Selection(revision or machine().revision, [], []), count
+    if not query.limit:  # Only the count was requested.
+        return Selection(revision or machine().revision, keys=[], records=[]), count
     if query.takes_first_keys:
         return await scan(machine, start, end, pause=pause, revision=revision, limit=query.limit), count
     if revision is None:
@@ -188,7 +188,7 @@ def copy_of_items(machine: Machine) -> Machine:
     """Returns a machine for another thread that has the same items, but no history and no leases."""
     copy = Machine()
     copy.revision = machine.revision
-    copy.open_history.set_level(machine.level, 0)
+    copy.open_history.set_level(machine.level, leases_since_ms=0)
     copy.items.copy_from(machine.items)
     return copy
 

@@ -32,10 +32,10 @@ from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.values")
 
-PROPOSE_S: Final = 10.0
+PROPOSE_S: Final = 10.0  # the timeout of a proposal that has no deadline of its own
 POLL_S: Final = 0.05  # At 100 MB/s, the data grows by 5 MB in this time.
 RETRY_S: Final = 1.0
-COLLECT_S: Final = 10.0
+COLLECT_S: Final = 10.0  # between two rounds of the garbage collector
 
 
 class StoredValues:
@@ -77,7 +77,9 @@ class StoredValues:
         return future
 
     async def turn_on(self, deadline: Deadline, *, initial: bool = False) -> None:
-        """Raises BadRequest, NotReady, StoreUnavailable, or the error of the proposal."""
+        """Turns the mode on for the whole cluster. With `initial`, a mode that was ever set stays as it is.
+
+        Raises BadRequest, NotReady, StoreUnavailable, or the error of the proposal."""
         if self._store is None:
             raise BadRequest("this node has no store for the values: start it with --snapshots")
         if not (self._store.ready and self._consensus.machine.level >= WITH_STORED_VALUES):
@@ -104,7 +106,8 @@ class StoredValues:
                 "them first"
             )
         size = machine.bytes + objects.live_bytes
-        if objects.live_bytes and 0 < capacity.quota_bytes < size:
+        exceeds_quota = capacity.quota_bytes > 0 and size > capacity.quota_bytes
+        if objects.live_bytes and exceeds_quota:
             raise QuotaExceeded(
                 f"the data would take {size} bytes in memory, and the quota is {capacity.quota_bytes} "
                 "(--quota-bytes): delete keys, or raise it",
@@ -144,6 +147,7 @@ class StoredValues:
         announcements = Announcements(self._name, store, lambda: consensus.machine, self.propose)
 
         async def start_once_configured() -> float | None:
+            """Polls until the cluster has set the mode. Then it starts the other jobs, and ends."""
             if not consensus.machine.objects.is_configured:
                 if store.enabled and store.ready and consensus.machine.level >= WITH_STORED_VALUES:
                     await self._attempt("turn_on", lambda: self.turn_on(deadline_in(PROPOSE_S), initial=True))
@@ -198,11 +202,11 @@ class StoredValues:
     async def _attempt(self, job: str, work: Callable[[], Awaitable[None]]) -> None:
         """Logs an expected failure once, and waits before the job is tried again. The supervisor gets any
         other."""
-        before = self._failures.get(job)
+        previous_code = self._failures.get(job)
         try:
             await work()
         except RaftkvError as error:
-            if before != error.code:
+            if previous_code != error.code:
                 log.warning("values_job_failed job=%s code=%s %s", job, error.code, error)
             self._failures[job] = error.code
             await asyncio.sleep(RETRY_S)

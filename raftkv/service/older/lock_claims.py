@@ -78,5 +78,5 @@ class _OlderClaim(Claim):
         request = self._request
         if request.manages_lease:
             return EndLease(request.lease)
-        same = (Compare(request.key, "create_revision", "==", self.token),) if self.token else ()
-        return Transaction(same, (Delete(request.key),), ())
+        is_same_claim = (Compare(request.key, "create_revision", "==", self.token),) if self.token else ()
+        return Transaction(compare=is_same_claim, success=(Delete(request.key),), failure=())
