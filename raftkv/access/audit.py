@@ -88,10 +88,10 @@ class Audit:
         self._required = required
         self._clock = clock
         self._second = 0  # of the clock, at the last denial
-        self._written: Counter[str] = Counter()  # in this second, by caller
+        self._logged_denials: Counter[str] = Counter()  # in this second, by caller
         self._suppressed: Counter[str] = Counter()  # since each caller's last logged denial
         self.denials: Counter[str] = Counter()
-        self.actions = 0
+        self.actions = 0  # the administrative requests that were recorded
 
     @property
     def failure(self) -> str:
@@ -108,7 +108,7 @@ class Audit:
             )
 
     def check_touched(self, touched: Touched) -> None:
-        """Raises NotAudited."""
+        """Like `check`, but only if the request uses keys that are recorded."""
         if touched.writes or (self.reads and touched.reads):
             self.check()
 
@@ -143,15 +143,16 @@ class Audit:
             self.record(logging.INFO, event, *values)
 
     def denied(self, who: str, what: str, error: RaftkvError, request_id: str | None) -> None:
+        """Counts a denial, and records it unless the caller has had too many in this second."""
         self.denials[error.code] += 1
         second = int(self._clock())
         if second != self._second:
             self._second = second
-            self._written.clear()
-        if self._written[who] >= DENIALS_PER_SECOND:
+            self._logged_denials.clear()
+        if self._logged_denials[who] >= DENIALS_PER_SECOND:
             self._suppressed[who] += 1
             return
-        self._written[who] += 1
+        self._logged_denials[who] += 1
         self.record(
             logging.WARNING,
             'denied who=%s what="%s" code=%s request_id=%s suppressed=%d',

@@ -17,7 +17,7 @@ from typing import Final
 WAITING_MAX: Final = 10_000  # queued lines; if auditing is required, further requests are rejected
 QUEUED_MAX: Final = 2 * WAITING_MAX  # further lines are dropped; requests that were admitted already fit
 BATCH_LINES_MAX: Final = 1_000  # lines in one write
-BATCH_S: Final = 0.02
+BATCH_S: Final = 0.02  # how long lines are collected before a write
 RETRY_S: Final = 1.0
 
 log = logging.getLogger("raftkv.server")
@@ -83,7 +83,7 @@ class AuditFile(logging.Handler):
                 return
 
     def _write_all(self) -> None:
-        """Raises OSError."""
+        """Writes until no line is waiting. Raises OSError."""
         self._file = _current(self._file, self.path)
         while self._text or self._waiting:
             if not self._text:
@@ -95,7 +95,7 @@ class AuditFile(logging.Handler):
         self._report_failure("")
 
     def _report_failure(self, failure: str) -> None:
-        """Logs when writing starts to fail, and when it recovers."""
+        """Logs when writing starts to fail, and when it recovers. An empty `failure` reports a success."""
         if failure and not self.failure:
             log.error("audit_not_written path=%s reason=%s", self.path, failure)
         elif self.failure and not failure:

@@ -46,7 +46,8 @@ async def make_first_token(
     polls = 0
     while not machine().tokens.has_tokens:
         if leads():
-            token = token or await first_token(text, hasher)
+            if token is None:  # Hashing is slow, so a retry proposes the same record.
+                token = await first_token(text, hasher)
             try:
                 await propose(CreateToken(token, only_first=True))
             except RaftkvError as error:
@@ -66,9 +67,9 @@ async def first_token(text: str, hasher: Hasher) -> Token:
     grants = (Grant("admin", b""),)
     now_ms = int(time.time() * 1000)
     if match := HASHED_TOKEN.fullmatch(text):
-        name, salt, digest = match.groups()
+        token_id, salt, digest = match.groups()
         return Token(
-            name,
+            token_id,
             NAME,
             grants,
             salt=bytes.fromhex(salt),
@@ -78,8 +79,8 @@ async def first_token(text: str, hasher: Hasher) -> Token:
         )
     parts = split(text)
     assert parts is not None
-    name, secret = parts
+    token_id, secret = parts
     token = Token(
-        name, NAME, grants, salt=secrets.token_bytes(SALT_BYTES), hash=b"", cost=COST, created_ms=now_ms
+        token_id, NAME, grants, salt=secrets.token_bytes(SALT_BYTES), hash=b"", cost=COST, created_ms=now_ms
     )
     return msgspec.structs.replace(token, hash=await hasher.hash(secret, token))

@@ -2,6 +2,9 @@
 
 After each wrong secret, callers that have failed before are throttled, so that guessed secrets cost a node at
 most a tenth of a core.
+
+A *caller* here is not a `Caller`, since nobody is authenticated yet. It is any string that tells clients
+apart, such as an address together with a token's id.
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ class Hasher:
         return await self.run(lambda: hashed(secret, token.salt, token.cost), caller)
 
     async def verify(self, secret: bytes, token: Token, caller: str = "") -> bool:
-        """Raises Overloaded."""
+        """Returns whether the secret is the token's. Raises Overloaded."""
         return await self._attempt(lambda: is_secret_of(secret, token), caller)
 
     async def sign_in(self, user: User, password: str, caller: str) -> str | None:
@@ -71,7 +74,7 @@ class Hasher:
         return await self._attempt(lambda: completed(user, password), caller)
 
     async def _attempt(self, job: Callable[[], T], caller: str) -> T:
-        """Runs a check. If it fails, the caller is throttled before the next one."""
+        """Runs a check. If it returns False or None, the caller is throttled before its next one."""
 
         def check() -> tuple[T, float]:
             began = time.thread_time()
@@ -87,6 +90,7 @@ class Hasher:
         return result
 
     def _throttle(self, caller: str, seconds: float) -> None:
+        """Holds back the jobs of this caller, and of all others that have failed, for `seconds` from now."""
         if len(self._failed) >= FAILED_MAX:
             del self._failed[next(iter(self._failed))]
         self._failed[caller] = None

@@ -46,7 +46,7 @@ DISCOVERY: Final = "/.well-known/openid-configuration"  # OpenID Connect Discove
 
 
 class Keys:
-    """The cached public keys of one issuer."""
+    """The cached public keys of one issuer. `location` is their file or URL, or "" for discovery."""
 
     def __init__(self, issuer: str, location: str, read: Reader, monotonic: Callable[[], float]) -> None:
         self._issuer = issuer
@@ -61,15 +61,17 @@ class Keys:
         self.error = ""  # why the last fetch failed
 
     async def refresh(self) -> None:
-        self._fetching = self._fetching or asyncio.create_task(self._fetch())
+        """Fetches the keys now, or joins the fetch in progress. A failure shows in `error`."""
+        if self._fetching is None:
+            self._fetching = asyncio.create_task(self._fetch())
         await self._fetching
 
-    async def get(self, name: str | None) -> Sequence[jwt.PyJWK]:
+    async def get(self, key_id: str | None) -> Sequence[jwt.PyJWK]:
         """Returns the keys that may have signed a token with this key id, which is optional.
 
         Raises NotReady, or PyJWTError if there are none.
         """
-        if not self._matching(name):
+        if not self._matching(key_id):
             self._fetch_if_allowed()
             await self._wait_for_fetch(READ_SECONDS_MAX * DOCUMENTS)
         elif self._monotonic() - self._cached_at > KEYS_SECONDS_MAX:
@@ -79,8 +81,9 @@ class Keys:
                 await self._wait_for_fetch(READ_SECONDS_MAX)
         if not self._cached:
             raise NotReady(f"the keys of {self._issuer} can't be read; this node's log says why")
-        if not (keys := self._matching(name)):
-            raise jwt.InvalidKeyError(f"{self._issuer} has no key {name!r}")
+        keys = self._matching(key_id)
+        if not keys:
+            raise jwt.InvalidKeyError(f"{self._issuer} has no key {key_id!r}")
         return keys
 
     def _fetch_if_allowed(self) -> None:
@@ -96,8 +99,8 @@ class Keys:
             if not done:
                 self._is_unreachable = True
 
-    def _matching(self, name: str | None) -> list[jwt.PyJWK]:
-        return [key for key in self._cached if name is None or key.key_id in (name, None)]
+    def _matching(self, key_id: str | None) -> list[jwt.PyJWK]:
+        return [key for key in self._cached if key_id is None or key.key_id in (key_id, None)]
 
     async def _fetch(self) -> None:
         try:

@@ -43,6 +43,7 @@ RANDOM_SECRET_COST: Final = (2, 1, 1)  # a few microseconds
 SALT_BYTES: Final = 16
 MEMORY_BYTES_MAX: Final = 128 << 20  # for one verification, whatever cost the token's record has
 BCRYPT_COST: Final = 10  # etcd's default
+_BCRYPT_COST_MIN: Final = 4  # the lowest that bcrypt defines
 BCRYPT_COST_MAX: Final = 16  # takes seconds, during which no other password is checked
 _BCRYPT: Final = re.compile(rb"\$2[abxy]\$(\d\d)\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
 _BCRYPT_BYTES_MAX: Final = 72  # bcrypt ignores the rest of a password
@@ -54,8 +55,8 @@ class NewToken(NamedTuple):
 
 
 def new_token() -> NewToken:
-    name = secrets.token_hex(8)
-    return NewToken(name, f"rkv_{name}_{secrets.token_hex(32)}")
+    token_id = secrets.token_hex(8)
+    return NewToken(token_id, f"rkv_{token_id}_{secrets.token_hex(32)}")
 
 
 def split(text: str) -> tuple[str, bytes] | None:
@@ -68,9 +69,9 @@ def hash_token(text: str) -> str:
     """Returns the hashed form of a valid token. It is as slow as `hashed`."""
     parts = split(text)
     assert parts is not None
-    name, secret = parts
+    token_id, secret = parts
     salt = secrets.token_bytes(SALT_BYTES)
-    return f"scrypt:{name}:{salt.hex()}:{hashed(secret, salt, HASHED_TOKEN_COST).hex()}"
+    return f"scrypt:{token_id}:{salt.hex()}:{hashed(secret, salt, HASHED_TOKEN_COST).hex()}"
 
 
 def hashed(secret: bytes, salt: bytes, cost: Cost = COST) -> bytes:
@@ -95,8 +96,10 @@ def with_password(user: User, password: str) -> User:
 def with_bcrypt(user: User, digest: bytes) -> User:
     """Returns the user with only etcd's hash of a password. Raises ValueError if that can't be used."""
     match = _BCRYPT.fullmatch(digest)
-    if match is None or not 4 <= int(match[1]) <= BCRYPT_COST_MAX:
-        raise ValueError(f"a password hash must be bcrypt, with a cost of 4 to {BCRYPT_COST_MAX}")
+    if match is None or not _BCRYPT_COST_MIN <= int(match[1]) <= BCRYPT_COST_MAX:
+        raise ValueError(
+            f"a password hash must be bcrypt, with a cost of {_BCRYPT_COST_MIN} to {BCRYPT_COST_MAX}"
+        )
     return msgspec.structs.replace(user, hash=b"", bcrypt=digest)
 
 

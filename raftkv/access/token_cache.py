@@ -37,20 +37,27 @@ class TokenCache:
             self.verdicts.keep_unchanged(callers.by_id)
         return callers.epoch
 
-    def by_id(self, name: str) -> Caller | None:
+    def by_id(self, token_id: str) -> Caller | None:
         self.current()
-        return self.callers.by_id.get(name)
+        return self.callers.by_id.get(token_id)
 
     def of_identity(self, names: Sequence[tuple[str, str]], user_name: str) -> Caller | None:
         self.current()
         return self.callers.of_identity(names, user_name)
 
     def forget_certificates(self) -> None:
+        """Makes every client that may have used a certificate authenticate again."""
         ids = self.callers.ids_for_certificates()
         self.verdicts.forget(ids)
         self.callers.forget(ids)
 
+    def accept_sign_in(self, digest: bytes, caller: Caller) -> None:
+        """Remembers a user's expiring token as valid, and notes the user for `forget_sign_ins`."""
+        self.callers.signed_in.add(caller.id)
+        self.verdicts.accept(digest, caller)
+
     def forget_sign_ins(self) -> None:
+        """Makes every user who has presented an expiring token authenticate again."""
         self.callers.forget(self.callers.signed_in)  # Their verdicts don't outlast the next `load`.
 
 
@@ -69,11 +76,12 @@ class Callers:
         self._identities: dict[tuple[str, str], Caller] = {}  # by issuer and subject
 
     def load(self, table: TokenTable) -> None:
+        """Begins a new epoch with the callers of this table. Unchanged ones stay the same objects."""
         self.table, self.version = table, table.version
         self.epoch = object()
         # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
         switches = table.state.switches
-        before = {name: caller for name, caller in self.by_id.items() if caller.switches == switches}
+        before = {caller.id: caller for caller in self.by_id.values() if caller.switches == switches}
         self.by_id, self.users, self._identities = {}, {}, {}
         for caller in _callers_of(table, before):
             caller.epoch, caller.switches = self.epoch, switches
@@ -86,7 +94,7 @@ class Callers:
 
     def forget(self, ids: Collection[str]) -> None:
         """Invalidates these callers although their tokens are unchanged. The next `load` makes new ones."""
-        self.by_id = {name: caller for name, caller in self.by_id.items() if name not in ids}
+        self.by_id = {caller.id: caller for caller in self.by_id.values() if caller.id not in ids}
         self.table = None
 
     def of_identity(self, names: Sequence[tuple[str, str]], user_name: str) -> Caller | None:

@@ -89,21 +89,21 @@ class Verifier:
         if parts is None:
             await self._verify_signed(digest, text, address)
         else:
-            name, secret = parts
-            await self._verify_secret(digest, name, secret, address)
+            token_id, secret = parts
+            await self._verify_secret(digest, token_id, secret, address)
 
-    async def _verify_secret(self, digest: bytes, name: str, secret: bytes, address: str) -> None:
-        if self._cache.by_id(name) is None:
+    async def _verify_secret(self, digest: bytes, token_id: str, secret: bytes, address: str) -> None:
+        if self._cache.by_id(token_id) is None:
             await self._refresh()  # if this fails, the token is not cached as invalid
-        caller = self._cache.by_id(name)
+        caller = self._cache.by_id(token_id)
         if caller is None:
-            self._cache.verdicts.reject(digest, None)
+            self._cache.verdicts.reject(digest, token=None)
             return
         if isinstance(caller.token, User) and SIGN_IN_SECRET.fullmatch(secret):
-            await self._verify_sign_in(digest, name, secret)
+            await self._verify_sign_in(digest, token_id, secret)
             return
-        is_valid = await self._hasher.verify(secret, caller.token, f"{address} {name}")
-        if self._cache.by_id(name) is not caller:
+        is_valid = await self._hasher.verify(secret, caller.token, f"{address} {token_id}")
+        if self._cache.by_id(token_id) is not caller:
             return  # The token has changed meanwhile, so the verdict is about an old record.
         if is_valid:
             self._cache.verdicts.accept(digest, caller)
@@ -117,10 +117,10 @@ class Verifier:
             caller = self._caller_for_sign_in(user_id, secret)
         if caller is None:
             raise unknown_token()
-        self._cache.callers.signed_in.add(user_id)
-        self._cache.verdicts.accept(digest, caller)
+        self._cache.accept_sign_in(digest, caller)
 
     def _caller_for_sign_in(self, user_id: str, secret: bytes) -> Caller | None:
+        """Returns None if the signature does not match. Raises Unauthenticated if the user is gone."""
         user = self._cache.by_id(user_id)
         if user is None:
             raise unknown_token()
