@@ -90,9 +90,10 @@ class Reader:
         root = int.from_bytes(value[:8], "little")
         if root:
             return self._pairs(root * self._meta.page_bytes, self._data)
-        return self._pairs(_BUCKET.size, value)
+        return self._pairs(_BUCKET.size, value)  # The bucket's only leaf is within its value.
 
     def _meta_at(self, offset: int) -> Meta | None:
+        """Returns the meta page at this offset, or None if no valid one is there."""
         start = offset + _HEADER_BYTES
         end = start + _META_FIELDS.size
         fields, checksum = self._data[start:end], self._data[end : end + _CHECKSUM.size]
@@ -163,8 +164,8 @@ class Writer:
                 transaction=page,
             )
             fields = _META_FIELDS.pack(*meta)
-            pages.append(_page(page, _META, 0, fields + _CHECKSUM.pack(_fnv1a(fields))))
-        return b"".join((*pages, _page(_FREELIST_PAGE, _FREELIST, 0, b"")))
+            pages.append(_page(page, _META, elements=0, body=fields + _CHECKSUM.pack(_fnv1a(fields))))
+        return b"".join((*pages, _page(_FREELIST_PAGE, _FREELIST, elements=0, body=b"")))
 
     def add(self, keys: list[bytes], values: list[bytes], flags: int = 0) -> bytes:
         """Returns the leaves for the next pairs of the current bucket, which must come in key order."""
@@ -208,9 +209,10 @@ class Writer:
     def _branches(self) -> Generator[bytes, None, int]:
         """Yields the levels above the leaves, and returns the id of the root."""
         if not self._children:  # An empty tree still has a root, which is a leaf.
+            root = self._next_page
             self._next_page += 1
-            yield _page(self._next_page - 1, _LEAF, 0, b"")
-            return self._next_page - 1
+            yield _page(root, _LEAF, elements=0, body=b"")
+            return root
         while len(self._children) > 1:
             children, self._children = self._children, []
             for page, begin, end in self._allocate([key for key, _ in children], [0] * len(children)):

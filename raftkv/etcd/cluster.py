@@ -66,7 +66,7 @@ async def defragment(request: Request, message: pb.DefragmentRequest) -> pb.Defr
 
 
 async def hash_store(request: Request, message: pb.HashRequest) -> pb.HashResponse:
-    _, checksum = await _hash(request, 0)
+    _, checksum = await _hash(request, revision=0)
     return pb.HashResponse(header=header(request.service), hash=checksum)
 
 

@@ -46,7 +46,10 @@ class _Written:
 
 
 def _branch_writes(branch: Sequence[RequestOp]) -> _Written:
-    """Raises Refused if a key is put twice, or both put and deleted."""
+    """Returns what the branch may write. Raises Refused if a key is put twice, or both put and deleted.
+
+    Only `add_put` detects a conflict. So the branch's own deletes are collected first, and its own puts last.
+    """
     written = _Written()
     for step in branch:
         if step.HasField("request_delete_range"):

@@ -104,6 +104,7 @@ TTL_TOO_LARGE: Final = "etcdserver: too large lease TTL"
 ELECTION_NOT_LEADER: Final = "election: not leader"
 ELECTION_NO_LEADER: Final = "election: no leader"
 
+# The code for each message of `Refused`. Any message that is not listed has INVALID_ARGUMENT.
 _REFUSALS: Final[dict[str, Code]] = {
     FUTURE_REVISION: Code.OUT_OF_RANGE,
     COMPACTED: Code.OUT_OF_RANGE,
@@ -138,6 +139,7 @@ class Refused(BadRequest):
     """A rejection whose message is one of the strings above."""
 
 
+# Problems that etcd has a message for, by their code.
 _BY_PROBLEM: Final[dict[str, Status]] = {
     "compacted": Status(Code.OUT_OF_RANGE, COMPACTED),
     "precondition_failed": Status(Code.INVALID_ARGUMENT, KEY_NOT_FOUND),  # of a put without a value

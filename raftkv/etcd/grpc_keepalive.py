@@ -23,6 +23,8 @@ def open_keepalive(calls: UnaryCalls, endpoint: Endpoint, stream: LazyStream) ->
 
 
 class _KeepAliveCall(Call):
+    """A keepalive stream with at most one renewal in flight. It either ends here, or moves to a task."""
+
     __slots__ = ("_endpoint", "_is_renewing", "_lazy")
 
     def __init__(self, calls: UnaryCalls, endpoint: Endpoint, stream: LazyStream) -> None:
@@ -61,6 +63,7 @@ class _KeepAliveCall(Call):
         )
 
     def responded(self, request: Request) -> None:
+        """Sends the renewal's response, and then handles whatever has arrived meanwhile."""
         stream, response = self._lazy, request.response
         assert response is not None
         self.server.pipeline.measure(request, response, monotonic())

@@ -42,7 +42,7 @@ def decode(body: bytes, kind: type[M], count_max: int) -> list[M]:
     requests: list[M] = []
     try:
         for value in _values(body.decode(errors="surrogateescape")):
-            requests.append(kind(**_fields(kind.DESCRIPTOR, () if value is None else value, 1)))
+            requests.append(kind(**_fields(kind.DESCRIPTOR, () if value is None else value, depth=1)))
             if len(requests) == count_max:
                 break
     except (ValueError, ArithmeticError, RecursionError) as error:
@@ -52,6 +52,7 @@ def decode(body: bytes, kind: type[M], count_max: int) -> list[M]:
 
 
 def _values(text: str) -> Iterator[Any]:
+    """Yields the JSON values that follow each other in the text."""
     end = 0
     while start := _NOT_BLANK.search(text, end):
         value, end = _DECODER.raw_decode(text, start.start())
@@ -68,6 +69,7 @@ class _Field(NamedTuple):
 
 @cache
 def _fields_by_name(message: Any) -> dict[str, _Field]:
+    """Returns the fields of a message's descriptor, each under both of its spellings."""
     return {
         name: _Field(
             field.name,

@@ -95,6 +95,7 @@ def _encode_get(request: Request, key: Key, stored: Record | None) -> Response:
 
 
 def plan_put(request: Request, message: pb.PutRequest) -> Write | None:
+    """Plans a put that keeps neither the value nor the lease."""
     command = put_command(message, request.pipeline.limits, find_nothing)
     return Write(command, _encode_put, len(command.value)) if command.condition is None else None
 
@@ -218,8 +219,8 @@ def delete_of(message: pb.DeleteRangeRequest) -> Delete | DeleteRange | RangeTra
         return Delete(start, return_previous=message.prev_kv)
     if not message.prev_kv:
         return DeleteRange(start, end, ALL_KEYS)
-    read = GetRange(start, end, ALL_KEYS, RESPONSE_BYTES_MAX + 1)
-    return RangeTransaction((), (read, DeleteRange(start, end, ALL_KEYS)), ())
+    read = GetRange(start, end, limit=ALL_KEYS, bytes_max=RESPONSE_BYTES_MAX + 1)  # as in `get_range`
+    return RangeTransaction(compare=(), success=(read, DeleteRange(start, end, ALL_KEYS)), failure=())
 
 
 def delete_response(header: pb.ResponseHeader, result: Result) -> pb.DeleteRangeResponse:

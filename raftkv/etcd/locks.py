@@ -86,7 +86,8 @@ async def _acquire(request: Request, name: bytes, lease: int, value: bytes | Non
         forwards=request.may_forward,
     )
     claim = LeasedPut(lock_request.key, lock_request.value, lease=lock_request.lease)
-    permit(request, Transaction((), (claim, _read_of(prefix)), ()))
+    # A contender writes its own key and reads those of the others, so it needs both permissions.
+    permit(request, Transaction(compare=(), success=(claim, _read_of(prefix)), failure=()))
     try:
         if request.service.leadership.leader is not None:  # otherwise the request waits for one
             check_history_and_leases(request, claim)
@@ -167,8 +168,8 @@ async def _as_leader(request: Request, leader: pb.LeaderKey, step: Step) -> Tran
     """Runs the step if the leader's key is still the one that it was elected with."""
     if not leader.key:
         raise Refused(NO_KEY)
-    same = operations.Compare(leader.key, "create_revision", "==", leader.rev)
-    result = await write(request, Transaction((same,), (step,), ()))
+    is_same_claim = operations.Compare(leader.key, "create_revision", "==", leader.rev)
+    result = await write(request, Transaction(compare=(is_same_claim,), success=(step,), failure=()))
     assert isinstance(result, TransactionDone)
     return result
 

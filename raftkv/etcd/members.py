@@ -73,7 +73,7 @@ async def promote(request: Request, message: pb.MemberPromoteRequest) -> pb.Memb
 
 
 async def move_leader(request: Request, message: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
-    member = _find_at_leader(request.service, message.targetID, errors.BAD_TRANSFEREE)
+    member = _find_at_leader(request.service, message.targetID, missing=errors.BAD_TRANSFEREE)
     if member.role == "learner":
         raise Refused(errors.BAD_TRANSFEREE)
     await request.service.transfer_leadership(member.name)
@@ -81,14 +81,15 @@ async def move_leader(request: Request, message: pb.MoveLeaderRequest) -> pb.Mov
 
 
 async def _change(request: Request, change: Change, *, dry_run: bool = False) -> None:
+    """Changes the membership, and reports a refusal with the message that etcd has for it."""
     try:
         await _change_in_turn(request, change, dry_run=dry_run)
     except NotCaughtUp as error:
         raise Refused(errors.LEARNER_NOT_READY) from error
     except QuorumAtRisk as error:
         peers = request.service.consensus.status().peers
-        is_down = any(peer.role != "learner" and not peer.reachable for peer in peers)
-        raise Refused(errors.UNHEALTHY if is_down else errors.TOO_FEW_STARTED) from error
+        has_voter_down = any(peer.role != "learner" and not peer.reachable for peer in peers)
+        raise Refused(errors.UNHEALTHY if has_voter_down else errors.TOO_FEW_STARTED) from error
 
 
 async def _change_in_turn(request: Request, change: Change, *, dry_run: bool) -> None:
@@ -107,7 +108,8 @@ async def _change_in_turn(request: Request, change: Change, *, dry_run: bool) ->
 
 
 def _members(service: KVService) -> list[pb.Member]:
-    return sorted((_member(service, entry) for entry in service.consensus.status().peers), key=lambda m: m.ID)
+    members = [_member(service, peer) for peer in service.consensus.status().peers]
+    return sorted(members, key=lambda member: member.ID)
 
 
 def _member(service: KVService, peer: PeerStatus) -> pb.Member:

@@ -57,7 +57,7 @@ class EtcdMetrics:
         self._started: defaultdict[tuple[str, str], int] = defaultdict(int)  # by path and client's version
         self.handled: defaultdict[tuple[str, Code], int] = defaultdict(int)
         self._api_versions: set[str] = {"unknown"}
-        self._writes = {(route.template, route.method) for route in routes if route.effect == "write"}
+        self._write_routes = {(route.template, route.method) for route in routes if route.effect == "write"}
         self._grpc_types = {method.path: _grpc_type(method) for method in methods()}
         self._grpc_types |= {WATCH: "bidi_stream", OBSERVE: "server_stream"}
 
@@ -90,7 +90,7 @@ class EtcdMetrics:
         failed = sum(
             sample.value
             for sample in _samples(families, "raftkv_http_requests")
-            if (sample.labels["route"], sample.labels["method"]) in self._writes
+            if (sample.labels["route"], sample.labels["method"]) in self._write_routes
             and sample.labels["status"] in ("503", "504")
         )
         return CounterMetricFamily("etcd_server_proposals_failed", "Writes that the cluster failed.", failed)
@@ -124,6 +124,7 @@ class EtcdMetrics:
             yield handled
 
     def _duration_families(self, families: Families) -> Iterator[Metric]:
+        """Yields the durations of unary calls, and then those of `Range` again under a name of their own."""
         ranges = []
         for family in families.get("raftkv_http_request_seconds", ()):
             path = family.samples[0].labels["route"]

@@ -33,7 +33,8 @@ async def health(request: Request) -> Response:
     await request_body(request)
     alarms = {AlarmType.Name(kind) for _, kind in local_alarms(request.service)}
     try:
-        if raised := alarms.difference(request.query.get("exclude", ())):
+        raised = alarms.difference(request.query.get("exclude", ()))
+        if raised:
             raise NotReady(f"ALARM {min(raised)}")
         if not request.query.get("serializable"):
             await _linearizable_read(request)

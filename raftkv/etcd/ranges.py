@@ -87,13 +87,13 @@ async def select(request: Request, message: RangeRequest) -> tuple[Selection, in
     revision."""
     service, revision = request.service, message.revision
     check_readable(service.machine, revision)
-    at = revision if revision > 0 else None
+    past_revision = revision if revision > 0 else None
     return await scans.select(
         lambda: service.machine,
         get_range(message),
-        at,
-        partial(turns.take_next, request),
-        lambda records: service.resolver.ranks(records, request.deadline),
+        past_revision,
+        pause=partial(turns.take_next, request),
+        rank=lambda records: service.resolver.ranks(records, request.deadline),
     )
 
 
@@ -128,7 +128,8 @@ async def read_range(request: Request, message: RangeRequest) -> bytes | LargeMe
 async def range_stream(request: Request, message: RangeRequest) -> AsyncGenerator[bytes, None]:
     """Yields encoded `RangeStreamResponse` messages. Only the last has the header, `more` and `count`."""
     query = get_range(message)
-    if query.descending or (query.order != "key" and message.sort_order != RangeRequest.NONE):
+    sorts_by_other_field = query.order != "key" and message.sort_order != RangeRequest.NONE
+    if query.descending or sorts_by_other_field:
         raise NotImplementedHere("RangeStream does not support custom sort orders")
     if query.has_filters:
         raise NotImplementedHere("RangeStream does not support revision filters")

@@ -100,7 +100,7 @@ class SnapshotFile:
     def prepare(self) -> Iterator[None]:
         """Sorts the keys by revision, as etcd stores them, and computes the layout. Yields between steps."""
         piles = yield from deal(self._items)
-        self._items = Table()
+        self._items = Table()  # The piles have all items now, so the copy can be freed.
         while not self._lease_view.is_over:
             self._leases.leases.extend(*self._lease_view.read(PAGE_RECORDS))
             yield
@@ -115,7 +115,7 @@ class SnapshotFile:
                 yield
         if self._batches:
             self._last_position = positions(self._batches[-1])[-1]
-        for _ in self._rest(self._dry_run):
+        for _ in self._pages_after_keys(self._dry_run):
             yield
 
     async def chunks(self, resolver: Resolver) -> AsyncIterator[bytes]:
@@ -131,6 +131,7 @@ class SnapshotFile:
         yield digest.digest()
 
     def close(self) -> None:
+        """Frees whatever has not been sent."""
         self._items = Table()
         self._lease_view.close()
         unsent = list(self._batches)
@@ -146,10 +147,10 @@ class SnapshotFile:
             if batch.has_references:
                 records = await resolver.records(list(records), stream_deadline(), keep=False)
             yield writer.add(positions(batch), messages(batch.keys, records))
-        for pages in self._rest(writer):
+        for pages in self._pages_after_keys(writer):
             yield pages
 
-    def _rest(self, writer: bbolt.Writer) -> Iterator[bytes]:
+    def _pages_after_keys(self, writer: bbolt.Writer) -> Iterator[bytes]:
         """Yields the pages that follow those of the existing keys."""
         yield from writer.bucket(b"key", self._tombstones())
         yield from writer.bucket(b"lease", self._lease_bucket())
@@ -226,7 +227,9 @@ def load(data: bytes | mmap.mmap) -> Loaded:
         machine = _machine(database, digest[:HASH_BYTES])
     except (DecodeError, struct.error) as error:
         raise ValueError(f"it holds a damaged record: {error}") from error
-    return Loaded(machine, bool(trailer_bytes), stored_auth.is_enabled(database), _level(database))
+    return Loaded(
+        machine, verified=trailer_bytes > 0, had_auth=stored_auth.is_enabled(database), level=_level(database)
+    )
 
 
 def _was_saved_by_etcd(database: bbolt.Reader) -> bool:
@@ -251,6 +254,7 @@ def _access_pages(database: bbolt.Reader) -> list[Page]:
 
 
 def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
+    """Builds a machine with the file's newest keys, its leases and its users, and with an empty history."""
     leases = (StoredLease.FromString(value) for _, value in database.items(b"lease"))
     ttls_s = {unsigned(lease.ID): lease.TTL for lease in leases if lease.ID}
     records, revision = _newest_records(database, ttls_s)

@@ -66,7 +66,8 @@ def buckets(tokens: TokenTable, *, protected: bool) -> dict[bytes, list[bbolt.Pa
         )
         for name, user in tokens.users.items()
     }
-    if protected and not (ROOT in users and ROOT in users[ROOT].roles):
+    has_root = ROOT in users and ROOT in users[ROOT].roles
+    if protected and not has_root:
         users[ROOT] = pb.StoredUser(name=ROOT, roles=[ROOT])
     roles = (
         pb.StoredRole(name=name, permissions=role_permissions(role)) for name, role in tokens.roles.items()
@@ -94,7 +95,7 @@ def load(database: bbolt.Reader) -> TokenTable:
     for role in roles:
         tokens.set_role(role)
     revision = int.from_bytes(dict(database.items(_STATE)).get(_REVISION, b"")[:8], "big")
-    state = AuthState(is_enabled(database), max(revision, 1))
+    state = AuthState(enabled=is_enabled(database), revision=max(revision, 1))
     if state != tokens.state:
         tokens.set_state(state)
     return tokens

@@ -135,4 +135,4 @@ class Translator:
         if not read.has_filters:
             return read
         # etcd always counts the whole range, while a `GetRange` counts only what passes its filters.
-        return RangeTransaction((), (read, count), ())
+        return RangeTransaction(compare=(), success=(read, count), failure=())

@@ -40,7 +40,7 @@ class _Encoder:
 
     def __init__(self, done: TransactionDone, past: Past) -> None:
         self._final_revision = done.revision
-        self._revision = done.revision - 1 if _changes(done) else done.revision
+        self._revision = done.revision - 1 if _has_changed_keys(done) else done.revision
         self._past = past
         # All puts without `prev_kv` have the same response: a `ResponseOp` around a `PutResponse` around a
         # header. Each adds a tag and a length of one byte.
@@ -49,6 +49,7 @@ class _Encoder:
         self._plain_put = b"%b%c%b%c%b%c%b" % (_RESPONSES, size + 4, _PUT, size + 2, _HEADER, size, revision)
 
     def pieces(self, header: bytes, message: TxnRequest, done: TransactionDone) -> list[bytes]:
+        """Returns the pieces of a `TxnResponse`, for the whole transaction or for a nested one."""
         pieces = [header, _SUCCEEDED] if done.succeeded else [header]
         for at, result in enumerate(done.responses):
             if type(result) is Written and result.previous is None:
@@ -64,7 +65,7 @@ class _Encoder:
         if step.HasField("request_txn"):
             assert isinstance(result, TransactionDone)
             return _nested(_TXN, self.pieces(field(_HEADER, b""), step.request_txn, result))
-        if _changes(result):
+        if _has_changed_keys(result):
             self._revision = self._final_revision
         if isinstance(result, Written):
             return [
@@ -84,6 +85,7 @@ def _nested(tag: bytes, pieces: list[bytes]) -> list[bytes]:
 
 
 def _as_range(result: Result) -> GotRange:
+    """Returns a range's result in one form, whichever step `transaction_requests.py` has chosen for it."""
     match result:
         case Got(item=item):
             return GotRange((), 0) if item is None else GotRange((item,), 1)
@@ -94,10 +96,10 @@ def _as_range(result: Result) -> GotRange:
             return result
 
 
-def _changes(result: Result) -> bool:
+def _has_changed_keys(result: Result) -> bool:
     if isinstance(result, TransactionDone):
         for response in result.responses:  # noqa: SIM110  # a loop avoids a generator on the hot path
-            if type(response) is Written or _changes(response):
+            if type(response) is Written or _has_changed_keys(response):
                 return True
         return False
     return isinstance(result, Written) or (isinstance(result, Deleted | RangeDeleted) and result.deleted > 0)

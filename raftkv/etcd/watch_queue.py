@@ -107,7 +107,7 @@ class WatchQueue:
         """Reports that the history lacks the changes after `position`, and names the first revision that a
         watch can start from. For a position inside the gap that a restore has left, that is after the gap."""
         history = self._service.machine.history
-        gap_end = max((first for last, first in history.gaps if last < position < first), default=0)
+        gap_end = max((gap.after for gap in history.gaps if gap.before < position < gap.after), default=0)
         self._add(
             WatchResponse(
                 header=header(self._service),

@@ -60,7 +60,7 @@ def watched_range(message: WatchCreateRequest) -> Range:
 def first_position(message: WatchCreateRequest, machine: Machine) -> int:
     """Returns the revision after which the events begin. No start revision means from now on."""
     start, history = message.start_revision, machine.history
-    if any(start == first for _, first in history.gaps):  # A restore began here, and changed no key.
+    if any(start == gap.after for gap in history.gaps):  # A restore began here, and changed no key.
         return start
     position = start - 1 if start else machine.revision
     # If nothing was compacted, an earlier start has missed nothing.

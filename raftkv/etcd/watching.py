@@ -213,8 +213,9 @@ class WatchStream:
         """Never reuses an id, because responses for a cancelled watch may still be in flight."""
         while self._next_id in self._watches:
             self._next_id += 1
+        allocated = self._next_id
         self._next_id += 1
-        return self._next_id - 1
+        return allocated
 
     def _leave(self, watch: Watch) -> None:
         del self._watches[watch.id]
