@@ -147,20 +147,20 @@ class Bounds:
         """
         is_short = self.cluster == _SHORT and revision < LONG_REVISION
         epoch_ms, point_ms = (_EPOCH_MS, _POINT_MS) if is_short else (0, 1)
-        known_ms = max((unix_ms for _, unix_ms in self.clock), default=0)
-        reached = max((known_ms - epoch_ms) // point_ms, revision // _REVISIONS_PER_POINT + 1)
-        now = (clock_ms - epoch_ms) // point_ms
-        if now >= reached:
-            return now
+        known_ms = max((mark.unix_ms for mark in self.clock), default=0)
+        state_point = max((known_ms - epoch_ms) // point_ms, revision // _REVISIONS_PER_POINT + 1)
+        clock_point = (clock_ms - epoch_ms) // point_ms
+        if clock_point >= state_point:
+            return clock_point
         # This host's clock is behind the state, so it can't tell how far the old cluster got. Skip a wide
         # margin, and use the clock only to make several restores differ.
-        return reached + _SKIPPED_POINTS + now % _SKIPPED_POINTS
+        return state_point + _SKIPPED_POINTS + clock_point % _SKIPPED_POINTS
 
     def adopt(self, cluster: str, revision: int, point: int) -> int:
         """Assigns the state to `cluster`, and returns the revision to continue from."""
-        before = self.cluster
+        previous_owner = self.cluster
         self.bounds.set(_CLUSTER, cluster.encode())
-        if before in ("", cluster):  # The state has had no other owner.
+        if previous_owner in ("", cluster):  # The state has had no other owner.
             return revision
         following = max(revision + 1, point * _REVISIONS_PER_POINT)
         self.gaps = (*(gap for gap in self.gaps if gap.after > self.floor), Gap(revision, following))
@@ -204,7 +204,7 @@ class Bounds:
 
     def unix_ms(self, log_time_ms: int) -> int:
         """Converts a log time to Unix time, by the clock of the leader at that time."""
-        mark = self.clock[self._mark_at(log_time_ms)] if self.clock else ClockMark(0, 0)
+        mark = self.clock[self._mark_at(log_time_ms)] if self.clock else ClockMark(log_time_ms=0, unix_ms=0)
         return mark.unix_ms + log_time_ms - mark.log_time_ms
 
     def _mark_at(self, log_time_ms: int) -> int:

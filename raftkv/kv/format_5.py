@@ -53,15 +53,17 @@ class Loader:
         except struct.error as error:
             raise ValueError(f"the history contains a record that is not a change: {error}") from error
         key_at = _RECORD.size
-        copies = [stored[key_at : key_at + size] for stored, (_, size, _) in zip(records, heads, strict=True)]
+        parsed_keys = [
+            stored[key_at : key_at + size] for stored, (_, size, _) in zip(records, heads, strict=True)
+        ]
         keys: list[Key] = []
         olds: list[Record | None] = []
         news: list[Record] = []
-        blocks = self._items.locate_many(copies)
-        for stored, head, copy, block in zip(records, heads, copies, blocks, strict=True):
+        blocks = self._items.locate_many(parsed_keys)
+        for stored, head, parsed_key, block in zip(records, heads, parsed_keys, blocks, strict=True):
             _, key_length, old_length_plus_one = head
             at = key_at + key_length
-            key, old = self._last.pop(copy, (copy, None))
+            key, old = self._last.pop(parsed_key, (parsed_key, None))
             if old_length_plus_one:
                 old_length = old_length_plus_one - 1
                 old = stored[at : at + old_length] if old_length >= record.HEAD_BYTES else None

@@ -133,6 +133,10 @@ class LeaseTable:
         self.news.append((lease, ttl_ms))
         return ttl_ms
 
+    def restart_timer(self, lease: int, remaining_ms: int) -> None:
+        """Tells this node's timers that the lease has this much time left. It changes no replicated state."""
+        self.news.append((lease, remaining_ms))
+
     def waiter(self, lease: int, key: bytes) -> bytes | None:
         """Returns what `set_waiter` noted for the key, or None if the key is not attached to the lease."""
         return self.keys.get(_ID.pack(lease) + key) if is_id(lease) else None
@@ -168,9 +172,9 @@ class LeaseTable:
         """Like `move`, but attaches first, so that an own lease survives if its last key is replaced."""
         moves = [(key, before, after) for key, before, after in moves if before != after]
         for key, _, after in moves:
-            self.move(key, 0, after)
+            self.move(key, before=0, after=after)
         for key, before, _ in moves:
-            self.move(key, before, 0)
+            self.move(key, before=before, after=0)
 
     def attach(self, lease: int, key: bytes) -> None:
         """The lease must exist, and must not have the key yet."""

@@ -102,7 +102,7 @@ class ObjectTable:
         self.mode: Mode = "off"
         self.count = 0  # of objects, in any state
         self.stored_bytes = 0  # the size of all objects that are past their reservation
-        self.live_bytes = 0
+        self.live_bytes = 0  # the part of that which keys refer to
         self.large_count = 0  # the number of large values that keys refer to
         self.retired_index = 0  # at least the highest one in the table
 
@@ -170,7 +170,7 @@ class ObjectTable:
             mode = self.table.get(_MODE)
             self.mode = "off" if mode is None else _decode_mode(mode)
             for stored in self.scan():
-                self._account(stored, 1)
+                self._account(stored, sign=1)
         except msgspec.MsgspecError as error:
             raise ValueError(f"the table of objects can't be read: {error}") from error
 
@@ -221,12 +221,12 @@ class ObjectTable:
 
     def set(self, new: StoredObject) -> None:
         if (old := self.get(new.number)) is not None:
-            self._account(old, -1)
-        self._account(new, 1)
+            self._account(old, sign=-1)
+        self._account(new, sign=1)
         self.table.set(_OBJECT + _NUMBER.pack(new.number), _encode(new))
 
     def forget(self, old: StoredObject) -> None:
-        self._account(old, -1)
+        self._account(old, sign=-1)
         self.table.delete(_OBJECT + _NUMBER.pack(old.number))
 
     def hold(self, member: str, index: int, until_ms: int, log_time_ms: int) -> None:
@@ -255,6 +255,11 @@ class ObjectTable:
         that of its change, and the object stays live until the floor has reached it."""
         if (stored := self.get(number)) is not None:
             self.set(replace(stored, live=stored.live - size, revision=max(stored.revision, revision)))
+
+    def add_live_bytes(self, number: int, size: int) -> None:
+        """Notes that keys refer to `size` more bytes of the object."""
+        if (stored := self.get(number)) is not None:
+            self.set(replace(stored, live=stored.live + size))
 
     def _account(self, stored: StoredObject, sign: int) -> None:
         """Adds the object to the totals if `sign` is 1, and takes it out if `sign` is -1."""

@@ -8,6 +8,8 @@ If the second highest bit of that length is set, the value is in the store, and 
 
     reference = object u64 | offset u64 | length u64 | SHA-256 of the value | large u8
 
+`extras` is `content_type_length` with its two flags. It is 0 without a content type, lease or reference.
+
 Python's garbage collector doesn't track bytes. With an `Item` for each of a million keys, every full
 collection would walk through a million objects. So an `Item` is built only for a response.
 """
@@ -66,10 +68,10 @@ def revisions(record: Record) -> tuple[int, int, int]:
 
 def fields(record: Record) -> tuple[int, int, int, int, int]:
     """Returns `(create_revision, mod_revision, version, lease, offset of the value)`. See `value`."""
-    create_revision, mod_revision, version, length = unpack_head(record)
-    if length < _IN_STORE:
-        return create_revision, mod_revision, version, 0, HEAD_BYTES + length
-    return create_revision, mod_revision, version, lease(record), _value_at(length)
+    create_revision, mod_revision, version, extras = unpack_head(record)
+    if extras < _IN_STORE:
+        return create_revision, mod_revision, version, 0, HEAD_BYTES + extras
+    return create_revision, mod_revision, version, lease(record), _value_at(extras)
 
 
 def create_revision(record: Record) -> int:
@@ -97,28 +99,28 @@ def revision_and_value(record: Record) -> tuple[int, bytes] | None:
     """A fast path that unpacks the head only once. Returns `(mod_revision, value)`, or None if the record has
     a content type, a lease or a reference.
     """
-    _, revision, _, length = unpack_head(record)
-    return None if length else (revision, record[HEAD_BYTES:])
+    _, revision, _, extras = unpack_head(record)
+    return None if extras else (revision, record[HEAD_BYTES:])
 
 
-def _tail_at(length: int) -> int:
-    """Returns the offset of the value or the reference. `length` is the head's last field, with its flags."""
-    if length < _IN_STORE:
-        return HEAD_BYTES + length
-    content_type_at = _LEASE_END if length & _LEASED else HEAD_BYTES
-    return content_type_at + (length & _LENGTH_MASK)
+def _tail_at(extras: int) -> int:
+    """Returns the offset of the value or the reference."""
+    if extras < _IN_STORE:
+        return HEAD_BYTES + extras
+    content_type_at = _LEASE_END if extras & _LEASED else HEAD_BYTES
+    return content_type_at + (extras & _LENGTH_MASK)
 
 
-def _value_at(length: int) -> int:
-    if length & _IN_STORE:
+def _value_at(extras: int) -> int:
+    if extras & _IN_STORE:
         raise LookupError("the value is in the store, and was not fetched")
-    return _tail_at(length)
+    return _tail_at(extras)
 
 
 def value(record: Record) -> bytes:
     """Raises LookupError if the value is in the store."""
-    _, _, _, length = unpack_head(record)
-    return record[_value_at(length) :]
+    _, _, _, extras = unpack_head(record)
+    return record[_value_at(extras) :]
 
 
 def has_value(record: Record, expected: bytes) -> bool:
@@ -134,37 +136,39 @@ def value_length(record: Record) -> int:
     stored_at = reference(record)
     if stored_at is not None:
         return stored_at.length
-    _, _, _, length = unpack_head(record)
-    return len(record) - _tail_at(length)
+    _, _, _, extras = unpack_head(record)
+    return len(record) - _tail_at(extras)
 
 
 def without_value(record: Record) -> Record:
     if is_reference(record):
         return with_value(record, b"")
-    _, _, _, length = unpack_head(record)
-    return record[: _tail_at(length)]
+    _, _, _, extras = unpack_head(record)
+    return record[: _tail_at(extras)]
 
 
 def replaced(record: Record, mod_revision: int, value: bytes) -> Record:
     """Returns the record's next version, with the same create revision, content type and lease."""
-    create_revision, _, version, length = unpack_head(record)
-    head = _pack_head(create_revision, mod_revision, version + 1, length & ~_IN_STORE)
-    if not length:  # It has neither a content type nor a lease.
+    create_revision, _, version, extras = unpack_head(record)
+    head = _pack_head(create_revision, mod_revision, version + 1, extras & ~_IN_STORE)
+    if not extras:  # It has neither a content type nor a lease.
         return head + value
-    return head + record[HEAD_BYTES : _tail_at(length)] + value
+    return head + record[HEAD_BYTES : _tail_at(extras)] + value
 
 
 def item(key: bytes, record: Record) -> Item:
     """Decodes the record. If its value is in the store, the item has a reference and an empty value."""
-    create_revision, mod_revision, version, length = unpack_head(record)
-    if not length:
+    create_revision, mod_revision, version, extras = unpack_head(record)
+    if not extras:
         return Item(key, record[HEAD_BYTES:], DEFAULT_CONTENT_TYPE, create_revision, mod_revision, version)
-    end = _tail_at(length)
-    begin = _LEASE_END if length & _LEASED else HEAD_BYTES
-    kind = str(record[begin:end], "utf-8") or DEFAULT_CONTENT_TYPE
-    if length & _IN_STORE:
-        return Item(key, b"", kind, create_revision, mod_revision, version, lease(record), reference(record))
-    return Item(key, record[end:], kind, create_revision, mod_revision, version, lease(record))
+    end = _tail_at(extras)
+    begin = _LEASE_END if extras & _LEASED else HEAD_BYTES
+    content_type = str(record[begin:end], "utf-8") or DEFAULT_CONTENT_TYPE
+    if extras & _IN_STORE:
+        return Item(
+            key, b"", content_type, create_revision, mod_revision, version, lease(record), reference(record)
+        )
+    return Item(key, record[end:], content_type, create_revision, mod_revision, version, lease(record))
 
 
 def is_reference(record: Record) -> bool:
@@ -207,8 +211,8 @@ def with_value(record: Record, value: bytes) -> Record:
 
 def _with_tail(record: Record, flag: int, tail: bytes) -> Record:
     """Replaces the value or the reference. `flag` is `_IN_STORE` if `tail` is a reference, and else 0."""
-    create_revision, mod_revision, version, length = unpack_head(record)
-    head = _pack_head(create_revision, mod_revision, version, length & ~_IN_STORE | flag)
-    if length == _IN_STORE:  # It has neither a content type nor a lease.
+    create_revision, mod_revision, version, extras = unpack_head(record)
+    head = _pack_head(create_revision, mod_revision, version, extras & ~_IN_STORE | flag)
+    if extras == _IN_STORE:  # It has neither a content type nor a lease.
         return head + tail
-    return b"".join((head, record[HEAD_BYTES : _tail_at(length)], tail))
+    return b"".join((head, record[HEAD_BYTES : _tail_at(extras)], tail))

@@ -75,6 +75,7 @@ class HashChain:
 
 
 def _lengths(parts: list[bytes]) -> array[int]:
+    """Returns the length of each part as a u32, little endian on every host."""
     lengths = array("I", map(len, parts))
     if sys.byteorder == "big":
         lengths.byteswap()

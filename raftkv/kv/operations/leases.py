@@ -118,7 +118,7 @@ class EndLease(Operation, frozen=True, tag="e"):
         if self.expired and machine.level >= WITH_LOGGED_LEASES:
             remaining_ms = machine.lease_end_ms(entry) - machine.log_time_ms
             if remaining_ms > 0:  # A renewal was logged after the leader's timer ran out.
-                leases.news.append((self.lease, remaining_ms))  # sets that timer again
+                leases.restart_timer(self.lease, remaining_ms)
                 return LeaseRefused("exists")
         keys = leases.keys_of(self.lease, entry.keys)
         for key in keys:

@@ -96,11 +96,11 @@ class ReleaseLock(Operation, frozen=True, tag="L-"):
     def apply(self, machine: Machine, revision: int) -> LeaseEnded | LeaseRefused:
         stored = machine.lookup(self.key)
         if stored is None or record.create_revision(stored) != self.token:
-            return LeaseEnded(machine.revision, 0)
+            return LeaseEnded(machine.revision, deleted=0)
         if has_own_lease(machine, self.key, record.lease(stored)):
             return EndLease(record.lease(stored)).apply(machine, revision)
         machine.remove(self.key, revision)
-        return LeaseEnded(revision, 1)
+        return LeaseEnded(revision, deleted=1)
 
     def permit(self, caller: Rights) -> None:
         caller.check_key("write", self.key)
@@ -129,7 +129,7 @@ class AbandonLock(ClusterOperation, frozen=True, tag="A"):
         if self.revokes:
             return EndLease(self.lease).apply(machine, revision)
         machine.remove(self.key, revision)
-        return LeaseEnded(revision, 1)
+        return LeaseEnded(revision, deleted=1)
 
     def range_keys(self, machine: Machine) -> int:
         return EndLease(self.lease).range_keys(machine) if self.revokes else 0

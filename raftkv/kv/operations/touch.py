@@ -52,7 +52,7 @@ class Touch(KeyWrite, frozen=True, tag="u"):
         self, machine: Machine, block: Block, old: Record | None, revision: int
     ) -> Written | PreconditionFailed | LeaseRefused:
         if old is None:
-            return PreconditionFailed(0)
+            return PreconditionFailed(current=0)
         # At the limit of leases, this also refuses a touch that only removes the TTL. That is needless, but
         # members of all releases must reach the same result.
         refused = refusal(machine, self.lease)
@@ -68,7 +68,7 @@ class Touch(KeyWrite, frozen=True, tag="u"):
         if item.reference is not None:
             new = record.with_reference(new, item.reference)
         machine.store(block, self.key, old, revision, new)
-        return Written(revision, False)
+        return Written(revision, created=False)
 
     def size_after(self, before: int | None) -> int | None:
         return before

@@ -40,6 +40,7 @@ class RetireObjects(ValueCommand, frozen=True, tag="Vd"):
         count, now_ms = 0, machine.log_time_ms
         for stored in filter(None, map(machine.objects.get, self.objects)):
             if stored.is_unused(machine.open_history.floor, now_ms):
+                # No state has ever referred to an expired reservation, so no reader or backup needs it.
                 index = machine.applied_index if stored.state == "live" else 0
                 machine.objects.set(replace(stored, state="retired", retired_index=index, time_ms=now_ms))
                 count += 1

@@ -61,7 +61,7 @@ class MoveValues(ValueCommand, frozen=True, tag="Vo"):
                 _relocate(machine, move.key, old, record.with_reference(old, reference))
                 count += 1
                 live += move.length
-        objects.subtract(self.object, -live)  # adds them to the pack's live bytes
+        objects.add_live_bytes(self.object, live)
         return ObjectsChanged(count)
 
 

@@ -110,11 +110,11 @@ class AbandonObject(ValueCommand, frozen=True, tag="Va"):
         was_used = reservation is not None and reservation.first_index > 0
         if not was_reserved or was_used:
             return ObjectsChanged(0)
-        size = self._written(reservation)
+        size = self._garbage_bytes(reservation)
         objects.set(StoredObject(self.object, "retired", size, time_ms=machine.log_time_ms))
         return ObjectsChanged(1)
 
-    def _written(self, reservation: StoredObject | None) -> int:
+    def _garbage_bytes(self, reservation: StoredObject | None) -> int:
         return max(self.size, reservation.size if reservation else 0)
 
 
@@ -123,7 +123,7 @@ class AbandonUpload(AbandonObject, frozen=True, tag="Vb"):
 
     since: ClassVar[int] = WITH_UNIQUE_OBJECTS
 
-    def _written(self, reservation: StoredObject | None) -> int:
+    def _garbage_bytes(self, reservation: StoredObject | None) -> int:
         return self.size
 
 
@@ -170,13 +170,13 @@ class PutReference(KeyWrite, frozen=True, tag="Vp"):
                 return refused
             lease = self.lease or machine.own_lease(self.ttl_ms)
         created, _, version = (revision, 0, 0) if old is None else record.revisions(old)
-        head = record.pack(created, revision, version + 1, self.content_type, b"", lease)
+        head = record.pack(created, revision, version + 1, self.content_type, value=b"", lease=lease)
         machine.store(block, self.key, old, revision, record.with_reference(head, self.reference))
         machine.objects.set(
             StoredObject(number, "live", size, live=size, first_index=machine.applied_index, large=True)
         )
         previous = record.item(self.key, old) if old is not None and self.return_previous else None
-        return Written(revision, old is None, previous)
+        return Written(revision, created=old is None, previous=previous)
 
     def size_after(self, before: int | None) -> int:
         return size_of(self.key, b"", self.content_type) + record.REFERENCE_BYTES
