@@ -194,7 +194,7 @@ class Feed:
         scanned = position  # The last revision of the previous segment. It may continue in the next one.
         work_max = self.work + STEP_WORK
         overdue = False  # A batch that has taken more than one step ends as soon as its revision does.
-        open_revision = 0  # the last one in `revisions`, to which the next segment may add parts
+        latest = 0  # the last one in `revisions`, to which the next segment may add parts
         parts: list[bytes] = []  # of that revision
         for segment in segments:
             is_step_over = self.work >= work_max
@@ -204,9 +204,9 @@ class Feed:
                 yield None
                 overdue, work_max = True, self.work + STEP_WORK
             for revision, group in groupby(self._matching(segment), lambda change: change.revision):
-                continues = revision == open_revision
+                continues = revision == latest
                 if size >= PIECE_BYTES and not continues:
-                    return self._make_batch(open_revision, revisions)
+                    return self._make_batch(latest, revisions)
                 changes = list(group)
                 if machine.objects.count and (cold := self._cold(changes)):
                     _check_size(revision, size + sum(reference.length for reference in cold))
@@ -217,8 +217,8 @@ class Feed:
                 if part and continues:
                     parts.append(part)
                 elif part:
-                    open_revision, parts = revision, [part]
-                    revisions.append((open_revision, parts))
+                    latest, parts = revision, [part]
+                    revisions.append((latest, parts))
             scanned = segment.revisions[-1]
         return self._make_batch(max(newest, position), revisions)
 
