@@ -35,7 +35,10 @@ class _Table:
 
 
 class BackedUp:
-    """Its methods block, and raise StoreUnavailable. It reads each snapshot's table only once."""
+    """Answers for one store, and keeps the tables of its last answer, since snapshots never change.
+
+    Its methods block, and raise StoreUnavailable.
+    """
 
     def __init__(self, snapshots: PublishedSnapshots) -> None:
         self._snapshots = snapshots
@@ -49,7 +52,7 @@ class BackedUp:
         if not tables:  # Every moment since the start is kept.
             return []
         base = tables[-1]
-        if base is None:
+        if base is None:  # It is damaged, and may refer to any object.
             return []
         return _unused((number for number in numbers if number < base.next_number), tables)
 
@@ -85,4 +88,5 @@ class BackedUp:
 
 
 def _unused(numbers: Iterable[int], tables: list[_Table | None]) -> list[int]:
+    """Returns the objects that are in none of the tables. An unreadable table counts as having them all."""
     return [number for number in numbers if all(table and number not in table.in_use for table in tables)]

@@ -39,7 +39,7 @@ def live_objects(machine: Machine) -> dict[int, int]:
 
 class Supplied(NamedTuple):
     data: bytes
-    defect: ValueLost | None  # why the part had to be copied
+    defect: ValueLost | None  # why the part had to be copied; None if the target had it intact
 
 
 def supply_part(target: Objects, sources: Sequence[Objects], number: int, part: int, size: int) -> Supplied:
@@ -70,19 +70,24 @@ def copy_values(machine: Machine, source: Objects, target: Objects, progress: Pr
                 target.bucket.write([(name, damaged)])
         return source.read_part(number, part, size)  # This raises the source's error, not the target's.
 
-    return _each_part(machine, source, copy, "copying the values", progress, THREADS)
+    return _check_each_part(
+        machine, source, read=copy, step="copying the values", progress=progress, threads=THREADS
+    )
 
 
 def verify_values(
     machine: Machine, source: Objects, progress: Progress = lambda *_: None, threads: int = THREADS
 ) -> Lost:
     """Reads every object of the state. Raises StoreUnavailable."""
-    return _each_part(machine, source, source.read_part, "reading the values", progress, threads)
+    return _check_each_part(
+        machine, source, read=source.read_part, step="reading the values", progress=progress, threads=threads
+    )
 
 
-def _each_part(
+def _check_each_part(
     machine: Machine,
     source: Objects,
+    *,
     read: ReadPart,
     step: str,
     progress: Progress,
@@ -101,7 +106,7 @@ def _each_part(
             return read(number, part, sizes[number])
         except ValueLost as error:
             lost.setdefault(number, str(error))
-            return b""
+            return b""  # The object is lost already, so its digests no longer matter.
 
     places = ((number, part) for number, size in sizes.items() for part in range(parts_in(size)))
     done, total = 0, sum(sizes.values())

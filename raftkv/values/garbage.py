@@ -101,7 +101,10 @@ class Holds:
 
 
 class Collector:
-    """Runs on the leader. `log_time_ms` is the current log time, not the last entry's."""
+    """Takes each unneeded object from live to retired to condemned, and then deletes it. Runs on the leader.
+
+    `log_time_ms` returns the current log time, not the last entry's.
+    """
 
     def __init__(
         self,
@@ -183,7 +186,7 @@ class Collector:
 
     async def _delete(self, found: list[StoredObject]) -> None:
         """Removes the condemned objects from the store, and then from the table."""
-        # `found` is from before `_condemn`.
+        # `found` was read before `_condemn`, so its states are out of date.
         current = (self._machine().objects.get(each.number) for each in found if each.state != "live")
         condemned = [each for each in current if each is not None and each.state == "condemned"]
         removed = []

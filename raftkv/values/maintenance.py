@@ -36,7 +36,10 @@ RETRY_S: Final = 1.0  # the shortest pause after a failure
 
 @dataclass(frozen=True, slots=True)
 class MaintenanceSettings:
-    """With a `scrub_interval_s` of 0, only objects that a read found damaged are checked and repaired."""
+    """This node's settings for the three jobs. See `Stores` for `open_bucket` and `addresses`.
+
+    With a `scrub_interval_s` of 0, only objects that a read found damaged are checked and repaired.
+    """
 
     scrub_interval_s: float = 7 * 86_400.0
     mirror: BackupStore | None = None
@@ -97,6 +100,7 @@ class Maintenance:
             return None
         if (listed := membership.stores) is None:
             return None if backup.identity is None else StoreList(backup.identity)
+        # Old stores stay listed until the move has finished. A switch that is ready replaces the whole list.
         leaving = () if self._move.has_finished(listed.primary) else listed.leaving
         wanted = backup.successor or StoreList(listed.primary, self._copies(listed), leaving)
         return wanted if membership.level >= WITH_STORE_LIST else StoreList(wanted.primary)
@@ -134,7 +138,7 @@ class Maintenance:
         if self._mirror is not None:
             return self._mirror.status()
         mirrors = self._values.mirror.named_only_by_others(self._member.machine.objects)
-        mirrors.pop(self._name, None)  # That is from before its restart.
+        mirrors.pop(self._name, None)  # This node announced that mirror before it was restarted without one.
         if not mirrors:
             return None
         urls = list(mirrors.values())

@@ -1,4 +1,11 @@
-"""Runs the rounds of the mirror on the leader. `backup/mirror.py` describes a round."""
+"""Keeps the mirror up to date, in rounds that the leader runs. `backup/mirror.py` has the steps of a round.
+
+Listing the mirror is expensive, so a round passes what it knows to the next one. Any error discards that
+knowledge, since the mirror may have been replaced meanwhile.
+
+The rounds also decide whether the cluster lists the mirror as a copy of its store (`wanted_copies`). It is
+listed once a round has caught up, stays listed through an outage, and is dropped if it has another history.
+"""
 
 from __future__ import annotations
 
@@ -165,7 +172,8 @@ class Mirroring:
         *,
         only_pins: bool = False,
     ) -> None:
-        """Runs in the thread. An object goes once the table has forgotten it, and no backup here needs it."""
+        """Runs in the thread. An object goes once the table has forgotten it, and no backup here needs it.
+        With `only_pins`, all other backups have expired, and only a pinned snapshot keeps an object."""
         replica = known.replica
 
         def forgotten() -> list[int]:
@@ -173,7 +181,8 @@ class Mirroring:
 
         if only_pins:
             replica.remove(known.backed_up.unpinned(forgotten(), point.mirrored))
-        if known.pruned_for != (point.catalogue, forgotten()) or time.monotonic() > known.pruned_at + PRUNE_S:
+        has_changed = known.pruned_for != (point.catalogue, forgotten())
+        if has_changed or time.monotonic() > known.pruned_at + PRUNE_S:
             left = replica.backups.prune(point, keep, now_log_ms, has_values=inventory.ever_had_objects)
             replica.remove(known.backed_up.unneeded(forgotten(), left))
             known.pruned_for, known.pruned_at = (point.catalogue, forgotten()), time.monotonic()

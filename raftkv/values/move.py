@@ -131,9 +131,8 @@ class Move:
 
         def own_has_recorded_id() -> bool:
             with suppress(StoreUnavailable):
-                return stores.look_at_own(cluster, recorded) == recorded.id and not stores.own.successor(
-                    cluster
-                )
+                own_id = stores.look_at_own(cluster, recorded)
+                return own_id == recorded.id and not stores.own.successor(cluster)
             return False
 
         # `is_own` is asked twice, because looking at the store can change the answer.

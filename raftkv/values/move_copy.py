@@ -29,7 +29,7 @@ KEYS_LISTED_MAX: Final = 10_000  # so that the record of the move stays small
 
 
 class Copier:
-    """Its state only saves work, so a new leader can do without it."""
+    """Runs the passes of a move. What it remembers only saves work, so a new leader can do without it."""
 
     def __init__(self, values: ValueStore, member: Member, job: Job) -> None:
         self._values = values
@@ -72,7 +72,7 @@ class Copier:
         return await replica.catch_up(sources, inventory, point, spares)
 
     def _replica_of(self, cluster: str, target: BackupStore, origin: BackupStore | None) -> Replica:
-        """Returns that of the last pass, unless it had another target or copied other backups."""
+        """Returns the last pass's replica, unless that had another target or copied other backups."""
         known = self._replica
         if known is not None and known.store is target and origin in (None, known.origin):
             return known

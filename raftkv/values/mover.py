@@ -71,11 +71,11 @@ class Marks:
 
     @classmethod
     def of(cls, quota_bytes: int) -> Marks:
-        return cls(quota_bytes // 2, quota_bytes * 3 // 4)
+        return cls(move=quota_bytes // 2, stall=quota_bytes * 3 // 4)
 
     @property
     def full(self) -> int:
-        """Nine tenths of the quota."""
+        """Nine tenths of the quota: the two marks are a quarter of it apart, and 3/4 + 3/5 * 1/4 = 9/10."""
         return self.stall + (self.stall - self.move) * 3 // 5
 
 
@@ -143,7 +143,7 @@ class Mover:
         self.marks = marks  # The owner replaces them with the lowest that any member has announced.
         self._memory_is_low = memory_is_low
         self._round = _Round()
-        self._exhausted = False  # whether the last round found no value that could move, now or later
+        self._found_nothing = False  # whether the last round found no value that could move, now or later
         self._rest = _Rest()
         self._sparse: frozenset[int] = frozenset()  # the packs that this round rewrites
         self._lost: set[int] = set()  # objects that could not be read, and are left to the scrub
@@ -157,7 +157,9 @@ class Mover:
     def is_exhausted(self) -> bool:
         """Whether nothing can leave memory for now. Either the mirror is down, or the last round found
         nothing and little was written since."""
-        return self._waits_for_mirror or (self._exhausted and self._machine().bytes < self._rest.until_bytes)
+        return self._waits_for_mirror or (
+            self._found_nothing and self._machine().bytes < self._rest.until_bytes
+        )
 
     @property
     def _waits_for_mirror(self) -> bool:
@@ -168,12 +170,13 @@ class Mover:
     @property
     def _mirror_is_out_of_reach(self) -> bool:
         """Whether the cluster has a mirror that is down, or that this node was started without."""
-        return self._store.mirror.is_failing or bool(
-            self._store.mirror.named_only_by_others(self._machine().objects)
-        )
+        if self._store.mirror.is_failing:
+            return True
+        return bool(self._store.mirror.named_only_by_others(self._machine().objects))
 
     @property
     def is_due(self) -> bool:
+        """Whether the rest is over, and there may be values to pack or to recall."""
         machine = self._machine()
         if asyncio.get_running_loop().time() < self._rest.until and machine.bytes < self._rest.until_bytes:
             return False
@@ -284,13 +287,13 @@ class Mover:
             self._store, self._propose, reserved.object, size, pairs, is_mirrored=is_mirrored
         )
         self._round.moved_bytes += size
-        self._exhausted = False
+        self._found_nothing = False
         if skips_mirror:
             self._store.mirror.on_skipped(size)
 
     async def _end_packing(self, ended: _Round) -> bool:
         """Returns whether the next round should start at once."""
-        self._exhausted = not (ended.moved_bytes or ended.blocked_revision)
+        self._found_nothing = not (ended.moved_bytes or ended.blocked_revision)
         if ended.moved_bytes >= PACK_BYTES:
             return True
         machine = self._machine()

@@ -78,7 +78,9 @@ class Replica:
         self._listed_for_ms: int | None = None  # `Catalogue.damaged_ms` as of the last listing
         # A repair is not repeated while nothing has changed that could help it.
         self._beyond_repair: _Attempt | None = None
-        self._full_with: Catalogue | None = None  # Another catalogue shows that the store takes writes again.
+        # The catalogue at the last repair, if the store had no room for that. Once the catalogue differs, the
+        # store takes writes again.
+        self._catalogue_when_full: Catalogue | None = None
 
     @property
     def is_stale(self) -> bool:
@@ -90,6 +92,7 @@ class Replica:
         return self._objects.list_parts() if self._trusts_listing else {}
 
     async def point(self) -> Point:
+        """Notes which backups the origin and this store have now. See `BackupMirror.read`."""
         return await self._job.call(partial(self.backups.read, lambda: self._member.machine.applied_index))
 
     async def catch_up(
@@ -136,13 +139,16 @@ class Replica:
             del self.parts[number]
 
     def heal(self, sources: Sequence[BackupStore], interval_s: float, level: int) -> Healed:
-        """Blocks. The `sources` must have this cluster's history. `level` is its protocol level."""
+        """Reads the backups that are due, and repairs the damaged ones from `sources`. Blocks.
+
+        The sources must have this cluster's history. `level` is the cluster's protocol level.
+        """
         catalogue = self._look_for_missing()
         scrubbed = self._repair.scrub(catalogue, int(interval_s * 1000))
         losses = self._catalogue().losses if scrubbed.numbers else catalogue.losses
-        is_futile = _Attempt(losses, sources) == self._beyond_repair or catalogue == self._full_with
+        is_futile = _Attempt(losses, sources) == self._beyond_repair or catalogue == self._catalogue_when_full
         if losses and not is_futile:
-            self._restore(catalogue, sources, level)
+            self._repair_from(catalogue, sources, level)
             found, losses = ", ".join(losses), self._catalogue().losses
             log.warning("backup_damaged store=%s found=%s left=%d", self.store.url, found, len(losses))
         if not losses:
@@ -161,14 +167,14 @@ class Replica:
             self._listed_for_ms = catalogue.damaged_ms
         return catalogue
 
-    def _restore(self, catalogue: Catalogue, sources: Sequence[BackupStore], level: int) -> None:
-        self._full_with = catalogue  # It stays set if the block ends early.
+    def _repair_from(self, catalogue: Catalogue, sources: Sequence[BackupStore], level: int) -> None:
+        self._catalogue_when_full = catalogue  # It stays set if the block ends early.
         with unless_full():
             self._repair.restore_snapshots(sources)
             # An older member would take a patched log for a broken chain.
             self._repair.restore_log(sources if level >= WITH_STORE_LIST else ())
             self._beyond_repair = _Attempt(self._catalogue().losses, sources)
-            self._full_with = None
+            self._catalogue_when_full = None
 
     def _catalogue(self) -> Catalogue:
         return self.store.catalogue(self._objects.cluster)

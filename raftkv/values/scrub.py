@@ -53,14 +53,13 @@ class Plan:
 
 @dataclass(slots=True)
 class Round:
-    """`damaged` has all objects that are known to be damaged, and `lost` those that were read in this round.
-    `behind` means that more is due already."""
+    """What one round has found. Objects are given by their numbers."""
 
-    bytes: int = 0
-    repaired: list[int] = field(default_factory=list)
-    lost: Lost = field(default_factory=dict)
-    damaged: tuple[int, ...] = ()
-    behind: bool = False
+    bytes: int = 0  # read in the cluster's store
+    repaired: list[int] = field(default_factory=list)  # in either store
+    lost: Lost = field(default_factory=dict)  # read in this round, and still damaged
+    damaged: tuple[int, ...] = ()  # the lost ones, and those that the plan postponed
+    behind: bool = False  # whether more is due already
 
 
 @dataclass(slots=True)
@@ -117,7 +116,14 @@ class Scrub:
         # A new store gets its register even if nothing is due. Otherwise its first objects would all be due
         # at once.
         until_ms = now_ms if version is None and not due.has_more else due.until_ms
-        return Plan(chosen, tuple(damaged[RETRIES_MAX:]), until_ms, due.has_more, state, version)
+        return Plan(
+            sizes=chosen,
+            postponed=tuple(damaged[RETRIES_MAX:]),
+            until_ms=until_ms,
+            has_more_due=due.has_more,
+            before=state,
+            version=version,
+        )
 
     def carry_out(self, plan: Plan, records: Mapping[int, Sequence[Record]]) -> Round:
         """Checks the plan's objects, and saves the progress. `records` has, by object, the records of the
@@ -153,10 +159,10 @@ class Scrub:
         self._supply(stored, [mirrored.objects] if mirrored else [], number, size)
         if mirrored is not None:
             mirrored.defects.discard("missing")  # It may just not have been copied yet, which is no damage.
-            self._settle(stored, mirrored, number, size)
+            self._replace_if_wrong(stored, mirrored, number, size)
             if self._repairs_mirror():
                 with contextlib.suppress(StoreUnavailable):
-                    self._settle(mirrored, stored, number, size)
+                    self._replace_if_wrong(mirrored, stored, number, size)
         done.bytes += stored.bytes
         if not stored.is_sound:
             done.lost[number] = stored.problem or str(self._store.mismatch(number))
@@ -183,7 +189,7 @@ class Scrub:
                     copy.defects.add(defect.reason)
         return copy
 
-    def _settle(self, copy: _Copy, other: _Copy, number: int, size: int) -> None:
+    def _replace_if_wrong(self, copy: _Copy, other: _Copy, number: int, size: int) -> None:
         """Overwrites a copy that contradicts the keys' digests, if the other one matches them."""
         if copy.has_other_bytes and other.is_sound:
             for part in range(parts_in(size)):

@@ -66,7 +66,7 @@ class Scrubbing:
         self._mirroring = mirroring
         self._listing: _Listing | None = None  # Only a complete round sets it.
         self._damaged: tuple[int, ...] = ()  # the numbers of the objects that are known to be damaged
-        self._damage: dict[int, str] = {}  # what is wrong with those of them that this node has read
+        self._problems: dict[int, str] = {}  # what is wrong with those of them that this node has read
         self._records: dict[int, list[Record]] = {}  # of the damaged objects, which every round reads again
         self._scrubbed_bytes = 0
         self._repaired = 0
@@ -81,8 +81,14 @@ class Scrubbing:
         if not self._has_values:
             return None
         lost = used_by_keys(self._member, self._damaged)
-        damage = next((self._damage[number] for number in lost if number in self._damage), "")
-        return ScrubStatus(self._scrubbed_bytes, self._repaired, len(lost), damage, self._job.problem())
+        damage = next((self._problems[number] for number in lost if number in self._problems), "")
+        return ScrubStatus(
+            bytes=self._scrubbed_bytes,
+            repaired=self._repaired,
+            lost=len(lost),
+            damage=damage,
+            error=self._job.problem(),
+        )
 
     async def round(self) -> bool:
         """Returns True if the next round is due at once."""
@@ -90,7 +96,7 @@ class Scrubbing:
         if job.term is None or not has_values:
             self._damaged = ()
         if job.term is None and not (values.suspects and values.ready):
-            return False
+            return False  # A follower only reports its suspects.
         membership = self._member.committed_membership()
         assert membership is not None
         assert membership.store is not None
@@ -109,8 +115,10 @@ class Scrubbing:
             listing = _Listing(
                 Replica(store, cluster, self._member, job), job.term, identity, values.setbacks
             )
-        lists = listing is not previous
-        has_more_values = has_values and await self._scrub_values(scrub, store, cluster, lists=lists)
+        is_new_listing = listing is not previous
+        has_more_values = has_values and await self._scrub_values(
+            scrub, store, cluster, finds_absent=is_new_listing
+        )
         has_more_backups = await self._scrub_backups(listing.replica, identity)
         self._listing = listing
         return has_more_values or has_more_backups
@@ -168,11 +176,13 @@ class Scrubbing:
                 values.backup.check_log()
         return healed.scrubbed.has_more
 
-    async def _scrub_values(self, scrub: Scrub, store: BackupStore, cluster: str, *, lists: bool) -> bool:
-        """Returns True if more is due already. With `lists`, it first looks for objects that are absent."""
+    async def _scrub_values(
+        self, scrub: Scrub, store: BackupStore, cluster: str, *, finds_absent: bool
+    ) -> bool:
+        """Returns True if more is due already. With `finds_absent`, it first lists the store."""
         job, objects = self._job, Objects(store.bucket, cluster)
         inventory = await take_inventory(self._member, await job.call(partial(store.catalogue, cluster)))
-        if lists:
+        if finds_absent:
             await self._report_absent(scrub, objects, inventory)
         interval_ms = int(self._interval_s * 1000)
         plan = await job.call(partial(scrub.plan, inventory.sizes, store.now_ms(), interval_ms))
@@ -205,13 +215,14 @@ class Scrubbing:
         return found is not None and found.state != "condemned"
 
     def _account(self, done: Round) -> None:
+        """Adds a round's findings to the status. Each loss is logged only when it is first found."""
         self._scrubbed_bytes += done.bytes
         for number in filter(self._is_kept, done.repaired):
             self._repaired += 1
             log.warning("object_repaired object=%016x", number)
         for number, problem in done.lost.items():
-            if number not in self._damage and self._is_kept(number):
+            if number not in self._problems and self._is_kept(number):
                 log.error("object_lost error=%s", problem)
-        known = self._damage | done.lost
+        known = self._problems | done.lost
         self._damaged = done.damaged
-        self._damage = {number: known[number] for number in done.damaged if number in known}
+        self._problems = {number: known[number] for number in done.damaged if number in known}

@@ -107,6 +107,7 @@ async def read_range(pool: Pool, reference: Reference, offsets: range) -> AsyncG
             await loop.run_in_executor(None, digest.update, piece)
             left -= len(piece)
             if not left and digest.digest() != reference.digest:
+                # This reports the object to the scrub, and raises ValueLost.
                 await pool.submit(lambda objects: objects.reject(reference.object))
             yield piece
 
