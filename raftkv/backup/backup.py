@@ -107,7 +107,7 @@ class Backup:
                 node=node,
                 interval_s=interval_s,
                 lease_s=lease_s,
-                run=lambda job, done: run("log-archive", self._checked(job), done),
+                run=lambda job, done: run("log-archive", self._with_identity_check(job), done),
                 clock=clock,
                 wall_clock=wall_clock,
             )
@@ -144,7 +144,8 @@ class Backup:
 
     @property
     def is_idle(self) -> bool:
-        return not (self._snapshot_shipper.running or (self._log_shipper and self._log_shipper.running))
+        is_shipping_log = self._log_shipper is not None and self._log_shipper.running
+        return not (is_shipping_log or self._snapshot_shipper.running)
 
     def pause(self, term: int) -> None:
         """Starts no more jobs in this term, because the cluster is about to switch stores."""
@@ -273,7 +274,7 @@ class Backup:
         shipper = self._log_shipper
         return shipper is not None and not shipper.is_confirmed and not shipper.failures.in_row
 
-    def _checked(self, job: Job) -> Job:
+    def _with_identity_check(self, job: Job) -> Job:
         """Returns a job that first verifies the store's identity, if the cluster has recorded one."""
         recorded = self._committed.store
         if recorded is None:

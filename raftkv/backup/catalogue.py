@@ -56,6 +56,10 @@ class Run(msgspec.Struct, frozen=True, array_like=True):
     def numbers(self) -> range:
         return range(self.first, self.first + self.count)
 
+    def fits(self, chunks: int) -> bool:
+        """Whether the run is not empty, and lies within a snapshot of that many chunks."""
+        return 0 <= self.first < self.first + self.count <= chunks
+
 
 class ChunkLocation(NamedTuple):
     upload: str  # the name of the upload that sent the chunk
@@ -247,7 +251,9 @@ class Stretch(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """`term` and `publisher` identify the latest leader that tried to publish. Uploads are sorted by snapshot
+    """Everything that a store has of one cluster, except for its values and the end of its log.
+
+    `term` and `publisher` identify the latest leader that tried to publish. Uploads are sorted by snapshot
     id, and stretches by log index.
     """
 
@@ -346,11 +352,7 @@ def decode(data: bytes) -> Catalogue:
     catalogue = checked(data, Catalogue)
     if not all(is_snapshot_id(upload.snapshot) for upload in catalogue.uploads):
         raise SnapshotDamaged("it names an invalid snapshot")
-    if not all(
-        0 <= run.first < run.first + run.count <= upload.chunks
-        for upload in catalogue.uploads
-        for run in upload.runs
-    ):
+    if not all(run.fits(upload.chunks) for upload in catalogue.uploads for run in upload.runs):
         raise SnapshotDamaged("it shares chunks that a snapshot doesn't have")
     return _without_false_damage(catalogue)
 

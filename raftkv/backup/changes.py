@@ -43,7 +43,7 @@ class Changes:
         if machine.open_history.window is None:  # the log is from a release without a history
             revision = machine.revision
             # Only the last entry's changes are needed, so the smallest window will do.
-            machine.keep_history(Window(1, 1, 1), 0)
+            machine.keep_history(Window(changes=1, bytes=1, age_ms=1), time_ms=0)
             machine.revision = revision  # a log that begins the history itself would raise it from 0
 
     def add(self, machine: Machine, time_ms: int) -> None:
@@ -65,4 +65,14 @@ class Changes:
                 else:
                     changed += 1
             if keys and (deleted or not self._only_deletes):
-                self.found.append(Changed(revision, time_ms, min(keys), created, changed, deleted, expired))
+                self.found.append(
+                    Changed(
+                        revision,
+                        time_ms,
+                        key=min(keys),
+                        created=created,
+                        changed=changed,
+                        deleted=deleted,
+                        expired=expired,
+                    )
+                )

@@ -167,9 +167,8 @@ class DirectoryBucket:
                 return 0, {}
         try:
             document = json.loads(data)
-            return int(document["generation"]), {
-                key: text.encode() for key, text in document["entries"].items()
-            }
+            generation = int(document["generation"])
+            return generation, {key: text.encode() for key, text in document["entries"].items()}
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise SnapshotDamaged(f"{path}: not an index of snapshots: {error}") from error
 
@@ -207,6 +206,7 @@ def _wait_for_lock(descriptor: int, path: Path) -> None:
 
 
 def _write_temporary(path: Path, data: bytes, suffix: str = "tmp", flag: int = os.O_TRUNC) -> Path:
+    """Writes and syncs a file next to `path`. `flag` says whether an existing one is replaced or refused."""
     temporary = path.with_name(f"{path.name}.{suffix}")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | flag, 0o600)
     try:
@@ -223,6 +223,7 @@ def _write_temporary(path: Path, data: bytes, suffix: str = "tmp", flag: int = o
 
 
 def _replace(path: Path, data: bytes) -> None:
+    """The caller holds a lock, so nobody else writes the same temporary file."""
     os.replace(_write_temporary(path, data), path)
 
 

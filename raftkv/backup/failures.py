@@ -15,8 +15,11 @@ _DOUBLINGS_MAX: Final = 10  # enough to reach the maximum delay; a long outage w
 
 
 class Failures:
-    """`backoff_s` is the initial and the maximum delay. `report` gets the delay and the error, but only when
-    the kind of error changes."""
+    """The failures of one job that writes to the store at `url`. Each one in a row doubles the delay.
+
+    `backoff_s` is the initial and the maximum delay. `report` gets the delay and the error, but only when
+    the kind of error changes, so that a long outage does not flood the log.
+    """
 
     def __init__(
         self, url: str, backoff_s: tuple[float, float], report: Callable[[float, RaftkvError], None]

@@ -23,6 +23,8 @@ from raftkv.errors import StoreUnavailable
 
 
 class HistoryCheck:
+    """One node's verdict on the store at `url`: confirmed, diverged, or neither while it is undecided."""
+
     def __init__(self, url: str) -> None:
         self._url = url
         # The index of a committed entry that the store is proven to have differently. It outlasts terms.
@@ -53,6 +55,7 @@ class HistoryCheck:
             self._reject(f"has a different entry {self._differing_index} than this cluster's log")
 
     def on_applied(self, index: int) -> None:
+        """Turns a suspicion into proof, once this leader has committed its own entry at the suspect index."""
         if self._suspect_index is not None and index >= self._suspect_index:
             self._differing_index, self._suspect_index = self._suspect_index, None
 

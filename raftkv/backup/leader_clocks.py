@@ -39,7 +39,7 @@ class LeaderClocks:
 
     def begin_term(self, term: int, offset_ms: int) -> None:
         self._term = term
-        self._clocks = [Clock(0, offset_ms, offset_ms)]
+        self._clocks = [Clock(index=0, earliest_ms=offset_ms, latest_ms=offset_ms)]  # for every entry
 
     def observe(self, offset_ms: int, *, in_flight: range) -> None:
         """Records a step of the wall clock, if there was one.

@@ -101,7 +101,7 @@ class LogReader:
         if last is None:
             return None
         head = replace(head_after(last, last.head), clocks=())
-        return Newest(Range(head, (), last.sha256, 0), version, stated=False)
+        return Newest(Range(head, entries=(), sha256=last.sha256, bytes=0), version, stated=False)
 
     def _load_register(self) -> tuple[Range | None, str | None]:
         """Returns the register's range, or None if it is missing or damaged, and its version."""
@@ -117,6 +117,7 @@ class LogReader:
         return log[-1].first if log else 0
 
     def _last_sealed(self, catalogue: Catalogue) -> Range | None:
+        """Returns the last readable sealed range. Each stretch is searched from its last section on."""
         for stretch in reversed(catalogue.log):
             first = stretch.sections[-1].first if stretch.sections else stretch.first
             for extent, _ in reversed(list(self.scan(Extent(first, stretch.end)))):
@@ -180,6 +181,7 @@ class LogReader:
         return sealed
 
     def _check_follows(self, before: Range, log_range: Range) -> None:
+        """Compares index, term and hash. No hash links a patch to its neighbours (see `Head.previous`)."""
         head = log_range.head
         is_patched = ranges.PATCH in (before.head.previous, head.previous)
         expected = (before.head.last + 1, before.last_term, head.previous if is_patched else before.sha256)
@@ -226,7 +228,7 @@ class LogReader:
         """
         read_head = read_head or self.head
         first = part.first
-        following: Head | None = None
+        following: Head | None = None  # the head at `first`, if the previous step has read ahead
         while first <= part.last:
             head, following = following or read_head(first), None
             if head is not None and head.last != part.last:

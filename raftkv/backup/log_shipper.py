@@ -207,9 +207,7 @@ class LogShipper:
         if self._clock() < self._due_at and not self._is_urgent(now):
             return
         if self._stage is _Stage.UNREAD:
-            self._start(
-                lambda: (self._log.newest(), self._log.begins()), lambda read: self._on_read(now.term, *read)
-            )
+            self._read_end(now.term)
         elif self._newest is None or self._newest.last < now.first_index:
             self._begin(self._newest, now)
         elif self._additions.is_needed(self._newest, now, snapshot):
@@ -220,6 +218,12 @@ class LogShipper:
         shortens the backoff after a failure, which resets the stage."""
         is_sending = self._stage is _Stage.MATCHED and self._newest is not None
         return is_sending and self.archived < min(now.urgent_index, now.applied)
+
+    def _read_end(self, term: int | None) -> None:
+        self._start(
+            job=lambda: (self._log.newest(), self._log.begins()),
+            on_done=lambda found: self._on_read(term, *found),
+        )
 
     def _on_read(self, term: int | None, newest: Newest | None, begins: int) -> None:
         """`begins` is the index from which the stored log has no gap, and `term` is when the job started."""
@@ -232,6 +236,7 @@ class LogShipper:
             self._additions.on_read(newest)
 
     def _on_matched(self) -> None:
+        """The stored log is this cluster's. It may still have lost its end, like an older copy of itself."""
         self._stage = _Stage.MATCHED
         last = 0 if self._newest is None else self._newest.last
         if last < self.archived:
@@ -244,7 +249,7 @@ class LogShipper:
         archived = self.archived if newest is None else newest.last
 
         def on_started(first_range: Newest) -> None:
-            if archived:
+            if archived:  # There was a log before, which the new one does not connect to.
                 self.gaps += 1
                 log.error(
                     "log_archive_gap node=%s archived_index=%d journal_begins=%d: the entries in between "

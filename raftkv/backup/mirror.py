@@ -43,10 +43,10 @@ STATEMENT_MS_MAX: Final = 300_000  # the longest that an idle mirror's log may c
 class Point:
     """The store's backups at one moment, and what the mirror had just before."""
 
-    catalogue: Catalogue
-    newest: Newest | None
-    mirrored: Catalogue
-    mirrored_newest: Newest | None
+    catalogue: Catalogue  # the store's
+    newest: Newest | None  # the end of the store's log; None if it has none
+    mirrored: Catalogue  # the mirror's
+    mirrored_newest: Newest | None  # the end of the mirror's log
 
     @property
     def mirrored_index(self) -> int:
@@ -151,8 +151,8 @@ class BackupMirror:
         self._copy_log(point)
         copies = AnyCopy([self._store, *spares], self._cluster)
         present = {upload.snapshot: upload for upload in point.mirrored.intact}
-        # The oldest comes first, so that they share chunks as in the store.
-        for upload in point.catalogue.snapshots if spares else point.catalogue.intact:
+        uploads = point.catalogue.snapshots if spares else point.catalogue.intact
+        for upload in uploads:  # The oldest comes first, so that they share chunks as in the store.
             copied = present.get(upload.snapshot) or self._copy_snapshot(upload, copies)
             if copied is not None:
                 self._copy_pin(upload, copied)
@@ -257,4 +257,11 @@ def _addition(source: Range, first: int, snapshot: Upload | None) -> Addition:
     """Returns the entries of `source` from `first` on."""
     head, entries = source.head, source.entries[first - source.head.first :]
     clocks = clocks_from(source.clocks(), first) if entries else ()
-    return Addition(entries, clocks, head.leaders, head.revision, head.as_of_ms, snapshot)
+    return Addition(
+        entries,
+        clocks=clocks,
+        leaders=head.leaders,
+        revision=head.revision,
+        as_of_ms=head.as_of_ms,
+        snapshot=snapshot,
+    )

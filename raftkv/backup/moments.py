@@ -85,7 +85,7 @@ def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int, fl
         bases = [moment for moment in snapshots if max(first.first - 1, floor) <= moment.index <= last.last]
         uncovered = [moment for moment in uncovered if moment not in bases]
         if first.first == founded + 1 and floor <= founded:
-            bases.insert(0, Moment(founded, 0, max(0, first.earliest_ms)))
+            bases.insert(0, Moment(founded, time_ms=max(0, first.earliest_ms)))
         if bases:
             end_ms = max(last.latest_ms, bases[0].time_ms)  # A snapshot is younger than its last entry.
             result.append(Span(bases[0], Moment(last.last, last.revision, end_ms)))
@@ -129,7 +129,7 @@ def index_at(
                 f"{text_of(following.earliest_ms)}",
                 [Moment(following.first - 1, time_ms=following.earliest_ms)],
             )
-        return _index_in_gap(time_ms, None, following, snapshots)
+        return _index_in_gap(time_ms, before=None, following=following, snapshots=snapshots)
     block = blocks[begun - 1]
     last = _last_entry_by(time_ms, block, blocks[: begun - 1], times)
     if last < block.last:
@@ -178,9 +178,9 @@ def _last_entry_by(time_ms: int, block: Block, earlier: Sequence[Block], times: 
             last = index
         if latest_ms <= time_ms and certain == index - 1:
             certain = index
-    passed = next((each for each in earlier if each.latest_ms > time_ms), None)
-    if passed is not None:
-        certain = _last_before(time_ms, passed, times)
+    reaches_later = next((each for each in earlier if each.latest_ms > time_ms), None)
+    if reaches_later is not None:
+        certain = _last_before(time_ms, reaches_later, times)
     if certain < last:
         raise NotRestorable(
             f"{text_of(time_ms)} matches more than one position in the log: a leader's clock was set back, "

@@ -111,13 +111,12 @@ def give_up_abandoned(catalogue: Catalogue, term: int | None, now_ms: int) -> Ca
     """Aborts abandoned uploads. With `term`, the caller is the leader and has no upload in progress, so all
     are abandoned. Otherwise an upload is abandoned after ten minutes, or once a later leader has published.
     """
-    dead = [
-        upload
-        for upload in catalogue.uploads
-        if upload.state == "uploading"
-        and (term is not None or upload.term < catalogue.term or now_ms - upload.time_ms > ABANDONED_MS)
-    ]
-    return catalogue.with_uploads(*(upload.with_stage(Stage.ABORTED, now_ms) for upload in dead))
+
+    def is_abandoned(upload: Upload) -> bool:
+        return term is not None or upload.term < catalogue.term or now_ms - upload.time_ms > ABANDONED_MS
+
+    abandoned = [each for each in catalogue.uploads if each.state == "uploading" and is_abandoned(each)]
+    return catalogue.with_uploads(*(upload.with_stage(Stage.ABORTED, now_ms) for upload in abandoned))
 
 
 def delete(catalogue: Catalogue, names: Sequence[str], now_ms: int) -> Catalogue:

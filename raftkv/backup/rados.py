@@ -121,7 +121,7 @@ class RadosBucket:
 
     def remove(self, names: Iterable[str]) -> None:
         with self._io() as io:
-            jobs = (_Job(name, 0, partial(io.aio_remove, name)) for name in names)
+            jobs = (_Job(name, size=0, submit=partial(io.aio_remove, name)) for name in names)
             _pipelined(jobs, ignored=(errno.ENOENT,))
 
     def names(self, prefix: str) -> list[str]:
@@ -156,6 +156,7 @@ class RadosBucket:
             try:
                 io.operate_write_op(operation, name)
             except self._rados.Error as error:
+                # The register has another version, exists although it should not, or is gone.
                 if error.errno in (errno.ECANCELED, errno.EEXIST, errno.ENOENT):
                     self._check_pool(io)
                     return None

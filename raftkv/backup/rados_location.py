@@ -56,6 +56,7 @@ class Location:
 
 
 def is_bare_key(keyring: str) -> bool:
+    """Whether the file at this path has only a key in base64, without a keyring's sections around it."""
     return _BARE_KEY.fullmatch(Path(keyring).read_bytes()) is not None
 
 

@@ -171,7 +171,7 @@ def _times(head: Head, entries: Sequence[Entry]) -> Iterator[TimeBounds]:
         yield from _times_of_format_1(head, len(entries))
         return
     later = deque(head.clocks)
-    clock = later.popleft() if later else Clock(head.first, 0, 0)
+    clock = later.popleft() if later else Clock(head.first, earliest_ms=0, latest_ms=0)
     for index, log_time_ms in enumerate(_log_times(head, entries), head.first):
         while later and later[0].index <= index:
             clock = later.popleft()
@@ -269,7 +269,8 @@ def decode_range(data: bytes) -> Range:
     indexes = [index for index, _ in head.times]
     if head.times and (indexes != sorted(set(indexes)) or indexes[-1] != head.last):
         raise SnapshotDamaged("its times are out of order")
-    if entries and not head.times and (not head.clocks or head.clocks[0].index > head.first):
+    has_first_clock = bool(head.clocks) and head.clocks[0].index <= head.first
+    if entries and not (head.times or has_first_clock):
         raise SnapshotDamaged("it doesn't say when its entries were made")
     return Range(head, entries, digest.hex(), len(data))
 
@@ -291,6 +292,8 @@ def _decode_head(data: bytes) -> tuple[Head, bytes]:
 
 
 class _Format(msgspec.Struct, frozen=True):
+    """The field of a head that is read first, since a newer format may have changed the others."""
+
     format: int
 
 
@@ -327,7 +330,8 @@ def read_head(bucket: Bucket, cluster: str, first: int) -> Head:
         raise SnapshotMissing(f"{name} in {bucket.url} is empty")
     try:
         length = _LENGTH.size + int.from_bytes(data[: _LENGTH.size], "little")
-        if len(data) == HEAD_BYTES and HEAD_BYTES < length <= RAW_BYTES_MAX:
+        is_cut_off = len(data) == HEAD_BYTES and length > HEAD_BYTES
+        if is_cut_off and length <= RAW_BYTES_MAX:  # A damaged length must not cause a huge read.
             data = bucket.read(name, 0, length)
         head, _ = _decode_head(data)
     except SnapshotDamaged as error:

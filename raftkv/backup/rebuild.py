@@ -29,6 +29,7 @@ from raftkv.backup.catalogue import (
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.codec import SNAPSHOT_ID
 
+# An upload is named [<cluster>.]<snapshot>.<attempt>. Its objects add ".manifest" or ".<chunk>.<part>".
 _UPLOAD_OBJECT = re.compile(
     rf"(?P<upload>(?:(?P<cluster>[0-9a-f]{{32}})\.)?(?P<snapshot>{SNAPSHOT_ID.pattern})\.[0-9a-f]{{8}})"
     r"\.(?:manifest|(?P<chunk>[0-9]{5,})\.[0-9]+)",
@@ -73,7 +74,10 @@ def _pin_reason(bucket: Bucket, upload: Upload) -> str:
 def _upload(
     bucket: Bucket, cluster: str, name: str, objects: list[re.Match[str]], now_ms: int
 ) -> Upload | None:
-    """Returns None if the upload belongs to another cluster with the same id prefix."""
+    """Describes an upload by the names of its objects, and then by its manifest, if that is readable.
+
+    Returns None if the upload belongs to another cluster with the same id prefix.
+    """
     parts = Counter(int(match["chunk"]) for match in objects if match["chunk"])  # by the chunk's number
     rebuilt = Upload(
         name=name,
@@ -100,15 +104,16 @@ def _upload(
 
 def _stretches(bucket: Bucket, cluster: str, names: list[str]) -> Iterator[Stretch]:
     """Yields the contiguous stretches of the stored log."""
-    begins = ends = 0
+    begins: int | None = None  # the first index of the current stretch
+    ends = 0  # the highest index so far
     for first, last in _range_bounds(bucket, cluster, names):
         if first > ends + 1:
-            if begins:
+            if begins is not None:
                 yield Stretch(begins, last=ends)
             begins = first
         ends = max(ends, last)
-    if begins:
-        yield Stretch(begins)
+    if begins is not None:
+        yield Stretch(begins)  # The last one is still growing.
 
 
 def _range_bounds(bucket: Bucket, cluster: str, names: list[str]) -> Iterator[Extent]:

@@ -26,7 +26,7 @@ from raftkv.backup.store import BackupStore
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
 ROUND_BYTES_MAX: Final = 64 << 20  # The mirror gets nothing new while it is being read.
-_REST: Final = 0  # the scrub's number for the ranges that are in no section
+_UNSECTIONED: Final = 0  # the scrub's number for the ranges that are in no section
 
 
 class Repair:
@@ -48,13 +48,13 @@ class Repair:
         sections = {each.last: each.raw_bytes for stretch in catalogue.log for each in stretch.sections}
         sizes = sections | {each.index: each.bytes for each in catalogue.intact}
         if catalogue.log:
-            sizes[_REST] = 0
+            sizes[_UNSECTIONED] = 0
         until_ms = max(catalogue.scrubbed_ms, self._scrubbed_ms)
         batch = next_batch(sizes, until_ms, self._store.now_ms(), interval_ms, ROUND_BYTES_MAX)
         if batch.until_ms != until_ms:
             self._verify(
-                lambda snapshot: snapshot.index in batch.numbers,
-                lambda part: (part.last if part.last in sections else _REST) in batch.numbers,
+                snapshots=lambda snapshot: snapshot.index in batch.numbers,
+                parts=lambda part: (part.last if part.last in sections else _UNSECTIONED) in batch.numbers,
             )
             self._scrubbed_ms = batch.until_ms
             with unless_full():
@@ -73,7 +73,7 @@ class Repair:
             follows_snapshots = not intact or part.last > intact[-1].index
             return follows_snapshots or (whole_log and self._has_holes(part))
 
-        self._verify(lacks_objects, is_suspect)
+        self._verify(snapshots=lacks_objects, parts=is_suspect)
 
     def _has_holes(self, part: Extent) -> bool:
         """Whether a range is missing in a part of the sealed log. This reads only the heads."""
@@ -85,7 +85,10 @@ class Repair:
         base = max(
             (each.index for each in self._snapshots.catalogue().intact if each.index <= index), default=0
         )
-        self._verify(lambda snapshot: snapshot.index == base, lambda part: part.overlaps(base + 1, index))
+        self._verify(
+            snapshots=lambda snapshot: snapshot.index == base,
+            parts=lambda part: part.overlaps(base + 1, index),
+        )
 
     def _verify(self, snapshots: Callable[[Upload], bool], parts: Callable[[Extent], bool]) -> None:
         """Reads back the snapshots and the parts of the sealed log that the predicates select, and records
@@ -145,7 +148,8 @@ class Repair:
     def restore_log(self, sources: Sequence[BackupStore]) -> None:
         """Puts lost entries back from the `sources`, which must have this store's history."""
         known = self._snapshots.catalogue()
-        self._verify(lambda _: False, lambda part: known.has_lost(*part))  # The objects may be back.
+        # The lost ranges may have become readable again, and then need no patch.
+        self._verify(snapshots=lambda _: False, parts=lambda part: known.has_lost(*part))
         for source in sources:
             for lost in self._snapshots.catalogue().lost:
                 # A patch overwrites the range, which may only lack a permission or a key for now.
@@ -161,6 +165,7 @@ class Repair:
         return needed > entries.last
 
     def _ranges(self, source: BackupStore, entries: Extent) -> Iterator[Range]:
+        """Yields the readable ranges of `source` that have any of these entries."""
         log = LogReader(source, self._cluster)
         newest = log.newest()
         for found in log.ranges_after(source.catalogue(self._cluster), entries.first - 1, newest):
@@ -184,7 +189,7 @@ class Repair:
         head = replace(
             head_at(first, source, replace(source.head, clocks=source.clocks())),
             previous=ranges.PATCH,
-            revision=source.head.revision if last == source.head.last else 0,
+            revision=source.head.revision if last == source.head.last else 0,  # unknown inside a range
             as_of_ms=0,
         )
         _, data = encode_range(head, source.entries[first - source.head.first : last + 1 - source.head.first])

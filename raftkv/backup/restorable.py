@@ -7,6 +7,8 @@ needs it if the state after any entry in that interval can be restored:
           |                      |==========  every moment, including those that are not uploaded yet
       [--kept--)  [--garbage--) [--kept--)    objects
 
+The *floor* is the oldest log index from which every moment must be restorable.
+
 The log is pruned in large sections, so it usually begins long before the floor. A cluster with large values
 has a small log, and would never free anything if that log counted. The catalogue therefore records the floor,
 and `raftkv backup status` does not offer earlier moments.

@@ -53,7 +53,8 @@ def longest(retentions: Sequence[Retention]) -> Retention:
     if seconds := [keep.seconds for keep in retentions if isinstance(keep, Window)]:
         return Window(max(seconds), count)
     ages_s = [keep.age_s for keep in retentions if isinstance(keep, Newest)]
-    return Newest(count, max(ages_s) if all(ages_s) else 0)
+    all_limit_age = all(ages_s)
+    return Newest(count, age_s=max(ages_s)) if all_limit_age else Newest(count)
 
 
 def horizon_ms(keep: Retention, now_log_ms: int) -> int:
@@ -99,6 +100,7 @@ def prunable(
 
 
 def _replaces(base: Upload, snapshot: Upload) -> bool:
+    """A base replaces the older snapshots, and a damaged one of the same state, unless they are pinned."""
     if snapshot.pinned:
         return False
     return snapshot.index <= base.index if snapshot.damage else snapshot.index < base.index

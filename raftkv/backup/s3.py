@@ -235,7 +235,7 @@ class S3Bucket:
                     case "NoSuchKey":
                         return None
                     case "InvalidRange":  # it begins at the end of the object, or after it
-                        return Register("", b"")
+                        return Register(version="", data=b"")
                 raise
 
         return self._connection.request(get)
@@ -260,7 +260,7 @@ class S3Bucket:
                     return None
                 raise
 
-        return self._connection.request(put, once=bool(condition))
+        return self._connection.request(put, is_idempotent=not condition)
 
 
 class _Connection:
@@ -278,8 +278,8 @@ class _Connection:
         if client is not None:
             client.close()
 
-    def request(self, work: Callable[[Any], T], *, once: bool = False) -> T:
-        """Retries a failed request if that can help. With `once`, only if it certainly had no effect."""
+    def request(self, work: Callable[[Any], T], *, is_idempotent: bool = True) -> T:
+        """Retries a failed request if that can help, and if it is idempotent or certainly had no effect."""
         until = time.monotonic() + RETRY_S
         pause_s = PAUSE_S
         while True:
@@ -290,7 +290,7 @@ class _Connection:
                 if remedy is Remedy.RECONNECT:
                     with self._lock:
                         self._client = None
-                may_retry = remedy is Remedy.RETRY or (remedy is Remedy.RETRY_IF_HARMLESS and not once)
+                may_retry = remedy is Remedy.RETRY or (remedy is Remedy.RETRY_IF_HARMLESS and is_idempotent)
                 if not may_retry or time.monotonic() + pause_s > until:
                     advice = advice.format(status=_status(error), bucket=self._bucket)
                     raise StoreUnavailable(

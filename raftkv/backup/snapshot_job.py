@@ -62,6 +62,8 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotJob:
+    """The inputs of one job. It changes nothing in the shipper: its results are all in the `Outcome`."""
+
     snapshots: PublishedSnapshots
     log: StoredLog
     local: DirectoryStore
@@ -93,6 +95,7 @@ class SnapshotJob:
         return self._prune(outcome)
 
     def _publish(self, outcome: Outcome, target: Manifest) -> Outcome:
+        """Uploads `target`, unless the store has a snapshot that is as new, or its log serves as well."""
         stored, started_at = outcome.published, self.clock()
         if stored is not None and stored.index >= target.index:
             result = self.snapshots.manifest(stored.snapshot) if self.is_requested else None
@@ -122,6 +125,7 @@ class SnapshotJob:
 
     def _is_worth_sending(self, target: Manifest) -> bool:
         newest = self.log.newest()
+        # A log whose end is not known for certain can't stand in for a snapshot.
         log_index = newest.last if newest is not None and newest.stated else 0
         return self.snapshots.is_worth_sending(target, log_index)
 

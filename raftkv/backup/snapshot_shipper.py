@@ -161,7 +161,7 @@ class SnapshotShipper:
             local=self._local,
             node=self._node,
             term=term,
-            target=max(candidates, key=_sort_key, default=None),
+            target=max(candidates, key=_recency, default=None),
             is_requested=bool(self._waiting),
             restorable=self.restorable,
             expiry=self._expiry,
@@ -198,7 +198,8 @@ class SnapshotShipper:
             # Local retention deleted the snapshot before `hold`. A newer one is next.
             self._not_before = self._clock() + SUPERSEDED_S
             return
-        if isinstance(result, StoreFenced) and (self.schedule.now.term != term or self._stopped):
+        was_interrupted = self.schedule.now.term != term or self._stopped
+        if isinstance(result, StoreFenced) and was_interrupted:
             log.info("snapshot_publish_broken_off node=%s reason=%s", self._node, result)
             self._fail_waiters(result)
             return
@@ -210,7 +211,9 @@ class SnapshotShipper:
         self.schedule.on_checked(term, outcome)
         self.restorable = outcome.restorable
         if outcome.uploaded is not None:
-            self._count(outcome.uploaded, 0 if outcome.published is None else outcome.published.sent_bytes)
+            self._record_upload(
+                outcome.uploaded, 0 if outcome.published is None else outcome.published.sent_bytes
+            )
         if outcome.pruned is not None and (outcome.pruned.snapshots or outcome.pruned.unfinished):
             log.info(
                 "snapshots_pruned node=%s snapshots=%d unfinished=%d",
@@ -227,7 +230,7 @@ class SnapshotShipper:
         if outcome.result is not None:
             self._answer_waiters(outcome.result)
 
-    def _count(self, uploaded: Uploaded, sent_bytes: int) -> None:
+    def _record_upload(self, uploaded: Uploaded, sent_bytes: int) -> None:
         self._totals.uploads += 1
         self._totals.bytes += sent_bytes
         self._upload_seconds_last = uploaded.seconds
@@ -288,5 +291,5 @@ class SnapshotShipper:
         )
 
 
-def _sort_key(manifest: Manifest) -> tuple[int, int, int]:
+def _recency(manifest: Manifest) -> tuple[int, int, int]:
     return manifest.index, manifest.term, manifest.time_ms

@@ -71,8 +71,10 @@ class PublishedSnapshots(SnapshotReader):
         """
         manifest = source.manifest(snapshot)
         for existing in self.catalogue().intact:
-            if existing.snapshot == snapshot and not self.verify(snapshot):
-                return existing
+            if existing.snapshot == snapshot:
+                damage = self.verify(snapshot)
+                if not damage:
+                    return existing
         upload = replace(self._new_upload(manifest, term, publisher), sent_log_ms=sent_log_ms)
         try:
             upload = self._claim(manifest, upload, should_continue)
@@ -89,7 +91,7 @@ class PublishedSnapshots(SnapshotReader):
     def is_worth_sending(self, manifest: Manifest, log_index: int) -> bool:
         """Whether the store needs this snapshot, given that it has the log up to `log_index`."""
         _, shared = self._to_share(manifest)
-        upload = with_locations(self._new_upload(manifest, manifest.term, ""), manifest, shared)
+        upload = with_locations(self._new_upload(manifest, manifest.term, publisher=""), manifest, shared)
         return publishing.is_worth_sending(self.catalogue(), upload, log_index)
 
     def copy(
@@ -102,7 +104,7 @@ class PublishedSnapshots(SnapshotReader):
         """Publishes a snapshot from another store, without being the leader. It uses the last publisher's
         term if that is later than the snapshot's. This may abort an upload by the leader, which retries it.
         """
-        self._store.identify(self.cluster, None)
+        self._store.identify(self.cluster, recorded=None)  # This creates the store if there is none.
         term = max(source.manifest(snapshot).term, self.catalogue().term)
         return self.publish(
             source,

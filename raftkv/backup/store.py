@@ -218,7 +218,12 @@ class BackupStore:
         converted_index = format_1.convert(self.bucket)
         # If there are clusters, only the record is lost. Their snapshots may share chunks.
         clusters = tuple(self.clusters())
-        created = StoreRecord(store, clusters, FORMAT if clusters else FORMAT_WITHOUT_SHARING, awaits_leader)
+        created = StoreRecord(
+            id=store,
+            clusters=clusters,
+            format=FORMAT if clusters else FORMAT_WITHOUT_SHARING,
+            awaits_leader=awaits_leader,
+        )
         for cluster in clusters:  # reject a store that needs another backup key
             self.bucket.load(f"{cluster}.catalogue")
         if not self.save(RECORD, created, version):
@@ -262,7 +267,7 @@ class BackupStore:
 
     def catalogue(self, cluster: str) -> Catalogue:
         """If the catalogue is lost or damaged, returns one rebuilt from the objects, without storing it."""
-        return _after(self._findings(cluster).values(), self._catalogue(cluster).document)
+        return _apply_all(self._findings(cluster).values(), self._catalogue(cluster).document)
 
     def _findings(self, cluster: str) -> dict[Hashable, Decision]:
         return self._unrecorded.get(cluster, {}).copy()  # Other threads may add to them.
@@ -289,9 +294,9 @@ class BackupStore:
             if version is None and self.has_format_1():
                 if (changed := format_1.change_catalogue(self.bucket, cluster, decide)) is not None:
                     return changed
-                continue
+                continue  # Another process has just converted the store.
             findings = self._findings(cluster)
-            before = _after(findings.values(), before)
+            before = _apply_all(findings.values(), before)
             after = decide(before)
             if version is None:
                 self._register_cluster(cluster)
@@ -325,9 +330,8 @@ class BackupStore:
 
     def _register_cluster(self, cluster: str) -> None:
         """Adds the cluster to the record before its catalogue exists, so that a lost catalogue is noticed."""
-        if not self._change_clusters(
-            lambda clusters: clusters if cluster in clusters else (*clusters, cluster)
-        ):
+        has_record = self._change_clusters(lambda known: known if cluster in known else (*known, cluster))
+        if not has_record:
             raise StoreUnavailable(f"there is no store at {self.url}", reason="other_store")
 
     def forget(self, cluster: str, names: Iterable[str]) -> None:
@@ -367,7 +371,7 @@ class BackupStore:
         self.bucket.swap_format_1(format_1.with_catalogue({}, Catalogue(cluster=cluster)), {})
 
 
-def _after(decisions: Iterable[Decision], catalogue: Catalogue) -> Catalogue:
+def _apply_all(decisions: Iterable[Decision], catalogue: Catalogue) -> Catalogue:
     for decide in decisions:
         catalogue = decide(catalogue)
     return catalogue

@@ -35,7 +35,11 @@ def _cannot_open(url: str, *, encrypted: bool) -> Bucket:
 
 
 class Stores:
-    """`own` is this node's `--snapshots`, and `mirror` its `--mirror`."""
+    """Remembers which store each of this node's routes has led to.
+
+    `own` is the node's `--snapshots`, and `mirror` its `--mirror`. For further routes, `addresses` completes
+    a recorded URL, and `open_bucket` opens each result.
+    """
 
     def __init__(
         self,
@@ -74,10 +78,10 @@ class Stores:
 
     def _routes(self, identity: StoreIdentity) -> list[BackupStore]:
         """First come those that have led to the store, and last those that have led to another one."""
-        flags = [
+        from_flags = [
             store for store in (self.own, self.mirror) if store is not None and store.url == identity.url
         ]
-        routes = [*flags, *self._unnamed(identity.url, encrypted=True)]
+        routes = [*from_flags, *self._routes_without_flag(identity.url, encrypted=True)]
         return sorted(routes, key=lambda route: (self._ids.get(route) != identity.id, route in self._ids))
 
     def mirror_of(self, recorded: StoreIdentity | None) -> BackupStore | None:
@@ -125,7 +129,7 @@ class Stores:
         if self.has_found(identity):
             routes = routes[:1]
         errors = []
-        for route in routes:  # The list may grow.
+        for route in routes:  # An unencrypted store adds routes to this list.
             try:
                 # `check` gives this id to a store that has lost its record, so it must not get a guess.
                 if route is routes[0] or route.id() == identity.id:
@@ -135,11 +139,11 @@ class Stores:
             except StoreUnavailable as error:
                 errors.append(error)
                 if error.reason == "not_encrypted":
-                    unencrypted = self._unnamed(identity.url, encrypted=False)
+                    unencrypted = self._routes_without_flag(identity.url, encrypted=False)
                     routes += [each for each in unencrypted if each not in routes]
         raise errors[0]
 
-    def _unnamed(self, url: str, *, encrypted: bool) -> list[BackupStore]:
+    def _routes_without_flag(self, url: str, *, encrypted: bool) -> list[BackupStore]:
         """Returns the routes to a URL that don't come from a flag. They connect only when they are used."""
         with self._lock:
             if (url, encrypted) not in self._opened:

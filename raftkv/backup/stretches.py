@@ -1,4 +1,12 @@
-"""Records in the catalogue which stretches of the log a store has, and which entries it has lost. No I/O."""
+"""Records in the catalogue which stretches of the log a store has, and which entries it has lost. No I/O.
+
+A *stretch* is a part of the log that was sent without a gap, and a *section* summarizes consecutive ranges of
+one. Stretches are sorted by index, and only the last one grows. `Catalogue.lost` has both the gaps between
+them and the entries inside them that have become unreadable.
+
+`BackupStore.change` may apply a decision to a catalogue that another process has changed since the caller
+read it. The functions here allow for that.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +27,7 @@ def begin_stretch(catalogue: Catalogue, first: int, ended: int) -> Catalogue:
         kept[-1] = replace(kept[-1], last=ended)
     log_begins = catalogue.log[0].first if catalogue.log else first
     missing = Extent(max(ended + 1, log_begins), first - 1)
-    catalogue = with_lost(catalogue, Extent(missing.first, NO_END), [missing])
+    catalogue = with_lost(catalogue, within=Extent(missing.first, NO_END), lost=[missing])
     return replace(catalogue, log=(*kept, Stretch(first)))
 
 
@@ -62,7 +70,7 @@ def drop_log(catalogue: Catalogue, first: int, pruned_ms: int = 0, rest: Section
             if sections and sections[0].first != first:  # Another process has just added one across `first`.
                 sections = ()
             kept.append(replace(stretch, first=first, sections=sections, pruned_ms=pruned_ms))
-    return with_lost(replace(catalogue, log=tuple(kept)), Extent(0, first - 1), ())
+    return with_lost(replace(catalogue, log=tuple(kept)), within=Extent(0, first - 1), lost=())
 
 
 def with_lost(catalogue: Catalogue, within: Extent, lost: Sequence[Extent]) -> Catalogue:
@@ -82,4 +90,5 @@ def with_patch(catalogue: Catalogue, patch: Extent) -> Catalogue:
         after = next((each for each in log if each.first == patch.last + 1), None)
         joined = replace(before, last=patch.last if after is None else after.last)
         log = [joined, *(each for each in log if each not in (before, after))]
-    return with_lost(replace(catalogue, log=tuple(sorted(log, key=lambda each: each.first))), patch, ())
+    log.sort(key=lambda each: each.first)
+    return with_lost(replace(catalogue, log=tuple(log)), within=patch, lost=())

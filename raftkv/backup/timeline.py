@@ -98,7 +98,16 @@ class Timeline:
         for stretch in self.catalogue.log:
             for part in self._parts(stretch):
                 if not self.catalogue.has_lost(part.first, part.last):
-                    yield Block(part.first, part.last, *part.bounds_ms, part.revision, ended, part.raw_bytes)
+                    earliest_ms, latest_ms = part.bounds_ms
+                    yield Block(
+                        first=part.first,
+                        last=part.last,
+                        earliest_ms=earliest_ms,
+                        latest_ms=latest_ms,
+                        revision=part.revision,
+                        after=ended,
+                        raw_bytes=part.raw_bytes,
+                    )
                     ended = part.last
 
     def _parts(self, stretch: Stretch) -> Iterator[Section | ranges.Head]:
@@ -161,6 +170,7 @@ class Timeline:
             if not is_gap or after.first <= last + 1:
                 continue
             leaders = self.log.leaders_at(after.first, self.newest)
+            # How far each leader's clock was behind that of an earlier one, or its own before a step.
             setbacks_ms = [
                 offset_ms - later_offset_ms
                 for (term, offset_ms), (later_term, later_offset_ms) in product(leaders, repeat=2)
@@ -174,6 +184,7 @@ class Timeline:
                 )
 
     def _snapshots_around(self, time_ms: int) -> list[Moment]:
+        """Returns the nearest snapshot on each side of the time, to offer instead."""
         moments = self.snapshot_moments()
         before = [moment for moment in moments if moment.time_ms <= time_ms]
         after = [moment for moment in moments if moment.time_ms > time_ms]

@@ -30,7 +30,7 @@ from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUna
 Index = Mapping[str, bytes]
 
 CONVERTED: Final[Index] = {"format": b"2"}
-_STATES = {"s": "whole", "p": "uploading", "d": "gone"}
+_STATES = {"s": "whole", "p": "uploading", "d": "gone"}  # by an entry's kind, the first letter of its key
 _KINDS = {state: kind for kind, state in _STATES.items()}
 
 
@@ -50,7 +50,7 @@ def convert(bucket: Bucket) -> Index | None:
     index = bucket.index_of_format_1()
     converted = read_catalogues(bucket, index)
     for cluster, catalogue in converted.items():
-        bucket.swap(f"{cluster}.catalogue", encode(catalogue), None)
+        bucket.swap(f"{cluster}.catalogue", encode(catalogue), None)  # unless it exists already
     return index if converted else None
 
 
@@ -96,18 +96,19 @@ def _described(bucket: Bucket, upload: Upload) -> Upload:
 
 
 def is_in_use(index: Index) -> bool:
+    """Whether the store has format 1: it has an index, which is not marked as `CONVERTED`."""
     return bool(index) and "format" not in index
 
 
 def catalogues(index: Index) -> dict[str, Catalogue]:
     """Returns the catalogue of each cluster. Raises SnapshotDamaged."""
-    heads: dict[str, dict[str, Any]] = {}
+    publishers: dict[str, dict[str, Any]] = {}
     uploads: dict[str, list[Upload]] = {}
     log: dict[str, list[Stretch]] = {}
     for key, data in sorted(index.items()):
         kind, _, rest = key.partition("/")
         if kind == "h":
-            heads[rest] = _decoded(key, data)
+            publishers[rest] = _decoded(key, data)
         elif kind in _STATES:
             attempt = _decoded(key, data)
             uploads.setdefault(attempt["cluster"], []).append(
@@ -118,9 +119,12 @@ def catalogues(index: Index) -> dict[str, Catalogue]:
             log.setdefault(chain["cluster"], []).append(Stretch(chain["marks"][0]))
     return {
         cluster: Catalogue(
-            cluster=cluster, log=tuple(log.get(cluster, ())), written_by_format=1, **heads.get(cluster, {})
+            cluster=cluster,
+            log=tuple(log.get(cluster, ())),
+            written_by_format=1,
+            **publishers.get(cluster, {}),
         ).with_uploads(*uploads.get(cluster, ()))
-        for cluster in {*heads, *uploads, *log}
+        for cluster in {*publishers, *uploads, *log}
     }
 
 
