@@ -64,7 +64,7 @@ class Appender:
         closed without it, or another process has appended one of its calls."""
         open_segment = self._player.segment.number
         opens_next = self._player.is_segment_full or open_segment == NO_SEGMENT
-        batch.segment = open_segment + 1 if opens_next else open_segment
+        batch.note_attempt(segment=open_segment + 1 if opens_next else open_segment)
         entry = self._entry_for(batch)
 
         def is_settled() -> bool:

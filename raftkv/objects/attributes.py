@@ -1,8 +1,8 @@
 """Decides which attributes of a replicated object are its state, and reads and replaces them. No I/O.
 
 For PySyncObj, the state is what `__init__` and later code add to `__dict__` after `super().__init__()`.
-Programs keep hooks, locks and the name of their process out of it by setting them earlier. But the fields of
-a dataclass are set earlier too, and slots and class attributes are not in `__dict__` at all.
+Programs keep hooks, locks and the name of their process out of it by setting them *early*, before that call.
+But the fields of a dataclass are early too, and slots and class attributes are not in `__dict__` at all.
 
 So each of those attributes is *undecided*. It stays local until a replicated method has changed the data in
 it. It is then *adopted*, and is state from there on. Comparing it after every call would cost too much. A
@@ -245,15 +245,14 @@ class Attributes:
     def _find_undecided(self) -> Iterator[tuple[str, str | None]]:
         """Yields the early attributes, the slots and the containers in the class, each with `_data_in`."""
         names = early_attributes(self._consumer)
-        for base in self._kind.__mro__[:-1]:
+        for base in self._kind.__mro__[:-1]:  # all but `object`
             for name, value in vars(base).items():
                 is_shared = isinstance(value, _CONTAINERS) and name not in self._dict
                 if isinstance(value, MemberDescriptorType) or (is_shared and not name.startswith("__")):
                     names.add(name)
         for name in names:
-            is_property = hasattr(getattr(self._kind, name, None), "__set__") and not slot_of(
-                self._kind, name
-            )
+            has_setter = hasattr(getattr(self._kind, name, None), "__set__")
+            is_property = has_setter and not slot_of(self._kind, name)
             if not is_property and not self._is_always_local(name):
                 yield name, self._data_in(read_attribute(self._kind, self._consumer, name))
 
@@ -288,6 +287,7 @@ class Attributes:
         return _is_resource(kind) and kind not in self._codec.types
 
     def _has_changed(self, name: str) -> bool:
+        """Whether a method has deleted, assigned or altered the data in an undecided attribute."""
         value = self._get(name)
         if value is MISSING:
             return self._undecided[name] is not None

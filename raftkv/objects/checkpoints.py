@@ -53,7 +53,7 @@ class Checkpoints:
     def capture(self) -> Capture:
         """Returns the state of all objects, for a comparison. An attribute that can't be encoded, such as one
         with a hook of this process, is left out. Raises whatever an object's own code raises."""
-        return self._save(self._encode(partial=True))
+        return self._save(self._encode(skips_unsavable=True))
 
     def leave_unsavable_local(self) -> None:
         """Gives up on the attributes that can't be encoded, if PySyncObj would not save them either. That is
@@ -103,10 +103,13 @@ class Checkpoints:
             return f"one of them can't save its state: {own}"
         return self._differences.first(own, theirs)
 
-    def _encode(self, *, partial: bool = False) -> dict[str, EncodedObject]:
+    def _encode(self, *, skips_unsavable: bool = False) -> dict[str, EncodedObject]:
         """Encodes all objects. It starts again whenever that shows more attributes to be state."""
         while True:
-            encoded = {name: encode_object(each, partial=partial) for name, each in self._objects.items()}
+            encoded = {
+                name: encode_object(each, skips_unsavable=skips_unsavable)
+                for name, each in self._objects.items()
+            }
             if not self._adopt_shared(encoded):
                 return encoded
 

@@ -33,12 +33,13 @@ from typing import Any, Final, Literal, NamedTuple
 DEPTH_MAX: Final = 100
 
 _INT_BITS_MAX: Final = 64  # of a JSON number
+_PROTOCOL: Final = 4  # the pickle protocol with which `copy` takes instances apart
 _PLAIN: Final = (bool, int, float, str, bytes, list, tuple, dict, set, frozenset)
 _COLLECTIONS: Final = (deque, OrderedDict, defaultdict, Counter)
 _UNTAGGED: Final = frozenset((type(None), bool, int, float, str))
 _CONTAINER_TAGS: Final = ("list", "dict", "tuple", "set", "frozenset")
 _CONSTANTS: Final = {None: "null", True: "true", False: "false"}
-_SORTABLE: Final = ({str}, {int}, {bytes})
+_SORTABLE: Final = ({str}, {int}, {bytes})  # A set is sorted if all its members have one of these types.
 _NEW_OBJECT: Final = copyreg.__newobj__  # type: ignore[attr-defined]  # typeshed omits it
 
 
@@ -123,7 +124,7 @@ def may_have_references(encoded: bytes) -> bool:
 def take_apart(instance: Any) -> Parts:
     """Raises TypeError if the instance can't be rebuilt from its class alone."""
     kind = type(instance)
-    reduced = (kind, (instance.value,)) if isinstance(instance, Enum) else instance.__reduce_ex__(4)
+    reduced = (kind, (instance.value,)) if isinstance(instance, Enum) else instance.__reduce_ex__(_PROTOCOL)
     factory, arguments, state, items, pairs = (*reduced, None, None, None)[:5]  # The last three are optional.
     if hasattr(instance, "__dict__") and state is vars(instance):
         state = dict(vars(instance))  # it belongs to the instance, and must not look like a shared dict
@@ -156,7 +157,7 @@ class _Encoder:
 
     def __init__(self, types: dict[str, type]) -> None:
         self._types = types
-        self._numbers: dict[int, int] = {}
+        self._numbers: dict[int, int] = {}  # each object's position in `numbered`, by its id
         self.numbered: list[Any] = []  # holds each object, so that its id is not reused
 
     def encode(self, value: Any, depth: int) -> str:

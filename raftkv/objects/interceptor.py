@@ -100,6 +100,7 @@ class Interceptor:
         return _named_like(kind, tuple(layers), descriptors)
 
     def _overrides_for(self, name: str, kind: type) -> dict[str, object]:
+        """Overrides the replicated methods and setters that `kind` defines, but not their `_vN` copies."""
         overrides: dict[str, object] = {}
         for attribute, member in vars(kind).items():
             if is_replicated(member) and attribute != versioned_name(member):
@@ -111,6 +112,7 @@ class Interceptor:
         return overrides
 
     def _is_inside(self, frame: FrameType) -> bool:
+        """Whether a method is looked up during a replicated call, or by the code of the objects' classes."""
         return self._applier.is_applying() or self._own_code.is_in_class(frame)
 
     def _override(
@@ -130,10 +132,11 @@ class Interceptor:
                     return body_of(chosen)(consumer, *args, **kwargs)
                 return self._send(_Request(name, chosen, args, kwargs, options))
             if applying.origins is not None and not options.runs_on_the_spot:
-                hook = self._own_code.running_hook(Applier.apply.__code__)
-                if hook or is_hook:
+                hook_frames = self._own_code.running_hook(Applier.apply.__code__)
+                if hook_frames or is_hook:
                     request = _Request(name, chosen, args, kwargs, options)
-                    return self._send_for_hook(request, applying, hook or [sys._getframe(1)])
+                    # If the override is itself the hook, its caller's frame identifies the call.
+                    return self._send_for_hook(request, applying, hook_frames or [sys._getframe(1)])
             return body_of(self._applier.nested_method(applying, name, versions))(consumer, *args, **kwargs)
 
         return override

@@ -144,11 +144,10 @@ class Log:
     async def append(self, entry: Entry, open_segment: int) -> None:
         """Appends the entry if `open_segment` is still open. An entry for the following segment opens that
         one. Only the watch tells whether the entry was appended."""
-        order = self._key("log", entry.segment)
-        key = f"{order}/{entry.id}"
-        header = (
-            _CHECKPOINT_HEADER if entry.starts_checkpoint and QUIET_CHECKPOINT not in entry.id else _HEADER
-        )
+        ids_key = self._key("log", entry.segment)
+        key = f"{ids_key}/{entry.id}"
+        announces_in_header = entry.starts_checkpoint and QUIET_CHECKPOINT not in entry.id
+        header = _CHECKPOINT_HEADER if announces_in_header else _HEADER
         still_open = (
             Compare(self._segment_key, "value", "==", str(open_segment))
             if open_segment != NO_SEGMENT
@@ -156,14 +155,14 @@ class Log:
         )
         writes: list[Put | Append] = [
             Put(key, b"\n".join((header, *entry.calls)), "text/plain"),
-            Append(order, entry.id + " "),
+            Append(ids_key, entry.id + " "),
         ]
         if entry.segment != open_segment:
             writes.append(Put(self._segment_key, str(entry.segment), "text/plain"))
         conditions = [still_open, Compare(key, "exists", "==", False)]
         for number, origin in entry.origins.items():
             conditions.append(Compare(f"{self._key('log', open_segment)}+{origin}", "exists", "==", False))
-            writes.append(Put(f"{order}+{origin}", f"{entry.id} {number}", "text/plain"))
+            writes.append(Put(f"{ids_key}+{origin}", f"{entry.id} {number}", "text/plain"))
         await self._client.txn(conditions, writes)
 
     async def newest_revision(self) -> int:
@@ -188,7 +187,7 @@ class Log:
         undisputed = Compare(self._dispute_key(segment), "exists", "==", False)
         unreverted = Compare(self._key("log", segment), "exists", "==", True)
         for folder in ("log", "checkpoints"):
-            first, end = self._key(folder, 0), self._key(folder, segment)
+            first, end = self._key(folder, NO_SEGMENT), self._key(folder, segment)
             older = {"delete": fields_of_key(first, "start") | fields_of_key(end, "end")}
             more = True
             while more:
@@ -222,6 +221,7 @@ class Log:
             return None
         if "segment" in values or segment == NO_SEGMENT:  # The entry opens the next segment.
             segment, length = segment + 1, 0
+        # An append writes exactly one entry, in the open segment, and adds one id to that segment's list.
         entries = _matching(_ENTRY, values)
         if [int(match["segment"]) for match in entries] != [segment]:
             raise self._rewritten()

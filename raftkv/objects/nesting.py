@@ -62,7 +62,7 @@ class OwnCode:
         frames = _application_frames(outermost)
         for depth in range(1, len(frames)):  # The first frame is that of the method itself.
             frame, callers = frames[depth], frames[:depth]
-            is_own = self.is_in_class(frame) or any(_names(caller, frame) for caller in callers)
+            is_own = self.is_in_class(frame) or any(_refers_to(caller, frame) for caller in callers)
             if not is_own:
                 return frames[depth:]
         return []
@@ -80,7 +80,7 @@ def _application_frames(outermost: CodeType) -> list[FrameType]:
     return frames[::-1]
 
 
-def _names(caller: FrameType, callee: FrameType) -> bool:
+def _refers_to(caller: FrameType, callee: FrameType) -> bool:
     """Returns whether the caller's source defines the callee, or names it or its class."""
     code = caller.f_code
     if callee.f_code in code.co_consts:

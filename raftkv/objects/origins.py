@@ -35,10 +35,13 @@ class Origins:
     def __init__(self, entry_id: str, number: int) -> None:
         self.given: list[str] = []
         self._cause = entry_id, number
-        self._counts: dict[str, int] = {}
+        self._counts: dict[str, int] = {}  # how often each call was made, by its digest
 
     def next_for(self, callers: Iterable[FrameType], call: object) -> str:
-        """Only equal calls are numbered, because others may come from hooks that some processes lack."""
+        """Returns the origin of a call. `callers` is the stack from the hook to that call.
+
+        Only equal calls are numbered, because others may come from hooks that some processes lack.
+        """
         code = [_digest_of(frame) for frame in dict.fromkeys(map(_outside_comprehensions, callers))]
         digest = fingerprint((*self._cause, code, call)).removeprefix("#")
         self._counts[digest] = self._counts.get(digest, 0) + 1
@@ -76,7 +79,7 @@ def _digest_of(frame: FrameType) -> str:
 def _digest(code: CodeType, qualname: str, imported_as: str | None, file: str) -> str:
     """Equal code objects may differ in their `qualname` and `file`, so the cache's key includes those."""
     module = imported_as or _module_of_script(Path(file))
-    return fingerprint(tuple(Definition(module, _name(qualname), _words_of(code), _twin_of(code))))
+    return fingerprint(tuple(Definition(module, _portable_name(qualname), _words_of(code), _twin_of(code))))
 
 
 def _module_of_script(path: Path) -> str:
@@ -88,7 +91,8 @@ def _module_of_script(path: Path) -> str:
     return ".".join(reversed([path.stem, *(package.name for package in packages)]))
 
 
-def _name(qualname: str) -> str:
+def _portable_name(qualname: str) -> str:
+    """Returns a function's qualified name without the scopes that differ between versions of Python."""
     return ".".join(scope for scope in qualname.split(".") if scope not in {"<locals>", *_COMPREHENSIONS})
 
 
@@ -145,11 +149,11 @@ def _twin_of(code: CodeType) -> int | _Position:
         module = compile("".join(linecache.getlines(file)), file, "exec", dont_inherit=True)
     except (SyntaxError, ValueError):
         return 0
-    name, words = _name(code.co_qualname), _words_of(code)
+    name, words = _portable_name(code.co_qualname), _words_of(code)
     twins = {
         _position_of(each)
         for each in _functions_in(module)
-        if _name(each.co_qualname) == name and _words_of(each) == words
+        if _portable_name(each.co_qualname) == name and _words_of(each) == words
     }
     # If the file has been replaced since it was loaded, 0 is still right for any function without a twin.
     return sorted(twins).index(position) if position in twins else 0

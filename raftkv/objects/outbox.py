@@ -48,6 +48,10 @@ class Batch:
     token: str = field(default_factory=new_token)  # identifies its entry
     segment: int = NO_SEGMENT  # where the appender last tried to append it
 
+    def note_attempt(self, segment: int) -> None:
+        """From now on, the calls may be in that segment. `Outbox.skip_to` needs to know that."""
+        self.segment = segment
+
 
 class Outbox:
     """`add` may be called on any thread, and everything else on the replica's event loop."""
@@ -90,7 +94,7 @@ class Outbox:
         size = origins = 0
         while self._queue:
             outgoing = self._queue[0]
-            if self._is_due(outgoing):
+            if self._must_send(outgoing):
                 size += len(outgoing.encoded) + len(b"\n")
                 if outgoing.origin is not None:
                     size += ORIGIN_BYTES
@@ -120,7 +124,7 @@ class Outbox:
         if entry.token == self.batch.token:
             self.batch.calls = []
         elif entry.origins:
-            self.batch.calls = list(filter(self._is_due, self.batch.calls))
+            self.batch.calls = list(filter(self._must_send, self.batch.calls))
 
     def fail_batch(self, code: int, detail: str) -> None:
         calls, self.batch.calls = self.batch.calls, []
@@ -149,16 +153,17 @@ class Outbox:
 
     def _fail_calls_of_hooks(self, detail: str) -> None:
         calls, self._unapplied = self._unapplied.values(), {}
-        self.batch.calls = list(filter(self._is_due, self.batch.calls))
+        self.batch.calls = list(filter(self._must_send, self.batch.calls))
         self._deliver_results()
         for call in calls:
             call.fail(CallFailed(UNKNOWN_OUTCOME, detail))
 
-    def _is_due(self, outgoing: Outgoing) -> bool:
+    def _must_send(self, outgoing: Outgoing) -> bool:
         """Returns whether the call must still be sent, since no other process's call has stood for it."""
         return outgoing.origin is None or self._unapplied.get(outgoing.origin) is outgoing.call
 
     def _deliver_results(self) -> None:
+        """Completes the applied calls in order, up to the first whose hooks have unapplied calls."""
         while self._results:
             call, applied = self._results[0]
             if any(origin in self._unapplied for origin in reversed(applied.origins)):

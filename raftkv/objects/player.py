@@ -21,7 +21,9 @@ from raftkv.objects.origins import Origins
 from raftkv.objects.outbox import Applied, Outbox
 from raftkv.objects.sizes import VALUE_BYTES, Sizes
 
-LOG_PER_LARGE_STATE: Final = 3  # keeps checking the checkpoints below a tenth of the cost of the calls
+# A large state gets a checkpoint only once the log is this many times its size. Checking the checkpoints then
+# costs less than a tenth as much as the calls.
+LOG_PER_LARGE_STATE: Final = 3
 
 
 @dataclass(slots=True)
@@ -127,6 +129,8 @@ class Player:
         self._outbox.skip_to(contents.first_segment)
 
     def _apply(self, entry: Entry, *, compares: bool = True) -> None:
+        """Applies an entry. If it announces a checkpoint, the state is captured first: to save it if the
+        entry is this process's, and otherwise, with `compares`, to compare it with the writer's."""
         self._hook_rule.note_entry(entry)
         is_own = entry.token == self._outbox.batch.token
         if entry.starts_checkpoint and is_own:

@@ -13,8 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import threading
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from types import TracebackType
@@ -205,7 +203,7 @@ class Replica:
                 refreshed.complete(None)
             except Exception as error:  # noqa: BLE001 (the caller gets it)
                 refreshed.fail(error)
-            finally:
+            finally:  # This takes effect only if the task was cancelled before it had an outcome.
                 refreshed.fail(CallFailed(DISCARDED, "the replica has stopped"))
 
         asyncio.run_coroutine_threadsafe(refresh(), self._task.get_loop())
@@ -234,7 +232,7 @@ class Replica:
     async def _start(self) -> None:
         if self._task is not None:
             raise RuntimeError("this Replica has been used; create a new one, with new objects")
-        self.home.pid, self.home.thread = os.getpid(), threading.get_ident()
+        self.home.note_started()
         self._consumers.attach(self)
         self._task = asyncio.create_task(self._run())
         try:
@@ -266,7 +264,7 @@ class Replica:
             await self._fail(errors.exceptions[0])
         finally:
             self._follower.note_stopped()
-            self.home.thread = None
+            self.home.note_stopped()
             self._consumers.detach()
             self.stopped.complete(None)
             self._outbox.close(self._monitor.why_stopped())

@@ -31,6 +31,14 @@ class Home:
         self.pid: int | None = None
         self.thread: int | None = None
 
+    def note_started(self) -> None:
+        """Call this on the replica's event loop."""
+        self.pid, self.thread = os.getpid(), threading.get_ident()
+
+    def note_stopped(self) -> None:
+        """The loop has nothing left to complete, so its thread is no longer special."""
+        self.thread = None
+
     @property
     def is_forked(self) -> bool:
         return self.pid not in (None, os.getpid())

@@ -28,14 +28,14 @@ class EncodedObject:
     unsavable: Sequence[str] = ()
 
 
-def encode_object(attributes: Attributes, *, partial: bool) -> EncodedObject:
-    """With `partial`, an attribute that can't be encoded is left out, rather than being an error."""
+def encode_object(attributes: Attributes, *, skips_unsavable: bool) -> EncodedObject:
+    """With `skips_unsavable`, an attribute that can't be encoded is left out, rather than being an error."""
     state = attributes.state()
     unsavable: list[str] = []
     try:
         line, numbered = attributes.encode(state)
     except (TypeError, ValueError):
-        if partial:
+        if skips_unsavable:
             unsavable = list(attributes.unsavable(state))
         if not unsavable:
             raise
