@@ -65,7 +65,7 @@ class FileImport:
         self.counts = self.report.counts
         self._prefix = prefix
         self._plan = plan  # None unless this is a dry run.
-        self._partial = partial  # If None, `_send` decides once the format is known.
+        self._partial_option = partial  # None if the user gave neither --partial nor --no-partial.
         self._in_flight: dict[int, Record] = {}  # The batch's lines without a result, by number.
 
     def run(self, name: str, read: Callable[[], Source], connect: Callable[[], Client]) -> int:
@@ -98,15 +98,24 @@ class FileImport:
         return code
 
     async def _send(self, source: Source, connect: Callable[[], Client]) -> None:
-        if self._partial is None:
-            # A line of NDJSON is a request of its own, whereas half of a configuration is of no use.
-            self._partial = source.is_ndjson or Compat.PARTIAL_IMPORT.enabled()
+        is_partial = self._is_partial(source)
         async with connect() as client:
-            if not self._partial and self._plan is None:
+            if not is_partial and not self._is_dry_run:
                 await self._rehearse(client, source)
                 if await self._write_at_once(client, source):
                     return
-            await client.batch(self._operations(client, iter(source)), self._on_result)
+            await client.batch(self._operations(client, source), self._on_result)
+
+    @property
+    def _is_dry_run(self) -> bool:
+        return self._plan is not None
+
+    def _is_partial(self, source: Source) -> bool:
+        """Whether the other keys are still written if the cluster rejects some."""
+        if self._partial_option is not None:
+            return self._partial_option
+        # A line of NDJSON is a request of its own, whereas half of a configuration is of no use.
+        return source.is_ndjson or Compat.PARTIAL_IMPORT.enabled()
 
     async def _rehearse(self, client: Client, source: Source) -> None:
         """Sends each put with a condition that can't hold. Raises FormatError if one is rejected otherwise.
@@ -119,7 +128,7 @@ class FileImport:
 
         async def puts() -> AsyncIterator[dict[str, Any]]:
             numbers = count(1)
-            async for record in self._records(iter(source)):
+            async for record in self._records(source):
                 if record.operation.get("op", "put") == "put" and not is_claim(record.key, record.lease):
                     locations[next(numbers)] = record.location
                     put = {
@@ -145,7 +154,7 @@ class FileImport:
         """
         puts: list[dict[str, Any]] = []
         size = 0
-        async for record in self._records(iter(source)):
+        async for record in self._records(source):
             size += len(record.operation.get("value", ""))
             if not record.is_plain_put or len(puts) == TRANSACTION_KEYS_MAX or size > TRANSACTION_BYTES_MAX:
                 return False
@@ -164,29 +173,29 @@ class FileImport:
         self.counts.written = len(puts)
         return True
 
-    async def _records(self, batches: Iterator[Iterable[Record]]) -> AsyncIterator[Record]:
-        while (batch := await _next_in_thread(batches)) is not None:
-            for record in batch:
+    async def _records(self, source: Source) -> AsyncIterator[Record]:
+        """Reads the source from its start, and prepends `--prefix` to each key."""
+        groups = iter(source)
+        while (group := await _next_in_thread(groups)) is not None:
+            for record in group:
                 yield record.with_key(self._prefix + record.key) if self._prefix else record
 
-    async def _operations(
-        self, client: Client, batches: Iterator[Iterable[Record]]
-    ) -> AsyncIterator[dict[str, Any]]:
-        """Yields the lines of the batch."""
-        async for record in self._records(batches):
+    async def _operations(self, client: Client, source: Source) -> AsyncIterator[dict[str, Any]]:
+        """Yields the lines of the batch. A file that is too long for a line is uploaded on the way."""
+        async for record in self._records(source):
             if record.lease is not None:
                 if is_claim(record.key, record.lease):
                     self.counts.claims += 1
                     continue
                 self.counts.leased += 1
-            if record.file is not None and self._plan is None:
-                await self._upload(client, record, record.file)
+            if record.file is not None and not self._is_dry_run:
+                await self._upload(client, record, record.file, is_partial=self._is_partial(source))
                 continue
             self.counts.sent += 1
             self._in_flight[self.counts.sent] = record
-            yield record.operation if self._plan is None else {"op": "get", "key": record.key}
+            yield {"op": "get", "key": record.key} if self._is_dry_run else record.operation
 
-    async def _upload(self, client: Client, record: Record, path: Path) -> None:
+    async def _upload(self, client: Client, record: Record, path: Path, *, is_partial: bool) -> None:
         """Streams a long file. Such files precede all lines of the batch."""
         try:
             with path.open("rb") as file, upload_progress(file) as source:
@@ -194,7 +203,7 @@ class FileImport:
         except OSError as error:
             raise FormatError(f"cannot read {record.location}: {error.strerror or error}") from None
         except BadRequest as error:
-            if not self._partial or error.problem.fields.get("size", 0) > INLINE_BYTES_MAX:
+            if not is_partial or error.problem.fields.get("size", 0) > INLINE_BYTES_MAX:
                 raise FormatError(f"{record.location}: {describe(error)}") from None
             self.report.refuse(record.location, error)
         else:
@@ -215,14 +224,14 @@ class FileImport:
         self.report.progress.show(result.number)
 
 
-async def _next_in_thread(batches: Iterator[Iterable[Record]]) -> Iterable[Record] | None:
+async def _next_in_thread(groups: Iterator[Iterable[Record]]) -> Iterable[Record] | None:
     """Uses a daemon thread, because an executor's would keep a failed import waiting for a silent pipe."""
     future: Future[Iterable[Record] | None] = Future()
     future.set_running_or_notify_cancel()
 
     def advance() -> None:
         try:
-            future.set_result(next(batches, None))
+            future.set_result(next(groups, None))
         except Exception as error:  # noqa: BLE001 (the awaiting task raises it)
             future.set_exception(error)
 
