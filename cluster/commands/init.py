@@ -15,7 +15,7 @@ import shlex
 import subprocess
 import sys
 import zipfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -169,7 +169,7 @@ def init(
             case "renew":
                 _renew(directory)
             case "rotate_secret":
-                _rotate_secret(directory, installs=not no_install)
+                _rotate_secret(directory, _ask_to_install if no_install else _run_installers)
     except (OSError, ValueError, ConfigError) as error:
         raise click.ClickException(f"{path}: {error}") from None
 
@@ -185,7 +185,7 @@ def _new_plan(hosts: Sequence[str], port: int, snapshots: str | None, aliases: S
     except ValueError as error:
         raise click.UsageError(f"--snapshots: {error}") from None
     try:
-        plan = Plan({}, port, snapshots, tuple(map(parse_host, aliases)))
+        plan = Plan(hosts={}, port=port, snapshots=snapshots, aliases=tuple(map(parse_host, aliases)))
     except ValueError as error:
         raise click.UsageError(f"--alias: {error}") from None
     for count, host in enumerate(hosts, 1):
@@ -326,22 +326,26 @@ def _renew(directory: ClusterDirectory) -> None:
     _print_install_commands(title, directory.path, directory.folders(plan))
 
 
-def _rotate_secret(directory: ClusterDirectory, *, installs: bool) -> None:
-    def install(names: list[str]) -> None:
-        if not installs:
-            _print_install_commands("Install these folders, then repeat this command:", directory.path, names)
-            sys.exit(0)
-        for name in names:
-            if subprocess.run([directory.path.absolute() / name / "install.sh"]).returncode:
-                raise RotationStopped(f"{name}'s install.sh failed")
-
+def _rotate_secret(directory: ClusterDirectory, install: Callable[[Path, list[str]], None]) -> None:
     plan = directory.plan()
     with _client(directory, plan) as client:
         try:
-            Rotation(directory, plan, client, install).run()
+            Rotation(directory, plan, client, partial(install, directory.path)).run()
         except RotationStopped as error:
             raise click.ClickException(f"{error}. To continue the rotation, repeat this command") from None
     click.echo("Every member uses the new secret, and none accepts the old one.")
+
+
+def _run_installers(path: Path, names: list[str]) -> None:
+    for name in names:
+        if subprocess.run([path.absolute() / name / "install.sh"]).returncode != 0:
+            raise RotationStopped(f"{name}'s install.sh failed")
+
+
+def _ask_to_install(path: Path, names: list[str]) -> None:
+    """Exits. The next run finds which folders were installed, and continues the rotation."""
+    _print_install_commands("Install these folders, then repeat this command:", path, names)
+    sys.exit(0)
 
 
 @contextmanager
