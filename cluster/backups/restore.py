@@ -7,6 +7,10 @@
     3. writes a data directory for each member (`raftkv/node/restore.py`).
 
 The directories come last, so that no node can start before its values are there.
+
+With `--new-cluster-id`, each machine restores its own member. The machines then agree through records in a
+store (`raftkv/backup/restore_plan.py`): the plan fixes the state that all of them read, and a claim on each
+member keeps it from being restored twice.
 """
 
 from __future__ import annotations
@@ -98,7 +102,8 @@ def restore_from(
     values = values or Destination(url)
     new_store = LazyBucket(values.url, partial(open_bucket, values.url, os.environ, keys.keys))
     with open_store(url, keys.keys) as remote, ProgressBar(report) as bar, closing(new_store):
-        records = restore_plan.Records(remote.bucket, None if values.url == url else new_store, bar.report)
+        other_store = None if values.url == url else new_store
+        records = restore_plan.Records(remote.bucket, other_store, bar.report)
         if new_cluster:
             for name, directory in directories.items():
                 claimant = unfinished_claimant(directory)
@@ -196,10 +201,10 @@ def _read(remote: BackupStore, target: Target, bar: ProgressBar) -> Recovered:
         bar.report(
             f"log: nothing after the snapshot, which is from {text_of(time_of(recovered.snapshot.id))}"
         )
-    keys, _ = count_survivors(machine, bar.report)
+    survivors = count_survivors(machine, bar.report)
     bar.report(
         f"read and verified in {time.monotonic() - started_at:.1f} s: index {machine.applied_index}, "
-        f"revision {machine.revision}, {keys} keys, state hash "
+        f"revision {machine.revision}, {survivors.keys} keys, state hash "
         f"{machine.state_hash.hex() or 'unknown'}"
     )
     return recovered

@@ -68,7 +68,7 @@ def copy_to_cluster(
     """
     machine = recovered.machine
     old, new = Objects(source.bucket, recovered.cluster), Objects(target.bucket, cluster)
-    target.identify(cluster, None)
+    target.identify(cluster, recorded=None)
     if target.has_copied_values(cluster):
         bar.report(f"values: {target.url} has them already")
         return

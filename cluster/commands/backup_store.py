@@ -56,7 +56,7 @@ def pin(name: str, reason: str, url: str, cluster: str) -> None:
 def unpin(name: str, url: str, cluster: str) -> None:
     """Unpin a snapshot, so that it expires like any other."""
     with published(url, cluster) as snapshots:
-        snapshots.pin(name, "")
+        snapshots.pin(name, "")  # A snapshot is pinned for as long as it has a reason.
 
 
 @click.command(
@@ -148,7 +148,7 @@ def _rekey_all(store: BackupStore, on_damage: Callable[[str], None]) -> int:
     """Returns how many objects had another key. A damaged object doesn't hold up the others."""
     if not isinstance(store.bucket, EncryptedBucket):
         raise click.UsageError("give the new and the old keys with --backup-key-file")
-    clusters, names = clusters_in(store), _names(store)
+    clusters, names = clusters_in(store), _listed_and_catalogued_names(store)
     for cluster in clusters:
         try:
             names |= _value_object_names(store, cluster, names)
@@ -233,7 +233,7 @@ def _refuse_if_in_use(history: History, newest_ms: int, now_ms: int, *, yes: boo
         )
 
 
-def _names(store: BackupStore) -> set[str]:
+def _listed_and_catalogued_names(store: BackupStore) -> set[str]:
     """Returns the names that the store lists, and those in the catalogue of each of its clusters."""
     known = (_backup_object_names(History(store, cluster)) for cluster in store.clusters())
     return {RECORD}.union(store.bucket.names(""), *known)
@@ -253,6 +253,7 @@ def _value_object_names(store: BackupStore, cluster: str, listed: set[str]) -> s
 def _backup_object_names(history: History) -> set[str]:
     """Returns the names of the objects in the cluster's catalogue."""
     cluster = history.cluster
+    # A register is an object that is replaced in place. These have fixed names, and may not all exist.
     registers = ("catalogue", "log", "copied", "mirror", "scrub", "move", "superseded", "download")
     names = {f"{cluster}.{register}" for register in registers}
     for upload in history.catalogue.snapshots:

@@ -140,7 +140,7 @@ def endpoints_option(*, help: str, default: str | None = None) -> Callable[[_Com
         cls=_Setting,
         envvar="RAFTKV_ENDPOINTS",
         show_envvar=True,
-        callback=_endpoints,
+        callback=_parse_endpoints_option,
         default=default,
         metavar="URL[,URL…]",
         help=help,
@@ -185,15 +185,16 @@ def security_options(command: _Command) -> _Command:
 def _apply_context(ctx: click.Context, option: click.Parameter, name: str | None) -> None:
     """Treats `--endpoints` like RAFTKV_ENDPOINTS, so that the current context's token isn't sent there."""
     overrides = {"RAFTKV_CONTEXT": name, "RAFTKV_ENDPOINTS": ctx.meta[_ENDPOINTS]}
+    given = {variable: text for variable, text in overrides.items() if text}
     try:
-        ctx.meta[_VARIABLES] = in_context(
-            {**os.environ, **{variable: text for variable, text in overrides.items() if text}}
-        )
+        ctx.meta[_VARIABLES] = in_context({**os.environ, **given})
     except ValueError as error:
         raise click.UsageError(str(error)) from None
 
 
-def _endpoints(ctx: click.Context, option: click.Parameter, value: str | None) -> tuple[str, ...] | None:
+def _parse_endpoints_option(
+    ctx: click.Context, option: click.Parameter, value: str | None
+) -> tuple[str, ...] | None:
     if value is None:
         return None
     try:
@@ -230,9 +231,8 @@ def client_settings() -> dict[str, Any]:
     files: dict[str, Path] = meta.get(_TLS_FILES, {})
     try:
         variables: Mapping[str, str] = meta.get(_VARIABLES, os.environ)
-        token = token_of(
-            variables, meta.get(_TOKEN_FILE)
-        )  # never from the command line, which others can read
+        # No option takes the token itself, because other users can read a command line.
+        token = token_of(variables, meta.get(_TOKEN_FILE))
         settings: dict[str, Any] = {} if token is None else {"token": token}
         if files:
             tls = tls_context(files.get("ca_file"), files.get("cert_file"), files.get("key_file"))

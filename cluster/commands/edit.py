@@ -36,7 +36,7 @@ def edit(key: str, client: SyncClient) -> None:
     VISUAL or EDITOR names the editor. A value that was JSON must remain valid JSON. If your text can't be
     saved, it is kept in a file.
     """
-    (response,) = client.txn([], [{"get": {"key": key}}]).responses  # `get` would not return the lease
+    (response,) = client.txn(success=[{"get": {"key": key}}]).responses  # `get` would omit the lease
     # A missing key starts empty. As a condition, revision 0 means that the key must still be missing.
     stored = response or {"value": b"", "mod_revision": 0, "content_type": None}
     if "value" not in stored:  # A transaction returns only the size and digest of a large value.
@@ -120,7 +120,7 @@ def diff(key: str, value: bytes | None, revision: int | None, client: SyncClient
     """Show what a put of VALUE would change: a text, @FILE, or - for stdin."""
     if (value is None) == (revision is None):
         raise click.UsageError("give either a VALUE or --revision")
-    stored = _value(client, key, None)
+    stored = _value(client, key, revision=None)
     if value is not None:
         old, new, names = stored, value, (key, "VALUE")
     else:

@@ -24,6 +24,10 @@ class _Value(NamedTuple):
     content_type: str
     sha256: str | None = None
 
+    @classmethod
+    def of_digest(cls, sha256: str, content_type: str) -> _Value:
+        return cls(data=b"", content_type=content_type, sha256=sha256)
+
 
 class _Change(NamedTuple):
     kind: str  # "created", "changed", "deleted", or the name of another operation, such as "incr"
@@ -82,13 +86,13 @@ def _kind_of_change(record: Record, old: _Value | None, new: _Value | None) -> s
 
 def _stored_value(stored: Mapping[str, Any]) -> _Value:
     if "sha256" in stored:
-        return _Value(b"", stored["content_type"], stored["sha256"])
+        return _Value.of_digest(stored["sha256"], stored["content_type"])
     return _value(stored["value"], stored["content_type"])
 
 
 def _value(data: bytes, content_type: str) -> _Value:
     if len(data) > FILE_BYTES_MAX:
-        return _Value(b"", content_type, hashlib.sha256(data).hexdigest())
+        return _Value.of_digest(hashlib.sha256(data).hexdigest(), content_type)
     return _Value(data, content_type)
 
 
@@ -98,7 +102,9 @@ def _new_value(record: Record) -> _Value:
     content_type = DEFAULT_CONTENT_TYPE
     if record.file is not None:
         with record.file.open("rb") as file:
-            return _Value(b"", operation["content_type"], hashlib.file_digest(file, "sha256").hexdigest())
+            return _Value.of_digest(
+                hashlib.file_digest(file, "sha256").hexdigest(), operation["content_type"]
+            )
     if "value" in operation:
         data = bytes_of(operation["value"])
     elif "json" in operation:

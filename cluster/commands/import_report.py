@@ -13,16 +13,15 @@ from cluster.commands.import_plan import Plan
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress
 from cluster.formats.records import Doubt, FormatError
-from raftkv.client import (
-    ClientError,
-)
+from raftkv.client import ClientError
 
 MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
 
 
 @dataclass(slots=True)
 class Counts:
-    """What became of the records so far. Those of the rehearsal count only if they are refused."""
+    """What became of the records so far. The rehearsal, which tries each put without writing it
+    (`import_file.py`), adds only to `refused`."""
 
     sent: int = 0  # In the batch, or in a transaction that is not known to have failed.
     written: int = 0  # The cluster has acknowledged them.
@@ -74,7 +73,10 @@ class ImportReport:
     def explain_failure(
         self, name: str, reason: str, code: int, *, streamed: bool, has_unanswered: bool
     ) -> str:
-        """Says what may have been written. A pipe is `streamed`, so it is never all or nothing."""
+        """Says what may have been written. A pipe is `streamed`, so it is never all or nothing.
+
+        `code` is the exit code. With `has_unanswered`, some lines were sent, but their outcome is not known.
+        """
         if self._plan is not None:
             return f"the dry run failed: {reason}"
         counts = self.counts

@@ -170,7 +170,12 @@ def _write(entries: Sequence[Entry], format: str, path: Path | None) -> None:
     text = writers[format](entries)
     with _output(path) as write:
         write(text.encode())
-    keys = written_as_text(entries, format) if has_types else []
+    if has_types:
+        _warn_of_lost_types(entries, format)
+
+
+def _warn_of_lost_types(entries: Sequence[Entry], format: str) -> None:
+    keys = written_as_text(entries, format)
     if keys:
         click.echo(
             escaped(f"raftkv: {len(keys)} values of JSON or YAML are exported as text, such as {keys[0]!r}"),

@@ -115,12 +115,12 @@ def elect(
 def _hold(block: AbstractContextManager[Lock], command: tuple[str, ...]) -> int:
     """Runs the command under the lock and returns its exit code, or EXIT_UNKNOWN if the lock was lost."""
     try:
-        with handling_signals(exit_on_signal, signal.SIGTERM, signal.SIGHUP), block as held:
+        with handling_signals(exit_on_signal, signal.SIGTERM, signal.SIGHUP), block as acquired:
             if command:
-                return _run(held, command)
-            click.echo(f"{held.name} is held with token {held.token}; Ctrl-C releases it")
+                return _run(acquired, command)
+            click.echo(f"{acquired.name} is held with token {acquired.token}; Ctrl-C releases it")
             with suppress(KeyboardInterrupt):
-                while held.held:
+                while acquired.held:
                     time.sleep(POLL_INTERVAL_S)
             return 0
     except LockLost as error:
@@ -128,9 +128,9 @@ def _hold(block: AbstractContextManager[Lock], command: tuple[str, ...]) -> int:
         return EXIT_UNKNOWN
 
 
-def _run(held: Lock, command: tuple[str, ...]) -> int:
+def _run(acquired: Lock, command: tuple[str, ...]) -> int:
     """Returns the command's exit code, or EXIT_UNKNOWN after stopping it because the lock was lost."""
-    environment = {**os.environ, "RAFTKV_LOCK": held.name, "RAFTKV_LOCK_TOKEN": str(held.token)}
+    environment = {**os.environ, "RAFTKV_LOCK": acquired.name, "RAFTKV_LOCK_TOKEN": str(acquired.token)}
     # In its own process group, the command and its descendants get the same signals. On a terminal it stays
     # in our group, which receives keyboard input.
     own_group = not _has_terminal()
@@ -151,7 +151,7 @@ def _run(held: Lock, command: tuple[str, ...]) -> int:
             send_signal(number)
 
     with handling_signals(forward, *TERMINATION_SIGNALS):  # keep waiting until the child exits
-        while held.held:
+        while acquired.held:
             with suppress(subprocess.TimeoutExpired):
                 code = child.wait(POLL_INTERVAL_S)
                 return code if code >= 0 else exit_code_for_signal(-code)
@@ -185,7 +185,7 @@ def _signal_group(group: int, number: int) -> None:
 
 def _group_exists(group: int) -> bool:
     try:
-        os.killpg(group, 0)
+        os.killpg(group, 0)  # Signal 0 is not delivered. It only checks the target.
     except OSError:
         return False
     return True
@@ -198,7 +198,7 @@ def _end_job(child: subprocess.Popen[bytes]) -> None:
     if leads_the_job:
         # This process is in the group too, and must survive to wait for the command.
         before = signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        os.killpg(0, signal.SIGTERM)
+        os.killpg(0, signal.SIGTERM)  # Group 0 is our own.
         signal.signal(signal.SIGTERM, before)
     else:
         child.terminate()

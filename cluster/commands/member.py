@@ -253,8 +253,10 @@ def _members(client: SyncClient) -> dict[str, Member]:
 
 def _check_can_be_added(member: Member, others: Sequence[Member]) -> None:
     """Runs the leader's validation in advance. After the removal, a rejection would come too late."""
+    # The result is discarded, so the cluster's id, the disks and the position in the log don't matter.
+    remaining = Membership(cluster="", members=tuple(others), instances=())
     try:
-        changed(Membership("", tuple(others), ()), Add(member), term=0, index=0)
+        changed(remaining, Add(member), term=0, index=0)
     except RaftkvError as error:
         raise click.UsageError(f"{error}. Nothing was changed") from None
 

@@ -29,7 +29,7 @@ from cluster.commands.connection import client_settings, connection_options, des
 from cluster.commands.duration import Duration
 from cluster.commands.member_list import member_option, parse_members
 from raftkv.client import ClientError, NotFound, OutcomeUnknown, SyncClient, Unavailable
-from raftkv.client.errors import Problem
+from raftkv.client.errors import transient
 from raftkv.model import Member
 
 POLL_INTERVAL_SECONDS = 0.5  # the polling interval while members catch up or no leader is known
@@ -255,11 +255,16 @@ class Reconciliation:
                     return
                 self._execute(step)
             except (Unavailable, OutcomeUnknown) as error:
-                bound_s = NO_RESPONSE_SECONDS_MAX if self.is_safe_to_skip else self._within_s
-                if time.monotonic() > self._started_at + min(bound_s, self._within_s):
+                if time.monotonic() > self._give_up_at():
                     raise
                 self._report(f"{describe(error)}: trying again")
                 time.sleep(POLL_INTERVAL_SECONDS)
+
+    def _give_up_at(self) -> float:
+        """Returns when the retries end. That is sooner if the deployment can go on without the change."""
+        if self.is_safe_to_skip:
+            return self._started_at + min(NO_RESPONSE_SECONDS_MAX, self._within_s)
+        return self._started_at + self._within_s
 
     def _request_timeout_s(self) -> float:
         """Returns the next request's timeout, capped so that a silent node can't delay the error report."""
@@ -318,4 +323,4 @@ class Reconciliation:
 
 def not_yet(detail: str) -> Unavailable:
     """Returns an error that `Reconciliation.run` retries, and that is reported if the time runs out."""
-    return Unavailable(Problem(0, "not_yet", detail, "not_applied", retryable=True))
+    return Unavailable(transient("not_yet", detail))

@@ -124,9 +124,9 @@ def recover(
         f"{survivors.keys} keys; known there to be committed: index {best.committed}"
     )
     click.echo(f"made: cluster {restored.membership.cluster} of {', '.join(directories)}")
-    store = snapshots_argument(machine, values)
+    store_argument = snapshots_argument(machine, values)
     for name, directory in directories.items():
-        click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory}{store} …")
+        click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory}{store_argument} …")
     click.echo("Keep the old data directories until you have checked the new cluster.")
 
 

@@ -196,9 +196,9 @@ def _restore_members(write: _Write, data_dir: Path, members: tuple[Member, ...],
         if only not in directories:
             raise click.UsageError(f"--only {only} is not one of {', '.join(directories)}")
         directories = {only: data_dir}
-    store = write(directories, members)
+    store_argument = write(directories, members)
     for name, directory in directories.items():
-        click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory}{store} …")
+        click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory}{store_argument} …")
     click.echo("Start the members with the same --member list and a secret file as before.")
 
 
@@ -208,5 +208,5 @@ def _restore_local(write: _Write, data_dir: Path, nodes: int | None, base_port: 
         with LocalCluster(data_dir, nodes=shape.nodes, base_port=shape.base_port, tls=shape.tls) as local:
             directories = {name: local.node_dir(name) for name in local.names}
             members = local_members(local)
-        store = write(directories, members)
-    click.echo(f"Start it with: raftkv up --data-dir {data_dir}{store}")
+        store_argument = write(directories, members)
+    click.echo(f"Start it with: raftkv up --data-dir {data_dir}{store_argument}")

@@ -163,11 +163,11 @@ def download(name: str, directory: Path, snapshots: Snapshots) -> None:
         problem = _download_values(snapshots, reader, manifest, store)
         has_tokens = bool(read_section(reader, manifest, Section.TOKENS))
         current_tokens = snapshots.tokens(manifest.cluster) if has_tokens else None
-        copy = PublishedSnapshots(store, manifest.cluster)
-        copy.copy(reader, manifest.id)
+        downloaded = PublishedSnapshots(store, manifest.cluster)
+        downloaded.copy(reader, manifest.id)
         if current_tokens is not None:
             save_download(store, manifest.cluster, current_tokens)
-        verify_everything(copy, manifest.id)
+        verify_everything(downloaded, manifest.id)
         if problem:  # The rest is worth having: `restore --skip-lost-values` can use it.
             raise SnapshotDamaged(problem)
     click.echo(f"{manifest.id}: {manifest.bytes} bytes, now in {target}")
@@ -180,7 +180,7 @@ def _download_values(snapshots: Snapshots, reader: Reader, manifest: Manifest, s
     if machine is None:
         return ""
     objects = snapshots.objects(manifest.cluster)
-    store.identify(manifest.cluster, None)
+    store.identify(manifest.cluster, recorded=None)
     with ProgressBar(click.echo) as bar:
         lost = copy_values(machine, objects, Objects(store.bucket, manifest.cluster), bar.show)
     return describe_lost(machine, objects, lost) if lost else ""
@@ -261,6 +261,6 @@ def _print_snapshots(snapshots: Sequence[Mapping[str, Any]], output: str) -> Non
         for snapshot in snapshots:
             print_json(snapshot)
         return
-    damage = any("damage" in snapshot for snapshot in snapshots)
-    columns = (*_COLUMNS, "damage") if damage else _COLUMNS
+    any_damaged = any("damage" in snapshot for snapshot in snapshots)
+    columns = (*_COLUMNS, "damage") if any_damaged else _COLUMNS
     print_table(columns, ([snapshot.get(name, "-") for name in columns] for snapshot in snapshots))

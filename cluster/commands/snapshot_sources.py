@@ -161,7 +161,9 @@ class _StoreSnapshots:
         except SnapshotDamaged:
             self._record_condition(name)
             raise
-        if any(each.damage for each in self._snapshots.catalogue().snapshots if each.snapshot == name):
+        catalogued = self._snapshots.catalogue().snapshots
+        was_marked_damaged = any(each.damage for each in catalogued if each.snapshot == name)
+        if was_marked_damaged:
             self._record_condition(name)
         self._verify_values(manifest)
         return describe_snapshot(manifest)
@@ -189,6 +191,7 @@ class _StoreSnapshots:
 
     def tokens(self, cluster: str) -> Download | None:
         history = History(self._store, cluster, partial(click.echo, err=True))
+        # The tokens are as recent as the store's log or, without a log, as its newest snapshot.
         time_ms = history.as_of_ms or time_of(history.catalogue.snapshots[-1].snapshot)
         return Download(time_ms=time_ms, records=records_of(history.newest_tokens()))
 

@@ -1,4 +1,4 @@
-"""What the commands share that open a backup store themselves, without a node.
+"""Options and error handling for the commands that open a backup store directly, without a node.
 
 `store_option` and `cluster_option` say where to read, and `target_options` which moment. `opened` then yields
 the store, and turns its errors into exit codes.
@@ -158,14 +158,14 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
         command(*args, target=target, **options)
 
     number = click.IntRange(min=1)
-    help = "Exactly this snapshot; `latest` is the newest state, with the log after the last snapshot."
+    id_help = "Exactly this snapshot; `latest` is the newest state, with the log after the last snapshot."
     time_help = "The state at this time: 2026-01-02T03:04:05Z, with another offset, or Unix seconds."
     for option in (
         click.option("--to-time", metavar="TIME", callback=_time, help=time_help),
         click.option("--to-index", type=number, metavar="N", help="The state after log entry N."),
         click.option("--to-revision", type=number, metavar="N", help="The state at revision N."),
         cluster_option,
-        click.option("--id", "snapshot", default=LATEST, show_default=True, metavar="ID", help=help),
+        click.option("--id", "snapshot", default=LATEST, show_default=True, metavar="ID", help=id_help),
     ):
         run = option(run)
     return run

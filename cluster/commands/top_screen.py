@@ -37,41 +37,43 @@ SYNC_S = LOOP_LAG_S = _Thresholds(yellow_s=0.025, red_s=0.1)
 _ROLE_STYLES = {"leader": "bold green", "follower": "cyan", "candidate": "bold yellow", "learner": "magenta"}
 
 
-def render(now: ClusterSample, history: History) -> RenderableType:
+def render(cluster: ClusterSample, history: History) -> RenderableType:
     return Panel(
-        Group(*_parts(now, history)),
+        Group(*_parts(cluster, history)),
         title="[bold]raftkv top[/]",
-        subtitle=f"[dim]cluster {now.cluster_id or 'not formed'}[/]",
-        border_style="green" if now.state == "healthy" else "red",
+        subtitle=f"[dim]cluster {cluster.cluster_id or 'not formed'}[/]",
+        border_style="green" if cluster.state == "healthy" else "red",
         padding=(0, 1),
     )
 
 
-def _parts(now: ClusterSample, history: History) -> Iterator[RenderableType]:
-    yield _heading(now)
-    for table in (_consensus(now), _requests(now), _machines(now)):
+def _parts(cluster: ClusterSample, history: History) -> Iterator[RenderableType]:
+    yield _heading(cluster)
+    for table in (_consensus(cluster), _requests(cluster), _machines(cluster)):
         yield Text()
         yield table
     yield from _graphs(history)
 
 
-def _heading(now: ClusterSample) -> Text:
+def _heading(cluster: ClusterSample) -> Text:
     text = Text()
-    text.append(now.summary, "bold green" if now.state == "healthy" else "bold red")
-    text.append(f"\n{count(now.puts)} PUT/s   {count(now.gets)} GET/s   {count(now.others)} other/s")
-    if now.failures >= FAILURES_PER_S:
-        text.append(f"   {count(now.failures)} failures/s", "bold red")
-    text.append("   " + time.strftime("%H:%M:%S", time.localtime(now.time)), "dim")
-    for node in now.nodes:
+    text.append(cluster.summary, "bold green" if cluster.state == "healthy" else "bold red")
+    text.append(
+        f"\n{count(cluster.puts)} PUT/s   {count(cluster.gets)} GET/s   {count(cluster.others)} other/s"
+    )
+    if cluster.failures >= FAILURES_PER_S:
+        text.append(f"   {count(cluster.failures)} failures/s", "bold red")
+    text.append("   " + time.strftime("%H:%M:%S", time.localtime(cluster.time)), "dim")
+    for node in cluster.nodes:
         for alarm in node.alarms:
             text.append(f"\n{node.name}: {alarm}", "bold red")
     return text
 
 
-def _consensus(now: ClusterSample) -> Table:
+def _consensus(cluster: ClusterSample) -> Table:
     names = ("ROLE", "TERM", "APPLIED", "BEHIND", "REVISION", "KEYS", "SIZE", "JOURNAL", "FREE")
     table = _table(names)
-    for node in now.nodes:
+    for node in cluster.nodes:
         if node.error:
             table.add_row(Text(node.name or node.url, "bold"), Text("unreachable", "bold red"))
             continue
@@ -91,10 +93,10 @@ def _consensus(now: ClusterSample) -> Table:
     return table
 
 
-def _requests(now: ClusterSample) -> Table:
+def _requests(cluster: ClusterSample) -> Table:
     names = ("PUT/s", "p50", "p99", "GET/s", "p50", "p99", "OTHER", "FAIL", "ACTIVE", "CONNS")
     table = _table(names)
-    for node in _reachable(now):
+    for node in _reachable(cluster):
         table.add_row(
             Text(node.name, "bold"),
             count(node.puts),
@@ -111,10 +113,10 @@ def _requests(now: ClusterSample) -> Table:
     return table
 
 
-def _machines(now: ClusterSample) -> Table:
+def _machines(cluster: ClusterSample) -> Table:
     names = ("SYNC/s", "p50", "p99", "BATCH", "CPU", "MEMORY", "LATE p99")
     table = _table(names)
-    for node in _reachable(now):
+    for node in _reachable(cluster):
         table.add_row(
             Text(node.name, "bold"),
             count(node.syncs),
@@ -132,21 +134,21 @@ def _graphs(history: History) -> Iterator[RenderableType]:
     if len(history.puts) < 2:
         return
     grid = Table.grid(padding=(0, 2))
-    for title, values, text in (
+    for title, values, formatted in (
         ("PUT/s", history.puts, count),
         ("GET/s", history.gets, count),
         ("PUT p99", history.put_p99_s, duration),
         ("fsync p99", history.sync_p99_s, duration),
     ):
         grid.add_row(
-            Text(title, "dim"), Text(bars(values), "green"), Text(f"up to {text(max(values))}", "dim")
+            Text(title, "dim"), Text(bars(values), "green"), Text(f"up to {formatted(max(values))}", "dim")
         )
     yield Text()
     yield grid
 
 
-def _reachable(now: ClusterSample) -> Iterator[NodeSample]:
-    return (node for node in now.nodes if not node.error)
+def _reachable(cluster: ClusterSample) -> Iterator[NodeSample]:
+    return (node for node in cluster.nodes if not node.error)
 
 
 def _table(names: Sequence[str]) -> Table:

@@ -47,7 +47,8 @@ class Rotation:
         """Raises RotationStopped, ConfigError, and the errors of `ClusterDirectory`."""
         statuses = self._statuses()
         current = parse_secrets(self.directory.secret_file.read_bytes(), "secret")
-        is_under_way = len(current) != 1 or bool(_outdated_hosts(1, statuses))
+        # In round 1, the file has several secrets. In round 2 it has one, but some nodes still have more.
+        is_under_way = len(current) != 1 or bool(_outdated_hosts(secret_count=1, statuses=statuses))
         if not is_under_way:
             current = (secrets.token_hex(32).encode(), *current)
         if len(current) > 1:

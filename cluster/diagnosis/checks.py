@@ -98,12 +98,12 @@ def secret_check(nodes: Sequence[Node]) -> Check:
     """Reports the progress of a rotation of the cluster's secret."""
     peers = [peer for node in nodes for peer in node.status["peers"]]
     rotating = [node.name for node in nodes if node.status.get("cluster_secrets", 1) > 1]
-    old = sorted({peer["name"] for peer in peers if peer.get("old_secret")})
+    on_old_secret = sorted({peer["name"] for peer in peers if peer.get("old_secret")})
     unreachable = sorted({peer["name"] for peer in peers if not peer["reachable"]})
     cut_off = [node.name for node in nodes if node.name in unreachable]  # Yet they responded to the survey.
-    if old:
+    if on_old_secret:
         detail = (
-            f"{', '.join(old)} still use an old secret: put the new one in the first line of their "
+            f"{', '.join(on_old_secret)} still use an old secret: put the new one in the first line of their "
             "secret file"
         )
     elif rotating and unreachable:
@@ -156,15 +156,15 @@ def clocks_check(nodes: Sequence[Node]) -> Check:
     timed = [node for node in nodes if "time" in node.status]
     if not timed:
         return Check("clocks", "ok", "no node reports its time")
-    first = min(timed, key=lambda node: node.offset_s)
-    last = max(timed, key=lambda node: node.offset_s)
-    skew = last.offset_s - first.offset_s
+    behind = min(timed, key=lambda node: node.offset_s)
+    ahead = max(timed, key=lambda node: node.offset_s)
+    skew = ahead.offset_s - behind.offset_s
     # A node read its clock at some point during the request, so each offset may be off by half its latency.
-    uncertainty = (first.latency_s + last.latency_s) / 2
+    uncertainty = (behind.latency_s + ahead.latency_s) / 2
     detail = f"at most {skew * 1000:.0f} ms apart, ± {uncertainty * 1000:.0f}"
     if skew - uncertainty > CLOCK_S_MAX:
         advice = "Run NTP: logs, backups and certificates need it"
-        return Check("clocks", "warn", f"{first.name} and {last.name}: {detail}. {advice}")
+        return Check("clocks", "warn", f"{behind.name} and {ahead.name}: {detail}. {advice}")
     return Check("clocks", "ok", detail)
 
 

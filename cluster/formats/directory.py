@@ -45,7 +45,7 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
     """Reads one file at a time. Raises OSError or FormatError."""
     root = root.resolve()
     manifest = _read_manifest(root / MANIFEST)
-    for path in _files(root, root, (root,), warn):
+    for path in _files(root, folder=root, ancestors=(root,), warn=warn):
         name = key_text(os.fsencode(path.relative_to(root)))
         original = manifest.get(name) or _Original(name)
         with path.open("rb") as file:

@@ -53,12 +53,12 @@ def read(text: str, warn: Warn, dialect: str | None) -> Iterator[Record]:
         return _read_assignments(text, _NODE_LINE, _node_value)
     if dialect == "docker":
         return _read_assignments(text, _DOCKER_LINE, str)
-    return _read_dotenv(text, warn, checked=dialect is None)
+    return _read_dotenv(text, warn, dialect_is_guessed=dialect is None)
 
 
-def _read_dotenv(text: str, warn: Warn, *, checked: bool) -> Iterator[Record]:
-    """`checked` warns of values that another dialect would read differently."""
-    key = None  # The original key, if the line before was an export's comment.
+def _read_dotenv(text: str, warn: Warn, *, dialect_is_guessed: bool) -> Iterator[Record]:
+    """If `dialect_is_guessed`, it also warns of values that another dialect would read differently."""
+    original_key = None  # It is set if the line before was an export's comment.
     commented = []  # The lines whose unquoted value ends at a comment.
     for binding in parse_stream(io.StringIO(text, newline="")):
         # A binding begins with the blank lines before it, and so does its line number.
@@ -67,17 +67,18 @@ def _read_dotenv(text: str, warn: Warn, *, checked: bool) -> Iterator[Record]:
         if binding.error or (binding.key is not None and binding.value is None):
             raise _not_an_assignment(line)
         if binding.key is None or binding.value is None:  # a comment
-            key = _original_key(source, line)
+            original_key = _original_key(source, line)
             continue
         written = source.partition("=")[2].lstrip()
-        if checked:
+        if dialect_is_guessed:
             _check_unambiguous(written, f"line {line}: the value of {binding.key}", warn)
         if _REFERENCE.search(written) and not written.startswith("'"):
             warn(f"line {line}: $… in the value of {binding.key} is imported as written, not expanded")
-        if checked and _UNQUOTED_WITH_COMMENT.match(written):
+        if dialect_is_guessed and _UNQUOTED_WITH_COMMENT.match(written):
             commented.append(line)
-        yield put(f"line {line}", binding.key if key is None else key, _value(binding.value, written))
-        key = None
+        key = binding.key if original_key is None else original_key
+        yield put(f"line {line}", key, _value(binding.value, written))
+        original_key = None
     if commented:
         others = f" and {len(commented) - 1} more" if len(commented) > 1 else ""
         warn(f'line {commented[0]}{others}: " #" begins a comment; quote the value if it is part of it')

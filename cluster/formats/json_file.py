@@ -42,9 +42,9 @@ def read(text: str, warn: Warn, requested: str | None = None) -> Iterator[Record
                     "line, or pass --format json for two keys"
                 )
             return flatten(tree)
-    items = [
-        item for document in documents for item in (document if isinstance(document, list) else [document])
-    ]
+    items: list[Tree] = []
+    for document in documents:
+        items += document if isinstance(document, list) else [document]
     return read_records(items, store, warn)
 
 

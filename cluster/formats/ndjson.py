@@ -121,7 +121,7 @@ class Parser:
         if "mod_revision" not in document:  # Only an export has this field.
             return Record(location, document)
         self._expects_end_line = True
-        return Record(location, document, document.get("lease"))
+        return Record(location, document, lease=document.get("lease"))
 
     def _verify(self, end: dict[str, Any], location: str) -> None:
         """Checks the records since the previous end line against this one. Raises Damaged."""

@@ -32,7 +32,7 @@ def is_etcd_record(document: dict[str, Any]) -> bool:
     if "mod_revision" not in document or not document.keys() <= _ETCD_RECORD:
         return False
     try:
-        etcd_record(document, "")
+        etcd_record(document, location="")  # Only the discarded error would name it.
     except FormatError:
         return False
     return True

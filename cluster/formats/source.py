@@ -132,41 +132,42 @@ def _read_file(file: BinaryIO, name: str, choices: _Choices, warn: Warn) -> Sour
     if not first_line:
         warn("the file is empty")
         return Source(batches=list)  # no batches
-    requested, named = choices.format, format_of_name(name)
-    if named == "ndjson" and first_line.startswith(b"["):
-        named = "json"
+    requested, suggested = choices.format, format_of_name(name)
+    if suggested == "ndjson" and first_line.startswith(b"["):
+        suggested = "json"
     if requested == "ndjson":
         return _stream(chunks, "raftkv", warn)
     if requested in (None, "consul", "etcd") and _is_record(first_line):
         return _stream(chunks, requested or ndjson.store_of(msgspec.json.decode(first_line)), warn)
-    if requested is None and named == "ndjson":
-        return _stream(chunks, None, warn)
-    return _read_document(chunks, first_line, named, choices, warn)
+    if requested is None and suggested == "ndjson":
+        return _stream(chunks, store=None, warn=warn)
+    return _read_document(chunks, first_line, suggested, choices, warn)
 
 
 def _read_document(
-    chunks: Iterator[bytes], first_line: bytes, named: str | None, choices: _Choices, warn: Warn
+    chunks: Iterator[bytes], first_line: bytes, suggested: str | None, choices: _Choices, warn: Warn
 ) -> Source:
-    """Parses a whole file in memory. `named` is the format that its name suggests."""
-    format = choices.format or (None if named == "ini" else named)
-    text, encoding = _text(chunks, allow_latin_1=format == "properties")
+    """Parses a whole file in memory. `suggested` is the format that its name suggests."""
+    format = choices.format or (None if suggested == "ini" else suggested)
+    text, encoding_remark = _text(chunks, allow_latin_1=format == "properties")
     if not format and text.startswith(env_file.HEADER):
         format = "env"
     if format:
         records = unique(_parse(text, format, choices, warn))
     else:
         format, records = _parse_unnamed(text, first_line.decode(), choices, warn)
-        if named == "ini" and format in ("env", "toml") and _DIFFERS_IN_INI.search(text):
+        if suggested == "ini" and format in ("env", "toml") and _DIFFERS_IN_INI.search(text):
             warn(Doubt(f"{_NO_INI}; it is valid as {format}, which --format {format} confirms"))
     if choices.document is not None and format not in ("yaml", "properties"):
         raise FormatError("--document is only for YAML and .properties files")
     for record in records:
         if record.key != record.key.strip():
             warn(f"the key {record.key!r} begins or ends with whitespace")
-    return Source(lambda: [records], _describe(format, text, records, choices) + encoding)
+    return Source(lambda: [records], _describe(format, text, records, choices) + encoding_remark)
 
 
 def _stream(chunks: Iterator[bytes], store: str | None, warn: Warn) -> Source:
+    """Returns a source that parses lines as they arrive. `store` is as for `ndjson.Parser`."""
     description = {"consul": "Consul's records", "etcd": "etcd's records"}.get(store or "")
     return Source(lambda: ndjson.read(chunks, store, warn), description, is_ndjson=True, repeatable=False)
 
@@ -299,10 +300,14 @@ def _choose_reading(
 
 def _candidates(text: str, first_line: str) -> list[str]:
     """Returns the formats that the text may be in, the most likely one first."""
-    formats = next(([*formats] for pattern, formats in _FIRST_LINES if re.match(pattern, first_line)), [])
-    if formats not in (["json"], ["csv"]) and first_line != "---" and csv_file.find_header(text):
+    matches = (formats for pattern, formats in _FIRST_LINES if re.match(pattern, first_line))
+    formats = list(next(matches, ()))
+    # A CSV file may have a title above its header, and that title may look like another format.
+    may_be_title = formats not in (["json"], ["csv"]) and first_line != "---"
+    if may_be_title and csv_file.find_header(text):
         formats.append("csv")
-    if ("env" in formats and _LIKE_PROPERTIES.search(text)) or first_line.startswith("!"):
+    begins_with_java_comment = first_line.startswith("!")
+    if begins_with_java_comment or ("env" in formats and _LIKE_PROPERTIES.search(text)):
         formats.append("properties")
     return formats
 

@@ -65,17 +65,17 @@ def encode(tree: Tree, slashes: list[int]) -> tuple[str | bytes, str | None]:
     value: str | bytes
     parameters = {"slashes": [str(position) for position in slashes]}
     if isinstance(tree, dict | list):
-        value, kind = compact_json(tree), JSON
+        value, media_type = compact_json(tree), JSON
         parameters |= _quoting_parameters(tree)
     elif tree is None:
-        value, kind = "", YAML
+        value, media_type = "", YAML
     elif isinstance(tree, Unquoted) and JSON_LITERAL.fullmatch(tree):
-        value, kind = tree, JSON
+        value, media_type = tree, JSON
     elif _only_yaml_spells(tree):
-        value, kind = tree, YAML
+        value, media_type = tree, YAML
     else:
-        value, kind = tree, DEFAULT_CONTENT_TYPE
-    content_type = _with_parameters(kind, parameters)
+        value, media_type = tree, DEFAULT_CONTENT_TYPE
+    content_type = _with_parameters(media_type, parameters)
     return value, None if content_type == DEFAULT_CONTENT_TYPE else content_type
 
 
@@ -98,16 +98,16 @@ def _with_parameters(content_type: str, parameters: dict[str, list[str]]) -> str
 
 def decode(entry: Entry) -> Tree:
     """The inverse of `encode`. A value stays text unless an import would restore its exact bytes."""
-    text, kind = as_text(entry.value), _media_type(entry)
+    text, media_type = as_text(entry.value), _media_type(entry)
     if text is None:
         return entry.value
-    if kind == YAML and not text:
+    if media_type == YAML and not text:
         return None
-    if kind in (JSON, YAML) and JSON_LITERAL.fullmatch(text):
+    if media_type in (JSON, YAML) and JSON_LITERAL.fullmatch(text):
         return Unquoted(text)
-    if kind == YAML and _YAML_LITERAL.fullmatch(text):
+    if media_type == YAML and _YAML_LITERAL.fullmatch(text):
         return Unquoted(text)
-    if kind == JSON and (text.startswith("[") or text == "{}"):
+    if media_type == JSON and (text.startswith("[") or text == "{}"):
         try:
             document = json.loads(text, parse_int=Unquoted, parse_float=Unquoted)
             tree = _restore(document, _unquoting(entry), LIST_DEPTH_MAX)
@@ -135,6 +135,7 @@ def _media_type(entry: Entry) -> str:
 
 
 def parameter(entry: Entry, name: str) -> list[str]:
+    """Returns the words of a parameter of the entry's content type, or none if it is missing."""
     found = re.search(f'; {name}="([^"]*)"', entry.content_type)
     return found[1].split() if found else []
 
@@ -184,7 +185,10 @@ def _unquoting(entry: Entry) -> Callable[[str], str]:
 
     def unquote(text: str) -> str:
         is_word = text in words and _YAML_LITERAL.fullmatch(text)
-        return Unquoted(text) if is_word and str(next(occurrences)) not in quoted else text
+        if not is_word:
+            return text
+        occurrence = str(next(occurrences))
+        return text if occurrence in quoted else Unquoted(text)
 
     return unquote
 

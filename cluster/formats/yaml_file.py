@@ -27,6 +27,7 @@ _UNQUOTED_TAGS = {_STANDARD + name for name in ("int", "float", "bool", "null", 
 _TAGS = {None, "!", *_UNQUOTED_TAGS, *(_STANDARD + name for name in ("str", "binary", "map", "seq"))}
 _NULL = ("", "~", "null", "Null", "NULL")
 _NEVER_WRAP = 1 << 30  # as the width of a line
+_AS_PLAIN_SCALAR = (True, False)  # PyYAML's `implicit`: infer the tag as for plain text, not as for quoted
 _RESOLVER: Any = yaml.resolver.Resolver()
 
 
@@ -41,7 +42,7 @@ def read(text: str, warn: Warn, wanted: str | None) -> Iterator[Record]:
             for record in flatten(document):
                 yield record._replace(location=record.location + suffix)
         elif isinstance(document, list):
-            yield from read_records(document, None, warn)
+            yield from read_records(document, store=None, warn=warn)
         else:
             raise FormatError(f"YAML document {number} is a single value, not a mapping of keys to values")
 
@@ -177,7 +178,7 @@ def _to_node(tree: Tree) -> yaml.Node:
     if tree is None or isinstance(tree, Unquoted):
         # PyYAML omits the tag and the quotes only if the tag is the one that it would infer.
         text = "null" if tree is None else str(tree)
-        return yaml.ScalarNode(_RESOLVER.resolve(yaml.ScalarNode, text, (True, False)), text)
+        return yaml.ScalarNode(_RESOLVER.resolve(yaml.ScalarNode, text, _AS_PLAIN_SCALAR), text)
     return yaml.ScalarNode(_STANDARD + "str", tree, style="|" if "\n" in tree and _fits_block(tree) else '"')
 
 

@@ -35,14 +35,14 @@ def find_base_port(nodes: int = 3) -> int:
 def _reserve(base_port: int, nodes: int) -> bool:
     """Reserves the ports by binding each node's last spare port until this process exits."""
     with contextlib.ExitStack() as stack:
-        spare = [stack.enter_context(socket.socket()) for _ in range(nodes)]
-        for number, port in enumerate(spare, start=1):
+        holders = [stack.enter_context(socket.socket()) for _ in range(nodes)]
+        for number, holder in enumerate(holders, start=1):
             try:
-                port.bind(("127.0.0.1", base_port + PORTS_PER_NODE * number - 1))
+                holder.bind(("127.0.0.1", base_port + PORTS_PER_NODE * number - 1))
             except OSError:
                 return False
-        for port in spare:
-            port.detach()  # The descriptor stays open when the block ends.
+        for holder in holders:
+            holder.detach()  # The descriptor stays open when the block ends.
     return True
 
 

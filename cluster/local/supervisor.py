@@ -38,25 +38,25 @@ _SILENT = "it does not respond yet"
 class _Phase(Enum):
     STARTED = auto()  # Its process runs, or has ended since the last poll.
     BACKING_OFF = auto()  # It has died, and is started again at `restart_at`.
-    GIVEN_UP = auto()
+    GIVEN_UP = auto()  # It has exited with an error, or died too often, and stays down.
 
 
 @dataclass
 class _NodeState:
     phase: _Phase = _Phase.STARTED
-    started_at: float = 0.0
+    started_at: float = 0.0  # of its latest process, on the monotonic clock
     deaths: int = 0  # in a row
     restart_at: float = 0.0
 
 
 @dataclass
-class _View:
+class _Reported:
     """The cluster state that was last reported."""
 
     leader: str | None = None
     term: int = 0
     ready: bool = False  # "ready" was printed, and since then no node has died and there was always a leader
-    reported_waiting: dict[str, str] = field(default_factory=dict)  # why each node was not ready, by name
+    waiting: dict[str, str] = field(default_factory=dict)  # why each node was not ready, by name
 
 
 class Supervisor:
@@ -68,7 +68,7 @@ class Supervisor:
         self._stop = threading.Event()
         self._interrupts = 0  # The first Ctrl-C stops the nodes in order, and the second kills them.
         self._nodes = {name: _NodeState() for name in cluster.names}
-        self._view = _View()
+        self._reported = _Reported()
         self._leader_pid = cluster.data_dir / "leader.pid"  # for the printed example of a failover
 
     def run(self) -> int:
@@ -117,7 +117,7 @@ class Supervisor:
         code = self._cluster.exit_code(name)
         assert code is not None
         node.deaths = 1 if now - node.started_at > STEADY_SECONDS else node.deaths + 1
-        self._view.ready = False
+        self._reported.ready = False
         if code > 0:  # A signal gives a negative code.
             node.phase = _Phase.GIVEN_UP
             report(f"{name} FAILED (exit code {code}) and is not restarted. Its log ends:")
@@ -128,7 +128,7 @@ class Supervisor:
             delay = RESTART_DELAYS_SECONDS[min(node.deaths, len(RESTART_DELAYS_SECONDS)) - 1]
             node.phase, node.restart_at = _Phase.BACKING_OFF, now + delay
             report(f"{name} DIED ({cause_of(code)}), restarting in {delay:g} s. Its log ends:")
-        for line in self._cluster.last_log_lines(name, 8):
+        for line in self._cluster.last_log_lines(name, count=8):
             click.echo(f"    {line}")
 
     def _stop_in_order(self) -> None:
@@ -149,26 +149,26 @@ class Supervisor:
             )
 
     def _report_changes(self, statuses: Mapping[str, Mapping[str, Any] | None]) -> None:
-        view = self._view
+        reported = self._reported
         leaders = {
             status["leader"]: status["term"]
             for status in statuses.values()
             if status is not None and status.get("role") == "leader" and status.get("leader")
         }
         leader = max(leaders, key=leaders.__getitem__, default=None)  # A deposed one may not know it yet.
-        term = leaders.get(leader, view.term)
-        if (leader, term) != (view.leader, view.term):
+        term = leaders.get(leader, reported.term)
+        if (leader, term) != (reported.leader, reported.term):
             report(f"{leader} leads, term {term}" if leader else f"no leader, term {term}")
-            view.leader, view.term = leader, term
+            reported.leader, reported.term = leader, term
             pid = self._cluster.pid(leader) if leader else None
             self._leader_pid.write_text(f"{pid or ''}\n")
             if leader is None:
-                view.ready = False
+                reported.ready = False
         self._report_waiting()
 
     def _report_waiting(self) -> None:
         """Reports why nodes are not ready, and reports once when all are."""
-        if self._view.ready:
+        if self._reported.ready:
             return
         reasons = {
             name: self._why_not_ready(name) for name in self._cluster.names if self._cluster.alive(name)
@@ -176,14 +176,15 @@ class Supervisor:
         for name, reason in reasons.items():
             if reason == _SILENT and time.monotonic() - self._nodes[name].started_at < SILENCE_SECONDS:
                 continue
-            kind = re.sub(r"[0-9]+ s\b", "", reason)  # don't report a change in the duration alone
-            if kind and kind != self._view.reported_waiting.get(name):
+            cause = re.sub(r"[0-9]+ s\b", "", reason)  # don't report a change in the duration alone
+            if cause and cause != self._reported.waiting.get(name):
                 report(f"{name} waits: {reason}")
-            self._view.reported_waiting[name] = kind
-        has_leader = self._view.leader is not None  # the nodes may have become ready after the status poll
+            self._reported.waiting[name] = cause
+        # The nodes may have become ready after the status poll.
+        has_leader = self._reported.leader is not None
         all_alive = len(reasons) == len(self._nodes)
         if has_leader and all_alive and not any(reasons.values()):
-            self._view.ready = True
+            self._reported.ready = True
             report(f"ready: {len(self._nodes)} of {len(self._nodes)} nodes")
             self._print_examples()
 
@@ -192,8 +193,8 @@ class Supervisor:
         code, body = self._cluster.get(name, "/readyz")
         if code == 200:
             # A ready node already has its tokens. A restored cluster has those of the original.
-            locked = self._cluster.auth and self._cluster.get(name, "/v1/status").status == 401
-            if locked:
+            rejects_our_token = self._cluster.auth and self._cluster.get(name, "/v1/status").status == 401
+            if rejects_our_token:
                 return f"this cluster has other tokens: put yours into {self._cluster.token_path}"
             if self._values_in_store and not (self._cluster.status(name) or {}).get("values"):
                 return "the store is not set up yet"

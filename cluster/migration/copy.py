@@ -61,7 +61,7 @@ class Copy:
 
     async def run(self, *, once: bool) -> Aligned:
         """Copies etcd and, unless `once`, follows it until `stop`. Raises EtcdFailed and ClientError."""
-        aligned: Aligned = await _first(self._copy(once=once), self._keep_leases())
+        aligned: Aligned = await _race(self._copy(once=once), self._keep_leases())
         return aligned
 
     async def _copy(self, *, once: bool) -> Aligned:
@@ -91,7 +91,7 @@ class Copy:
         keys = changed = 0
         async for page in self._etcd.pages(self._start, self._end, revision):
             # Keys that an earlier run has copied need their leases renewed too.
-            await self._grant(page.pairs)
+            await self._copy_leases(page.pairs)
             different = await self._differences(page)
             await self._write(different)
             keys += len(page.pairs)
@@ -107,7 +107,7 @@ class Copy:
         }
         different = [pair for pair in page.pairs if existing.get(pair.key) != (pair.value, pair.lease)]
         in_etcd = {pair.key for pair in page.pairs}
-        return different + [Pair(key, None, NO_LEASE) for key in existing if key not in in_etcd]
+        return different + [Pair.deleted(key) for key in existing if key not in in_etcd]
 
     async def follow(self, revision: int) -> None:
         """Applies etcd's changes until `stop` is called."""
@@ -120,7 +120,7 @@ class Copy:
                 reason = str(error) or type(error).__name__
                 self._report(f"the connection to etcd broke ({reason}): comparing all keys")
                 self._etcd.next_endpoint()
-            await _first(self._stopping.wait(), asyncio.sleep(PAUSE_SECONDS))
+            await _race(self._stopping.wait(), asyncio.sleep(PAUSE_SECONDS))
             if not self._stopping.is_set():
                 revision = (await self.align()).revision
 
@@ -129,7 +129,7 @@ class Copy:
         endpoint = self._etcd.endpoint
         async with aclosing(self._etcd.changes(self._start, self._end, revision)) as changes:
             while True:
-                changed = await _first(
+                changed = await _race(
                     anext(changes, None), self._stopping.wait(), self._wait_until_behind(endpoint)
                 )
                 if self._stopping.is_set() or changed is None or self._has_lost_keys:
@@ -148,7 +148,7 @@ class Copy:
 
     async def _write(self, pairs: Sequence[Pair]) -> None:
         """Writes the pairs in order. Raises ClientError."""
-        ended = await self._grant(pairs)
+        ended = await self._copy_leases(pairs)
         operations = [_operation(pair, ended) for pair in pairs]
 
         def check(result: LineResult) -> None:
@@ -161,7 +161,7 @@ class Copy:
         if operations:
             await self._client.batch(operations, check)
 
-    async def _grant(self, pairs: Iterable[Pair]) -> set[int]:
+    async def _copy_leases(self, pairs: Iterable[Pair]) -> set[int]:
         """Makes sure that raftkv has the leases of these keys. Returns those that etcd no longer has."""
         ended = set()
         for lease in {pair.lease for pair in pairs if pair.lease} - self._leases.keys():
@@ -222,7 +222,7 @@ def _operation(pair: Pair, ended_leases: set[int]) -> dict[str, Any]:
     return {"op": "put", "key": key_text(pair.key), "value": pair.value, **lease}
 
 
-async def _first(*awaitables: Awaitable[Any]) -> Any:
+async def _race(*awaitables: Awaitable[Any]) -> Any:
     """Returns or raises the result of the first awaitable to finish, and cancels the others."""
     tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:

@@ -22,6 +22,7 @@ PAGE_KEYS_FIRST: Final = 100
 PAGE_KEYS_MAX: Final = 1000
 PAGE_BYTES: Final = 4 << 20  # a target for a page's values; etcd limits only the number of keys
 PAUSE_SECONDS: Final = 0.5  # after all endpoints have failed
+ATTEMPT_SECONDS_MIN: Final = 0.1  # an attempt just before the deadline still needs a positive timeout
 MESSAGE_BYTES_MAX: Final = 256 << 20  # a watch sends all changes of a transaction in one line
 GATEWAY_ADVICE: Final = (
     "The copy uses etcd's JSON gateway, which does not work with these certificates: move by snapshot "
@@ -49,6 +50,10 @@ class Pair:
     value: bytes | None
     lease: int  # unsigned, or NO_LEASE
 
+    @classmethod
+    def deleted(cls, key: bytes) -> Pair:
+        return cls(key, value=None, lease=NO_LEASE)
+
 
 @dataclass(frozen=True, slots=True)
 class Page:
@@ -60,7 +65,10 @@ class Page:
 
 
 class Etcd:
-    """`user` is NAME:PASSWORD. Each request is retried on the next endpoint for up to `timeout_s`."""
+    """Reads from one etcd cluster. A failed request is retried on the next endpoint, for up to `timeout_s`.
+
+    A watch is not retried: its caller decides how to catch up. `user` is NAME:PASSWORD.
+    """
 
     def __init__(
         self, endpoints: Sequence[str], *, tls: ssl.SSLContext | None, user: str | None, timeout_s: float
@@ -151,9 +159,8 @@ class Etcd:
 
     async def _call_once(self, path: str, request: Json, remaining_s: float) -> Json:
         """Raises aiohttp.ClientError, OSError or TimeoutError if another attempt may succeed."""
-        attempt_s = max(
-            0.1, remaining_s / self._endpoint_count
-        )  # A frozen member must leave time for others.
+        # A frozen member must leave time for the others.
+        attempt_s = max(ATTEMPT_SECONDS_MIN, remaining_s / self._endpoint_count)
         if self._user and self._token is None:
             await self._sign_in(self._user, attempt_s)
         token = self._token
@@ -226,7 +233,7 @@ def _pair(kv: Mapping[str, str]) -> Pair:
 
 def _changed(event: Json) -> Pair:
     pair = _pair(event["kv"])
-    return Pair(pair.key, None, NO_LEASE) if event.get("type") == "DELETE" else pair
+    return Pair.deleted(pair.key) if event.get("type") == "DELETE" else pair
 
 
 async def _lines(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:

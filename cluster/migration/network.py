@@ -39,8 +39,8 @@ def _cluster(draft: Draft, member_list: str | None) -> SplitResult:
     """Sets the name, the directory and the members. Returns the URL at which the others dial this member."""
     name = draft.settings["name"] = draft.take("name", "default")
     draft.settings["data_dir"] = draft.take("data-dir", f"{name}.etcd").rstrip("/") + SUFFIX
-    own_peer = _urls(draft.take("initial-advertise-peer-urls", PEER_URL))[0]
-    client = _reachable(draft.take("advertise-client-urls", CLIENT_URL).split(","))
+    own_peer = _parse_urls(draft.take("initial-advertise-peer-urls", PEER_URL))[0]
+    client = _best_client_url(draft.take("advertise-client-urls", CLIENT_URL).split(","))
     initial = draft.take("initial-cluster")
     joins = draft.take("initial-cluster-state") == "existing"
     if member_list is not None:
@@ -76,7 +76,7 @@ def _initial_members(initial: str, own_peer: SplitResult, client: SplitResult) -
     peers: dict[str, SplitResult] = {}
     for entry in initial.split(","):
         name, _, url = entry.strip().partition("=")
-        peers.setdefault(name, _urls(url)[0])
+        peers.setdefault(name, _parse_urls(url)[0])
     if len(peers) == 1:
         return {name: _MemberUrls(peer, client) for name, peer in peers.items()}
     hosts = {peer.hostname for peer in peers.values()}
@@ -89,7 +89,8 @@ def _client_port(draft: Draft) -> None:
     urls = _listen_urls(draft, "listen-client-urls", CLIENT_URL)
     urls += _listen_urls(draft, "listen-client-http-urls")
     cert, key, ca = draft.take("cert-file"), draft.take("key-file"), draft.take("trusted-ca-file")
-    names_users = draft.take("client-cert-auth").lower() not in OFF
+    # With this setting, etcd signs in the user that a client's certificate names.
+    cert_auth = draft.take("client-cert-auth").lower() not in OFF
     secure = [url for url in urls if url.scheme == "https"]
     plain = [url.geturl() for url in urls if url not in secure]
     if secure:
@@ -98,25 +99,25 @@ def _client_port(draft: Draft) -> None:
                 f"{', '.join(plain)}: a node has TLS on all of its addresses, or on none"
             )
         urls = secure
-        _client_tls(draft, cert, key, ca, names_users=names_users)
+        _client_tls(draft, cert, key, ca, cert_auth=cert_auth)
     draft.take("tls-min-version")  # Members always use TLS 1.3 with each other.
     draft.settings["api"], *others = dict.fromkeys(url.netloc for url in urls)
     if others:
         draft.settings["extra_api"] = others
 
 
-def _client_tls(draft: Draft, cert: str, key: str, ca: str, *, names_users: bool) -> None:
+def _client_tls(draft: Draft, cert: str, key: str, ca: str, *, cert_auth: bool) -> None:
     if not (cert and key):
         raise ValueError(
             f"clients connect with TLS, but there is no cert-file and key-file: {NO_GENERATED_CERTIFICATES}"
         )
-    if names_users and not ca:
+    if cert_auth and not ca:
         raise ValueError("client-cert-auth has no trusted-ca-file: name the CA of the clients")
     draft.settings |= {"tls_cert": cert, "tls_key": key}
     if ca:
         draft.settings["tls_client_ca"] = ca
     draft.take("auto-tls")  # etcd ignores it when it has a certificate
-    if ca and not names_users:
+    if ca and not cert_auth:
         draft.result.risks["trusted-ca-file"] = (
             "without client-cert-auth, etcd also asks for a password, but raftkv signs in the user "
             "that a certificate names"
@@ -170,7 +171,7 @@ def _listen_urls(draft: Draft, name: str, default: str = "") -> list[SplitResult
     remaining = ",".join(entry for entry in entries if entry not in sockets)
     if default and not remaining:
         raise ValueError(f"{name} has no TCP address")
-    return _urls(remaining) if remaining else []
+    return _parse_urls(remaining) if remaining else []
 
 
 def _listed_members(text: str) -> dict[str, _MemberUrls]:
@@ -179,19 +180,21 @@ def _listed_members(text: str) -> dict[str, _MemberUrls]:
         if any(member.get("isLearner") or "name" not in member for member in members):
             raise ValueError("promote or remove the learners and the members that have not started")
         return {
-            member["name"]: _MemberUrls(_urls(member["peerURLs"][0])[0], _reachable(member["clientURLs"]))
+            member["name"]: _MemberUrls(
+                _parse_urls(member["peerURLs"][0])[0], _best_client_url(member["clientURLs"])
+            )
             for member in members
         }
     except (json.JSONDecodeError, LookupError, TypeError, AttributeError) as error:
         raise ValueError("--member-list must be the output of `etcdctl member list -w json`") from error
 
 
-def _reachable(urls: Sequence[str]) -> SplitResult:
+def _best_client_url(urls: Sequence[str]) -> SplitResult:
     """Returns the one URL to advertise: with TLS and not on loopback, if there is such a one."""
-    return min(_urls(",".join(urls)), key=lambda url: (url.scheme != "https", _is_loopback(url)))
+    return min(_parse_urls(",".join(urls)), key=lambda url: (url.scheme != "https", _is_loopback(url)))
 
 
-def _urls(text: str) -> list[SplitResult]:
+def _parse_urls(text: str) -> list[SplitResult]:
     urls = [urlsplit(entry.strip()) for entry in text.split(",")]
     if not all(url.scheme in ("http", "https") and url.hostname and url.port for url in urls):
         raise ValueError(f"{text!r} is not a list of URLs of the form http(s)://HOST:PORT")

@@ -74,6 +74,7 @@ def _sign_ins(draft: Draft) -> None:
             "unlike in etcd, using a token does not extend it. If a client never signs in again, as "
             "python-etcd3 doesn't, remove sign_in_ttl"
         )
+    # Leaving out a lifetime weakens security, so one that raftkv rejects is a risk.
     if not draft.set("auth-token-ttl", "sign_in_ttl", AUTH_TOKEN_TTL if ttl == "0" else ttl):
         draft.result.risks["auth-token-ttl"] = draft.result.left_out.pop("auth-token-ttl")
     if parse_number("bcrypt-cost", draft.take("bcrypt-cost", "0")) > BCRYPT_COST:
@@ -81,12 +82,12 @@ def _sign_ins(draft: Draft) -> None:
 
 
 def _web_pages(draft: Draft) -> None:
-    for source, key in (("cors", "allow_origin"), ("host-whitelist", "allow_host")):
-        entries = [entry.strip() for entry in draft.take(source).split(",") if entry.strip()]
+    for etcd_flag, key in (("cors", "allow_origin"), ("host-whitelist", "allow_host")):
+        entries = [entry.strip() for entry in draft.take(etcd_flag).split(",") if entry.strip()]
         if "*" in entries:
-            draft.result.left_out[source] = f"raftkv allows only what is named in {key}"
+            draft.result.left_out[etcd_flag] = f"raftkv allows only what is named in {key}"
         elif entries:
-            draft.set(source, key, entries)
+            draft.set(etcd_flag, key, entries)
 
 
 def _history(draft: Draft) -> None:

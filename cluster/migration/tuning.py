@@ -11,6 +11,9 @@ from raftkv.config.settings import SETTING_BY_NAME
 # etcd's defaults.
 STREAMS_MAX: Final = "4294967295"
 QUOTA_BYTES: Final = 2 << 30
+ELECTION_TIMEOUT_MS: Final = "1000"
+
+_USE_DEFAULT: Final = "0"  # as the value of a number
 
 # Settings whose value means the same under another name.
 _RENAMED: Final = {
@@ -25,11 +28,12 @@ _LOG_LEVELS: Final = {"warn": "warning", "panic": "error", "fatal": "error"}
 
 
 def translate_tuning(draft: Draft) -> None:
-    if draft.remaining.get("quota-backend-bytes", "0") == "0":  # Alerts compare the size with this quota.
-        draft.settings["quota_bytes"] = QUOTA_BYTES
-    for source, key in _RENAMED.items():
-        if (value := draft.take(source, "0")) != "0":  # 0 selects etcd's default
-            draft.set(source, key, _capped(draft, source, key, value))
+    if draft.remaining.get("quota-backend-bytes", _USE_DEFAULT) == _USE_DEFAULT:
+        draft.settings["quota_bytes"] = QUOTA_BYTES  # Alerts compare the size with this quota.
+    for etcd_flag, setting in _RENAMED.items():
+        value = draft.take(etcd_flag, _USE_DEFAULT)
+        if value != _USE_DEFAULT:
+            draft.set(etcd_flag, setting, _capped(draft, etcd_flag, setting, value))
     _election_timeouts(draft)
     _streams(draft)
     size = parse_number("max-request-bytes", draft.take("max-request-bytes", "0"))
@@ -44,7 +48,7 @@ def translate_tuning(draft: Draft) -> None:
 def _election_timeouts(draft: Draft) -> None:
     """Keeps raftkv's defaults, unless etcd's timing was tuned or its transactions need more time."""
     is_tuned = "heartbeat_ms" in draft.settings or "election-timeout" in draft.remaining
-    timeout_ms = parse_number("election-timeout", draft.take("election-timeout", "1000"))
+    timeout_ms = parse_number("election-timeout", draft.take("election-timeout", ELECTION_TIMEOUT_MS))
     pause_ms = transaction_pause_ms(draft.settings.get("transaction_operations_max", 0))
     if pause_ms > timeout_ms:
         timeout_ms = pause_ms
@@ -60,30 +64,31 @@ def _election_timeouts(draft: Draft) -> None:
 
 def _streams(draft: Draft) -> None:
     """etcd's limit is for each connection and ours for the node, so only a higher one carries over."""
-    source, key = "max-concurrent-streams", "connections_max"
-    streams = draft.remaining.get(source, "")
+    etcd_flag, setting = "max-concurrent-streams", "connections_max"
+    streams = draft.remaining.get(etcd_flag, "")
     if streams.isdecimal() and streams != STREAMS_MAX and int(streams) > Limits().connections_max:
-        draft.set(source, key, _capped(draft, source, key, draft.take(source)))
+        draft.set(etcd_flag, setting, _capped(draft, etcd_flag, setting, draft.take(etcd_flag)))
 
 
-def _capped(draft: Draft, source: str, key: str, value: str) -> str:
+def _capped(draft: Draft, etcd_flag: str, setting: str, value: str) -> str:
     """Lowers a number to raftkv's maximum. Leaving it out would lower it further, to the default."""
-    maximum = SETTING_BY_NAME[key].kind.schema.get("maximum")
+    maximum = SETTING_BY_NAME[setting].kind.schema.get("maximum")
     if maximum is None or not value.isdecimal() or int(value) <= maximum:
         return value
-    draft.result.warnings.append(f"{source} is {value}, but {key} may be only {maximum}")
+    draft.result.warnings.append(f"{etcd_flag} is {value}, but {setting} may be only {maximum}")
     return str(maximum)
 
 
 def _request_size(draft: Draft, size: int) -> None:
+    """etcd limits a whole request to `size` bytes. Lets a value be that large, as far as raftkv allows."""
     value_bytes = min(size, _maximum("value_bytes_max"))
     if value_bytes < size:
         draft.result.warnings.append(f"max-request-bytes is {size}, but a value may have only {value_bytes}")
     draft.settings["value_bytes_max"] = value_bytes
-    for key in ("body_bytes_max", "batch_line_bytes_max"):  # In JSON, the value is in base64.
-        if 2 * size > SETTING_BY_NAME[key].default:
-            draft.settings[key] = min(2 * size, _maximum(key))
+    for setting in ("body_bytes_max", "batch_line_bytes_max"):  # In JSON, the value is in base64.
+        if 2 * size > SETTING_BY_NAME[setting].default:
+            draft.settings[setting] = min(2 * size, _maximum(setting))
 
 
-def _maximum(key: str) -> int:
-    return int(SETTING_BY_NAME[key].kind.schema["maximum"])
+def _maximum(setting: str) -> int:
+    return int(SETTING_BY_NAME[setting].kind.schema["maximum"])
