@@ -39,7 +39,7 @@ class Administration:
         `endpoint` is the URL of the node to query, here and in the other methods that take it. By default any
         node may respond.
         """
-        return await self._get_document("/v1/status", endpoint, timeout_s)
+        return await self._get_document("/v1/status", endpoint, timeout_s=timeout_s)
 
     async def cluster(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
         """Returns the members and the quorum, in the format of `GET /v1/cluster`.
@@ -47,7 +47,7 @@ class Administration:
         >>> [member["name"] for member in (await client.cluster())["members"]]
         ['n1', 'n2', 'n3']
         """
-        return await self._get_document("/v1/cluster", endpoint, timeout_s)
+        return await self._get_document("/v1/cluster", endpoint, timeout_s=timeout_s)
 
     async def limits(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
         """Returns each limit and the flag that sets it, in the format of `GET /v1/limits`.
@@ -55,7 +55,7 @@ class Administration:
         >>> {limit["name"]: limit["value"] for limit in (await client.limits())["limits"]}["value_bytes_max"]
         1048576
         """
-        return await self._get_document("/v1/limits", endpoint, timeout_s)
+        return await self._get_document("/v1/limits", endpoint, timeout_s=timeout_s)
 
     async def metrics(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> str:
         """Returns the metrics of a node in Prometheus's text format.
@@ -72,7 +72,7 @@ class Administration:
         query = {"timeout": f"{max(1, int(timeout_s * 1000))}ms"}
         await self._requests.read("/readyz", query, only=endpoint, timeout_s=timeout_s)
 
-    async def _get_document(self, path: str, endpoint: str | None, timeout_s: float | None) -> Json:
+    async def _get_document(self, path: str, endpoint: str | None = None, *, timeout_s: float | None) -> Json:
         return (await self._requests.read(path, only=endpoint, timeout_s=timeout_s)).json()
 
     async def values_in_store(self, *, timeout_s: float | None = None) -> Json:
@@ -81,7 +81,7 @@ class Administration:
         >>> (await client.values_in_store())["mode"]
         'on'
         """
-        return await self._get_document(_VALUES, None, timeout_s)
+        return await self._get_document(_VALUES, timeout_s=timeout_s)
 
     async def set_values_in_store(self, in_store: bool, *, timeout_s: float | None = None) -> Json:
         """Turns values in the store on or off. While they move back into memory, the mode is "draining".
@@ -113,7 +113,9 @@ class Administration:
         The same holds for `remove_member` and `promote_member`.
         """
         member = {"name": name, "peer": peer, "client_url": client_url, "auto_promote": auto_promote}
-        return await self._write_once(json_request("POST", _MEMBERS, member, _dry(dry_run)), timeout_s)
+        return await self._write_once(
+            json_request("POST", _MEMBERS, member, _dry_run_query(dry_run)), timeout_s
+        )
 
     async def remove_member(
         self, name: str, *, dry_run: bool = False, timeout_s: float | None = None
@@ -123,7 +125,7 @@ class Administration:
         >>> await client.remove_member("n4")
         """
         path = f"{_MEMBERS}/{quote(name, safe='')}"
-        return await self._write_once(Request("DELETE", path, _dry(dry_run)), timeout_s)
+        return await self._write_once(Request("DELETE", path, _dry_run_query(dry_run)), timeout_s)
 
     async def promote_member(
         self, name: str, *, dry_run: bool = False, timeout_s: float | None = None
@@ -133,7 +135,7 @@ class Administration:
         >>> await client.promote_member("n4", timeout_s=60)
         """
         path = f"{_MEMBERS}/{quote(name, safe='')}/promote"
-        return await self._write_once(Request("POST", path, _dry(dry_run)), timeout_s)
+        return await self._write_once(Request("POST", path, _dry_run_query(dry_run)), timeout_s)
 
     async def _write_once(self, request: Request, timeout_s: float | None) -> Json:
         return (await self._requests.write_once(request, self._requests.deadline(timeout_s))).json()
@@ -190,7 +192,7 @@ class Administration:
 
         >>> [token["name"] for token in await client.tokens()]
         """
-        return tuple((await self._get_document("/v1/tokens", None, timeout_s)).get("tokens", ()))
+        return tuple((await self._get_document("/v1/tokens", timeout_s=timeout_s)).get("tokens", ()))
 
     async def revoke_token(self, name: str, *, timeout_s: float | None = None) -> int:
         """Revokes the token with this id. Returns the revision from which it is invalid. Raises NotFound.
@@ -205,7 +207,7 @@ class Administration:
 
         >>> [role["name"] for role in await client.roles()]
         """
-        return tuple((await self._get_document("/v1/roles", None, timeout_s)).get("roles", ()))
+        return tuple((await self._get_document("/v1/roles", timeout_s=timeout_s)).get("roles", ()))
 
     async def set_role(
         self, name: str, grants: Iterable[tuple[str, str] | str], *, timeout_s: float | None = None
@@ -233,7 +235,9 @@ class Administration:
 
         >>> [snapshot["id"] for snapshot in await client.snapshots()]
         """
-        return tuple((await self._get_document("/v1/snapshots", endpoint, timeout_s)).get("snapshots", ()))
+        return tuple(
+            (await self._get_document("/v1/snapshots", endpoint, timeout_s=timeout_s)).get("snapshots", ())
+        )
 
     async def snapshot(
         self, name: str, endpoint: str | None = None, *, timeout_s: float | None = None
@@ -243,7 +247,7 @@ class Administration:
         >>> created = await client.create_snapshot()
         >>> (await client.snapshot(created["id"]))["keys"]
         """
-        return await self._get_document(f"/v1/snapshots/{name}", endpoint, timeout_s)
+        return await self._get_document(f"/v1/snapshots/{name}", endpoint, timeout_s=timeout_s)
 
     async def create_snapshot(
         self,
@@ -348,11 +352,12 @@ class Administration:
 
 
 def _grants(grants: Iterable[tuple[str, str] | str]) -> list[dict[str, str]]:
+    """Converts grants to JSON. Each is the name of a role, or a pair of a role and a prefix."""
     return [
         {"role": grant} if isinstance(grant, str) else {"role": grant[0], "prefix": grant[1]}
         for grant in grants
     ]
 
 
-def _dry(dry_run: bool) -> dict[str, str]:
+def _dry_run_query(dry_run: bool) -> dict[str, str]:
     return {"dry_run": "true"} if dry_run else {}

@@ -36,7 +36,7 @@ CHUNK_BYTES: Final = 64 << 10  # lines are sent in chunks of about this size
 LINE_SECONDS_MAX: Final = 100.0  # per line; shorter than the retention of idempotency keys
 SILENCE_SECONDS_MAX: Final = 10.0  # a stream that owes a response counts as lost after this long
 SILENCE_DOUBLINGS_MAX: Final = 2
-_PROBLEM: Final = {"content-type": "application/problem+json"}
+_PROBLEM_HEADERS: Final = {"content-type": "application/problem+json"}
 
 Operation = Mapping[str, Any]
 
@@ -55,8 +55,8 @@ class LineResult:
 class _Line:
     """Until it has a result, a line is in one of its batch's `_unsent`, `_sent` and `_to_retry`."""
 
-    number: int
-    key: object
+    number: int  # its position in the batch, from 1, and the number in its idempotency key
+    key: object  # as the caller gave it; it only keeps two lines for one key apart
     body: bytes
     attempts: Attempts
     deadline: float  # on the event loop's clock; it is checked only between two streams
@@ -230,7 +230,7 @@ class Batch:
         except (msgspec.MsgspecError, KeyError, TypeError):
             raise not_a_raftkv("a batch's response without a status") from None
         self._has_responded = True
-        step = line.attempts.responded(Response(status, _PROBLEM, text))
+        step = line.attempts.responded(Response(status, _PROBLEM_HEADERS, text))
         if isinstance(step, Again) and document.get("retryable") is False:
             step = Fail(line.attempts.out_of_time())  # retries would stall the other lines until its deadline
         match step:
@@ -260,7 +260,7 @@ class Batch:
         late = [line for line in self._unsent if line.deadline < now]
         for line in late:
             self._unsent.remove(line)
-            self._finish(line, LineResult(line.number, {}, line.attempts.out_of_time()))
+            self._finish(line, LineResult(line.number, answer={}, error=line.attempts.out_of_time()))
 
     def _finish(self, line: _Line, result: LineResult) -> None:
         self._numbers.done(line.number)

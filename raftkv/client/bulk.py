@@ -44,7 +44,7 @@ class Bulk:
         An operation gets an error result after 100 seconds without a response. Until the batch's first
         response, the client's `timeout_s` applies instead.
         """
-        with self._requests.writing(None):
+        with self._requests.writing(key=None):  # A batch may write any key.
             await Batch(self._requests, on_result).run(operations)
 
     async def export(self, prefix: str = "") -> AsyncIterator[Item]:

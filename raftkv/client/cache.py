@@ -91,10 +91,11 @@ class Cache:
     def absent(self, read: Read, store_revision: int) -> None:
         """Records that the key did not exist at `store_revision`."""
         entry = self._entries.get(read.key)
-        if entry is None or entry.value is not None:
+        was_missing = entry is not None and entry.value is None
+        if not was_missing:  # It may have been deleted as late as `store_revision`.
             self._revision_seen = max(self._revision_seen, store_revision)
         self._drop(read.key)
-        self._store(read, Entry(None, read.sent_at, store_revision))
+        self._store(read, Entry(value=None, current_at=read.sent_at, current_revision=store_revision))
 
     @contextmanager
     def writing(self, key: str | None) -> Iterator[None]:

@@ -62,7 +62,7 @@ class Connections:
         self.overdue = 0  # the number of attempts that `Race` keeps open
         self._connect_s: dict[str, float] = {}  # for the nodes whose latest connection has timed out
         self._sessions: dict[bool, aiohttp.ClientSession] = {}  # by `fresh`; see `session`
-        self._pid = 0  # of the process that has opened the sessions
+        self._pid: int | None = None  # of the process that has opened the sessions, if any
         self._loop: asyncio.AbstractEventLoop | None = None  # to which the sessions belong
         self._loop_lock = threading.Lock()  # two threads may find the loop closed at once
         self._closed = False
@@ -89,7 +89,7 @@ class Connections:
                 link.body = response.content
                 # These headers mark a large value, whose body the caller reads at its own pace.
                 if "Repr-Digest" in response.headers and "Accept-Ranges" in response.headers:
-                    return Response(response.status, _headers_of(response), b"", response)
+                    return Response(response.status, _headers_of(response), body=b"", stream=response)
                 return await _read_response(response)
 
     async def open(

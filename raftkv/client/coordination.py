@@ -244,8 +244,8 @@ class Lock:
         self._wait_s = wait_s
         self._value = f"{socket.gethostname()}:{os.getpid()}" if value is None else value
         self.name = name
-        self.token = 0
-        self.lease = ""
+        self.token = 0  # 0 until the lock is granted
+        self.lease = ""  # its id; each block gets a new lease
         self.lost = False  # `_keep_alive` has given up, and has cancelled the holder
         self._state = _State.IDLE
         self._held_until = 0.0  # the lock is certainly held until then, by `now_s`
@@ -321,7 +321,7 @@ class Lock:
         request = replace(json_request("POST", self._path, body), wait_s=wait_s)
         # The lease belongs to this lock alone, so a retry is harmless. With idempotency keys, lock waiters
         # would use up the in-flight slots of other writes.
-        return (await self._client._requests.send_to_leader(request, None)).json()
+        return (await self._client._requests.send_to_leader(request, timeout_s=None)).json()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

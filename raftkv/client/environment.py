@@ -103,7 +103,7 @@ def token_of(variables: Mapping[str, str], file: Path | None = None) -> str | Pa
     if file is None:
         text = variables.get("RAFTKV_TOKEN")
         return checked_token(text, "RAFTKV_TOKEN") if text else None
-    read_token(file)
+    read_token(file)  # This only validates it. A `TokenFile` reads it again, because it may be rotated.
     return file
 
 

@@ -14,17 +14,9 @@ from random import Random
 from typing import Final
 
 from raftkv.client.encoding import Json
-from raftkv.client.errors import (
-    NO_STATUS,
-    ClientError,
-    LockLost,
-    Problem,
-)
+from raftkv.client.errors import NO_STATUS, ClientError, LockLost, Problem
 from raftkv.client.job_claims import Claim
-from raftkv.client.jobs import (
-    BACKING_OFF,
-    put_job,
-)
+from raftkv.client.jobs import BACKING_OFF, put_job
 from raftkv.client.transactions import Compare, Delete, Operation, Put, Transactions
 
 log = logging.getLogger("raftkv.client")

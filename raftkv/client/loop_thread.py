@@ -70,7 +70,7 @@ class LoopThread:
 
     def run(self, call: Coroutine[Any, Any, T]) -> T:
         """Runs the coroutine on the loop and returns its result. Interrupting the caller cancels it."""
-        return self.run_within(call, None)
+        return self.run_within(call, limit=None)
 
     def run_within(self, call: Coroutine[Any, Any, T], limit: Limit | None) -> T:
         """Like `run`. The coroutine keeps its own timeout, but can't while a callback blocks the loop. Then

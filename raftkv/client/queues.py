@@ -143,7 +143,7 @@ class Queue:
         number = (await self._client.incr(f"{self._name}/last")).value
         # Unlike a put, a transaction never stores a large value, which `take` could not return.
         timeout_s = max(TIMEOUT_SECONDS_MIN, deadline - asyncio.get_running_loop().time())
-        await self._client.txn([], [put_job(self._keys(number).job, data)], timeout_s=timeout_s)
+        await self._client.txn(success=[put_job(self._keys(number).job, data)], timeout_s=timeout_s)
         return number
 
     @asynccontextmanager
@@ -199,7 +199,7 @@ class Queue:
     async def retry(self, id: int) -> None:
         """Moves a dead letter back into the queue, with all of its attempts ahead. Raises NotFound."""
         keys = self._keys(id)
-        dead = await self._client.get(keys.dead, None)
+        dead = await self._client.get(keys.dead, default=None)
         if dead is not None:
             unchanged = Compare(keys.dead, "mod_revision", "==", dead.revision)
             forget = map(Delete, (keys.dead, keys.attempts, keys.error))
@@ -212,7 +212,7 @@ class Queue:
         keys = self._keys(id)
         job_keys = (keys.job, keys.dead, keys.claim, keys.attempts, keys.error)
         fences = {"delete": fields_of_key(keys.fence_prefix, "prefix")}
-        job, dead, *_ = (await self._client.txn([], [*map(Delete, job_keys), fences])).responses
+        job, dead, *_ = (await self._client.txn(success=[*map(Delete, job_keys), fences])).responses
         if not job["deleted"] and not dead["deleted"]:
             raise self._not_found(f"job {id}")
 

@@ -144,7 +144,7 @@ class Requests:
     ) -> Response:
         """Sends a GET to any node, or to the node with the URL `only`."""
         attempts = Attempts(write=False, keyed=False, random=self.random, patient=self._patient)
-        request = Request("GET", path, query or {}, b"", headers or {})
+        request = Request("GET", path, query or {}, headers=headers or {})
         waits_on_node = "timeout" in request.query  # a long poll, during which a healthy node is silent
         pace = Pace.PROMPT if self._patient and not waits_on_node else Pace.RELAXED
         return await self._race(attempts, request, self.deadline(timeout_s), only=only, pace=pace)
@@ -202,9 +202,7 @@ class Requests:
         request = Request("GET", path, query, headers={} if accept is None else {"Accept": accept})
         deadline = math.inf if deadline is None else deadline
         timeouts = Timeouts(deadline=deadline, pace=Pace.PROMPT, attempt_s=ATTEMPT_SECONDS_FIRST)
-        return await fail_over(
-            partial(self._open_at, attempts, request, None), attempts, timeouts, self.nodes
-        )
+        return await fail_over(partial(self._open_at, attempts, request), attempts, timeouts, self.nodes)
 
     async def open_once(
         self,
@@ -217,7 +215,7 @@ class Requests:
     ) -> Stream | Again | Fail:
         """Makes one attempt at a streaming request. Only the caller can retry, with a new body."""
         try:
-            return await self._open_at(attempts, request, body, origin, timeout_s)
+            return await self._open_at(attempts, request, origin, timeout_s, body=body)
         except NoResponse as failure:
             return note_no_response(failure, origin, attempts, self.nodes)
 
@@ -293,9 +291,10 @@ class Requests:
         self,
         attempts: Attempts,
         request: Request,
-        body: AsyncIterator[bytes] | None,
         origin: str,
         timeout_s: float,
+        *,
+        body: AsyncIterator[bytes] | None = None,
     ) -> Stream | Again | Fail:
         """Like `open_once`, but raises NoResponse."""
         url = request.url(origin)

@@ -57,9 +57,9 @@ class Source:
 
     def _read_at(self, offset: int, digest: hashlib._Hash) -> bytes:
         with self._lock:
-            if not offset:
+            if offset == 0:
                 block = self.head
-            elif self._start is None or self.size is None:
+            elif self._start is None or self.size is None:  # a pipe
                 block = self._read(READ_BYTES)
             else:
                 self._file.seek(self._start + offset)
@@ -163,6 +163,7 @@ class _Attempt:
     async def run(
         self, connections: Connections, request: Request, origin: str
     ) -> tuple[Response | None, Step]:
+        """Returns the response, if one arrived, and the next step. Raises the error of the file."""
         try:
             async with self._timeout:
                 response = await connections.request(
@@ -180,6 +181,7 @@ class _Attempt:
         return response, self._attempts.responded(response)
 
     async def _body(self) -> AsyncIterator[memoryview]:
+        """Yields the file in pieces. The timeout runs while a piece is sent, but not during a read."""
         self._reset_timeout(None)
         left_s = self._deadline - self.progressed_at
         try:

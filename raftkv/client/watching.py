@@ -253,7 +253,7 @@ async def _watch(
                     raise Compacted(_problem(message))
                 if "code" in message:  # for example an expired token; the next request sends the new one
                     break
-                for change in _changes(message):
+                for change in _changes_in(message):
                     yield change
                 if "items" in message:  # there may be more pages
                     position.listed.update(map(key_of, message["items"]))
@@ -283,11 +283,12 @@ async def follow(
         changes: list[Change] = []
         async with response:
             if after is not None:
-                yield Update(after, ())  # reports the reconnection now; the node may say nothing for 10 s
+                # This reports the reconnection now, because the node may say nothing for 10 s.
+                yield Update(after, changes=())
             async for message in _messages(response):
                 if "code" in message:  # the next request gets a listing, or the error
                     break
-                changes += _changes(message)
+                changes += _changes_in(message)
                 if "items" not in message:  # a listing may have more pages, and ends with `ready`
                     after = message["revision"]
                     yield Update(message["revision"], changes, is_listing="ready" in message)
@@ -302,19 +303,19 @@ async def _messages(response: aiohttp.ClientResponse) -> AsyncIterator[dict[str,
             yield msgspec.json.decode(line)
 
 
-def _changes(message: Mapping[str, Any]) -> list[Change]:
+def _changes_in(message: Mapping[str, Any]) -> list[Change]:
     revision = message["revision"]
     changes = [Change(revision, "put", key_of(item), item_of(item)) for item in message.get("items", ())]
     for change in message.get("changes", ()):
         previous = change.get("previous")
         changes.append(
             Change(
-                revision,
-                change["type"],
-                key_of(change),
-                item_of(change) if change["type"] == "put" else None,
-                change.get("cause", ""),
-                None if previous is None else item_of(previous),
+                revision=revision,
+                type=change["type"],
+                key=key_of(change),
+                item=item_of(change) if change["type"] == "put" else None,
+                cause=change.get("cause", ""),
+                previous=None if previous is None else item_of(previous),
             )
         )
     return changes
