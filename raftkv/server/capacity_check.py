@@ -30,12 +30,14 @@ RESERVED_BYTES_PER_KEY: Final = 16
 
 
 class CapacityCheck:
+    """The supervisor repeats `run`. Between two runs, `read_followers` adds what other members report."""
+
     def __init__(self, service: KVService, raft: RaftNode, config: Config) -> None:
         self._service = service
         self._raft = raft
         self._data_dir = config.data_dir
         self._memory_bytes_max = config.limits.memory_bytes_max
-        self._measured: DiskSpace | None = None  # None until the disk has been measured once
+        self._measured_space: DiskSpace | None = None  # None until the disk has been measured once
         self._history_cut = HistoryCut(service)
         self._outcome_expiry = OutcomeExpiry(service)
 
@@ -65,11 +67,12 @@ class CapacityCheck:
             if space is not None:
                 room = await space.measure(capacity.disks.room_bytes_min)
                 reading = _with_others(replace(reading, room=room, gauge=space), space)
-                self._measured = space
+                self._measured_space = space
         finally:  # a reserve that can't be kept must not turn off the other checks
             capacity.read(reading, memory_of(service.machine))
 
     def _check_history(self, space: DiskSpace) -> None:
+        """Lets `HistoryCut` decide whether to give up old revisions for disk space."""
         capacity, usage = self._service.capacity, space.usage()
         disk = Disk(Room(capacity.disks.least_room_bytes()), capacity.disks.room_bytes_min, usage)
         delay_s = cut_delay_s(
@@ -83,8 +86,10 @@ class CapacityCheck:
         """Call this when a member reports its room. A leader with a roomy disk checks only once a second, in
         which its followers could fill up."""
         capacity = self._service.capacity
-        if self._measured is not None:
-            capacity.read(_with_others(capacity.reading, self._measured), memory_of(self._service.machine))
+        if self._measured_space is not None:
+            capacity.read(
+                _with_others(capacity.reading, self._measured_space), memory_of(self._service.machine)
+            )
 
 
 def _with_others(reading: Reading, space: DiskSpace) -> Reading:

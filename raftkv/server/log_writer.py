@@ -102,6 +102,7 @@ class LogWriter:
                 log.warning("log_lines_dropped count=%d", dropped)
 
     def _write_all(self, data: bytes) -> bool:
+        """Blocks until the data is written. Returns False if it can't be."""
         while data:
             try:
                 data = data[os.write(self._descriptor, data) :]

@@ -27,6 +27,7 @@ from raftkv.server.client_url import TIMEOUT_S, Failure, ProbeFailed, connect, d
 from raftkv.server.wiring import issuers_of, security_of
 
 READ_BYTES = 64 << 10  # more than any message of the check
+_ANY_CLUSTER = ""  # as the `cluster_id` of `probe`
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -97,7 +98,7 @@ class _AddressCheck:
 
     def __init__(self, config: Config, security: Security, findings: Findings) -> None:
         self._config = config
-        self._api = security.api
+        self._credentials = security.api  # of the API port; None without TLS
         self._findings = findings
         self._resolver = Resolver(wait_seconds_max=TIMEOUT_S)
         self._marker = f"raftkv check of {config.name} by process {os.getpid()}\n".encode()
@@ -120,13 +121,13 @@ class _AddressCheck:
         """Returns False if both the API port and the Raft port are in use, because the node itself is then
         probably running. Raises ProbeFailed for any other port that can't be opened."""
         config = self._config
-        tls = None if self._api is None else self._api.server
+        tls = None if self._credentials is None else self._credentials.server
         api_is_free = await self._listen("--api", config.api, self._serve_api, tls)
         if api_is_free:
             for address in config.extra_api:
                 if not await self._listen("--extra-api", address, self._serve_api, tls):
                     raise _in_use("--extra-api", address)
-        raft_is_free = await self._listen("--raft", config.raft, self._serve_raft, None)
+        raft_is_free = await self._listen("--raft", config.raft, self._serve_raft, tls=None)
         if api_is_free and not raft_is_free:
             raise _in_use("--raft", config.raft)
         if raft_is_free and not api_is_free:
@@ -170,7 +171,7 @@ class _AddressCheck:
         reason = "something else responded"
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                reader, writer = await connect(*parse_address(advertised), None, self._resolver)
+                reader, writer = await connect(*parse_address(advertised), tls=None, resolver=self._resolver)
                 self._stack.callback(writer.close)
                 writer.write(self._marker)
                 if await reader.read(READ_BYTES) == self._marker:
@@ -184,8 +185,9 @@ class _AddressCheck:
         )
 
     async def _check_client_url(self, member: Member) -> None:
+        tls = None if self._credentials is None else self._credentials.client
         try:
-            await probe(member, "", None if self._api is None else self._api.client, self._resolver)
+            await probe(member, _ANY_CLUSTER, tls, self._resolver)
         except ProbeFailed as error:
             message = f"the client URL of {member.name}, {member.client_url}, does not work: {error}"
             if error.kind is Failure.DISTRUST:
@@ -193,5 +195,5 @@ class _AddressCheck:
                     f"{message} (Only members of 0.2.0 or older need this to work.)"
                 )
             else:
-                rejection = "" if self._api is None else self._api.expected_rejection
+                rejection = "" if self._credentials is None else self._credentials.expected_rejection
                 self._findings.errors.append(f"{message} {rejection}".strip())

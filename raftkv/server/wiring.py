@@ -141,7 +141,7 @@ def _watched_secrets(config: Config) -> tuple[Keys, ...]:
         return ()
 
     def read(path: Path) -> tuple[bytes, ...]:
-        secrets, _warnings = read_secrets(path, {})
+        secrets, _warnings = read_secrets(path, environment={})
         return secrets
 
     return (Keys("secret", config.secret_file, config.secrets, read),)
