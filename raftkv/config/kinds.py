@@ -121,11 +121,12 @@ def duration(minimum: float, maximum: float, unit: Unit = "s", *, or_zero: bool 
 
 def whole_duration(minimum: int, maximum: int, unit: Unit = "s") -> Kind:
     """A duration that is a whole number of `unit`."""
-    kind, name = duration(minimum, maximum, unit), "milliseconds" if unit == "ms" else "seconds"
+    kind = duration(minimum, maximum, unit)
+    unit_name = "milliseconds" if unit == "ms" else "seconds"
 
     def parse(text: str) -> int:
         value = kind.parse(text)
-        _require(value.is_integer(), f"it is not a whole number of {name}")
+        _require(value.is_integer(), f"it is not a whole number of {unit_name}")
         return int(value)
 
     return replace(kind, parse=parse, schema=_number_schema("integer", minimum, maximum, _DURATION_PATTERN))
@@ -180,7 +181,7 @@ def _parse_switch(text: str) -> bool:
 
 
 SWITCH: Final = Kind(
-    "",
+    metavar="",
     expected="true or false",
     example="true",
     parse=_parse_switch,

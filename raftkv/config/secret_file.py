@@ -58,7 +58,7 @@ def _secret_lines(raw: bytes) -> list[tuple[int, bytes]]:
     try:
         text = decode_text(raw)
     except NotText:
-        text = _without_legacy_comments(raw)
+        text = _without_non_ascii_comments(raw)
     if text is None or not "".join(text.split()).isprintable():
         return [(1, raw.strip())]
     if len(text.split()) == 1:  # a generated password may begin with #
@@ -66,7 +66,7 @@ def _secret_lines(raw: bytes) -> list[tuple[int, bytes]]:
     return [(number, line.encode()) for number, line in content_lines(text)]
 
 
-def _without_legacy_comments(raw: bytes) -> str | None:
+def _without_non_ascii_comments(raw: bytes) -> str | None:
     """Decodes a file that is ASCII apart from comments in a legacy code page. Returns None for any other."""
     text = raw.decode("latin-1")
     lines = [line for _, line in content_lines(text)]
