@@ -15,6 +15,9 @@ from raftkv.journal.record import (
 )
 from raftkv.journal.writer import Group
 
+WHOLE_LOG = 1  # Indexes begin at 1, so a truncation from here removes every entry.
+NO_ENTRIES = 0  # the `last_index` of a batch without entries; it is below every index
+
 
 @dataclass(slots=True)  # Each write makes one, and a frozen one takes four times as long.
 class Batch:
@@ -24,7 +27,7 @@ class Batch:
     group: Group | None  # the records, or None if there are only segments to delete or entries to free
     before: Carry  # the state before these records, with which a new segment would begin
     truncated_from: int | None  # the lowest index that these records remove from the log's end, if any
-    last_index: int  # of the entries among them, or 0 if there are none
+    last_index: int  # of the entries among them, or NO_ENTRIES
     first_index: int  # where the log starts once they are durable
     released: list[list[LogEntry]]  # entries that have left memory, and are freed off the event loop
     frees_space: bool = False  # made by `Wal.for_retry`; a new segment is then as small as possible
@@ -40,13 +43,17 @@ class Staging:
         self.parts: list[bytes] = []  # the encoded records; a payload is a part of its own, to save a copy
         self.record_count = 0
         self.truncated_from: int | None = None
-        self.last_index = 0
+        self.last_index = NO_ENTRIES
         self.released = released
 
     def truncate(self, index: int) -> None:
         """Notes that the entries from `index` on, staged or on disk, are no longer needed."""
         self.truncated_from = index if self.truncated_from is None else min(self.truncated_from, index)
         self.last_index = min(self.last_index, index - 1)
+
+    def release(self, entries: list[LogEntry]) -> None:
+        """Takes over a list that has left the log in memory. The thread that writes the batch empties it."""
+        self.released.append(entries)
 
     def take(self, position: int, first_index: int, after: Carry) -> Batch:
         """Returns what is staged, and begins the next batch. `after` is the state between the two.
@@ -62,5 +69,5 @@ class Staging:
         )
         self.before = after
         self.parts, self.record_count, self.released = [], 0, []
-        self.truncated_from, self.last_index = None, 0
+        self.truncated_from, self.last_index = None, NO_ENTRIES
         return batch

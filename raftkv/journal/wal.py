@@ -39,7 +39,7 @@ from typing import overload
 
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import DiskFull, JournalFailed
-from raftkv.journal.batch import Batch, Staging
+from raftkv.journal.batch import NO_ENTRIES, WHOLE_LOG, Batch, Staging
 from raftkv.journal.disk import Disk, Volume
 from raftkv.journal.opening import Recovery, open_journal
 from raftkv.journal.reader import Cursor, EntriesRead, Reader, Terms
@@ -157,7 +157,7 @@ class Wal:
         index = self.entries[entryFrom][INDEX]
         self._stage(encode_truncate(index))
         self._staging.truncate(index)
-        self._staging.released.append(self.entries[entryFrom:])
+        self._staging.release(self.entries[entryFrom:])
         del self.entries[entryFrom:], self._positions[entryFrom:], self._ends[entryFrom:]
         self._commit_index = min(self._commit_index, index - 1)
 
@@ -213,7 +213,7 @@ class Wal:
         self._evicted_terms = self._evicted_terms.extended(self.entries, at + 1)
         self._bytes_before = self._ends[at - 1]
         # Copy the entries that stay. They are far fewer than the dropped ones, which the thread frees.
-        self._staging.released.append(self.entries)
+        self._staging.release(self.entries)
         self.entries, self._positions, self._ends = self.entries[at:], self._positions[at:], self._ends[at:]
 
     def compact(self, index: int, term: int) -> None:
@@ -240,10 +240,10 @@ class Wal:
     def reset(self, index: int, term: int, payload: bytes) -> None:
         """Replaces the whole log by the one entry at a snapshot's index."""
         self._stage(payload_head(KIND_RESET, index, term, len(payload)), payload)
-        self._staging.truncate(1)
+        self._staging.truncate(WHOLE_LOG)
         self._evicted_base = None
         self.forget_evicted()
-        self._staging.released.append(self.entries)
+        self._staging.release(self.entries)
         self._bytes_before = self.appended_bytes
         self.entries, self._positions, self._ends = [], array("Q"), array("Q")
         self._append_in_memory((payload, index, term))
@@ -338,7 +338,9 @@ class Wal:
             position = self.durable_position
             next_index = on_disk.next_index
         else:  # It replaces all of that log.
-            kind, truncated_from = KIND_RESET, 1
+            kind, truncated_from = KIND_RESET, WHOLE_LOG
+            # Only durable entries are evicted, so this base is still the first entry in memory. The batch
+            # makes the journal durable up to where that entry was staged.
             position = self._positions[0]
             next_index = index + 1
         after = Carry(self._term, self._voted_for, on_disk.commit_index, next_index, base)
@@ -350,7 +352,7 @@ class Wal:
             group,
             before=on_disk,
             truncated_from=truncated_from,
-            last_index=0,
+            last_index=NO_ENTRIES,
             first_index=index,
             released=failed.released,
             frees_space=True,
@@ -417,7 +419,9 @@ class Wal:
     @property
     def closed_bytes(self) -> int:
         """The size of the segments that are no longer written to, which a snapshot makes deletable."""
-        return sum(segment.bytes for segment in self._writer.segments[:-1])
+        # The journal's thread may be changing the list, but never the size of a segment.
+        segments = self._writer.segments.copy()
+        return sum(segment.bytes for segment in segments[:-1])
 
     def bytes_behind(self, index: int) -> int:
         """Returns the size of the payloads after the entry at `index`."""
@@ -445,7 +449,8 @@ class Wal:
         return self.entries[0] if self.entries else None
 
     def _stage(self, *parts: bytes) -> None:
-        """Adds one record, given in parts, to the next batch."""
+        """Adds one record, given in parts, to the next batch. Every write passes here, so this fills in
+        `Staging` without a further call."""
         self._staging.parts += parts
         self._staging.record_count += 1
         self.position += 1
