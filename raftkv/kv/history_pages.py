@@ -175,7 +175,7 @@ class Loader:
         self._doomed: dict[Key, Record] = {}
 
     def add_items(self, keys: Sequence[Key], records: Sequence[Record]) -> None:
-        self._items.extend(keys, records, placeholders=True)
+        self._items.extend_with_placeholders(keys, records)
         self._missing += records.count(_IN_HISTORY)
 
     def add_changes(self, positions: Sequence[bytes], records: Sequence[bytes]) -> None:
@@ -221,7 +221,7 @@ class Loader:
             elif block is not doomed:
                 block[key] = key  # The item was deleted, so it waits for its record again.
         self._missing -= count
-        self._items.bytes += size
+        self._items.note_filled(size)
         return keys, olds, news
 
     def finish(self) -> None:

@@ -245,7 +245,7 @@ class IdempotencyTable:
 
     def _update_due(self) -> None:
         """Recomputes `due_ms` from the head of the queue."""
-        head = self.queue.first()
+        head = self.queue.first_if_added_in_order()
         if head is None:
             self.due_ms = _NEVER
             return
@@ -261,7 +261,7 @@ class IdempotencyTable:
 
     def _step(self, now_ms: int) -> None:
         """Handles the head of the queue, which is due. It deletes at most one outcome."""
-        head = self.queue.first()
+        head = self.queue.first_if_added_in_order()
         assert head is not None
         position, entry = head
         if position[-1:] == _PLAIN_TAG:

@@ -45,8 +45,8 @@ Block = dict[bytes, bytes]
 class Table:
     """A sorted map with range reads, point-in-time views and cheap copies.
 
-    Values are never empty. That leaves the empty value free to mean "no such key", both in the list of
-    changes and among the old values that a view keeps.
+    Callers never store an empty value. That leaves it free to mean "no such key" in two places: the list of
+    changes, and the private table in which a view keeps old values.
 
     A range [start, end) has no upper bound if `end` is None. A table belongs to one thread at a time.
     """
@@ -226,12 +226,11 @@ class Table:
                 upper = block_keys[-1] + b"\0"  # the lowest key above the last one
             block_values = list(map(block.__getitem__, block_keys))
             if bytes_max is not None:
-                sizes = list(accumulate(self._sizes(block_keys, block_values, raw=raw), initial=size))
-                cut = bisect_left(sizes, bytes_max, 1)  # the number of pairs needed to reach the limit
+                cut, cut_bytes = self._cut_at(bytes_max - size, block_keys, block_values, raw=raw)
                 if cut < len(block_keys):
                     del block_keys[cut:], block_values[cut:]
                     upper = block_keys[-1] + b"\0"
-                size = sizes[len(block_keys)]
+                size += cut_bytes
             keys += block_keys
             values += block_values
             if upper is None:
@@ -243,12 +242,14 @@ class Table:
                 at += 1
         return keys, values, start
 
-    def _sizes(self, keys: list[bytes], values: list[bytes], *, raw: bool) -> Iterator[int]:
-        """Returns what each pair counts towards the byte limit of a read."""
-        lengths = map(add, map(len, keys), map(len, values))
-        if raw or self.extra_bytes is None:
-            return lengths
-        return map(add, lengths, map(self.extra_bytes, values))
+    def _cut_at(self, limit: int, keys: list[bytes], values: list[bytes], *, raw: bool) -> tuple[int, int]:
+        """Returns the number and size of the first pairs that reach `limit` bytes, or else of all pairs."""
+        sizes = map(add, map(len, keys), map(len, values))
+        if not raw and self.extra_bytes is not None:
+            sizes = map(add, sizes, map(self.extra_bytes, values))
+        totals = list(accumulate(sizes, initial=0))  # at n, the size of the first n pairs
+        count = min(bisect_left(totals, limit, lo=1), len(keys))
+        return count, totals[count]
 
     def _portion(
         self, at: int, start: bytes, end: bytes | None, overlay: Table | None
@@ -354,8 +355,9 @@ class Table:
         self.count -= len(keys)
         self.bytes -= sum(map(len, keys)) + sum(map(len, olds))
 
-    def first(self) -> tuple[bytes, bytes] | None:
-        """Returns the smallest key and its value. Valid only if keys were always added in ascending order."""
+    def first_if_added_in_order(self) -> tuple[bytes, bytes] | None:
+        """Returns the smallest key and its value, in a table whose keys were added in ascending order.
+        Its blocks are then sorted, which saves the search that `key_at` needs."""
         return next(iter(self._blocks[0].items()), None)
 
     def key_at(self, position: int) -> bytes:
@@ -373,12 +375,16 @@ class Table:
         below = _within(self._blocks[at - 1], b"", end)
         return max(below) if below else max(self._blocks[at - 2])
 
-    def extend(self, keys: Sequence[bytes], values: Sequence[bytes], *, placeholders: bool = False) -> None:
-        """Adds pairs whose keys all come after the table's last. Raises ValueError if they are out of order.
+    def extend(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Loads pairs whose keys all come after the table's last. No view may be open. Raises ValueError if
+        the keys are out of order, or one has no value."""
+        if not all(values):
+            raise ValueError("a value is empty or missing")
+        self.extend_with_placeholders(keys, values)
 
-        For loading: no view may be open. With `placeholders`, a key stands in for its empty value. The caller
-        must then put the value into the key's block, and add its length to `bytes`.
-        """
+    def extend_with_placeholders(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Like `extend`, but an empty value is one that `history_pages.Loader` fills in later. Until then
+        the key stands in for it, and the value counts as 0 bytes."""
         assert not self._views
         if not keys:
             return
@@ -386,12 +392,11 @@ class Table:
         follows_table = not block or max(block) < keys[0]
         if not (follows_table and all(map(lt, keys, keys[1:]))):
             raise ValueError("keys are not in ascending order")
-        is_complete = all(values)
-        if not (is_complete or placeholders) or len(keys) != len(values):
+        if len(keys) != len(values):
             raise ValueError("a value is empty or missing")
         self.count += len(keys)
         self.bytes += sum(map(len, keys)) + sum(map(len, values))
-        if not is_complete:
+        if not all(values):
             values = [value or key for key, value in zip(keys, values, strict=True)]
         room = max(_BLOCK_KEYS_LOADED - len(block), 0)
         block.update(zip(keys[:room], values[:room], strict=True))
@@ -399,6 +404,11 @@ class Table:
             part = slice(begin, begin + _BLOCK_KEYS_LOADED)
             self._lows.append(keys[begin])
             self._blocks.append(untracked(dict(zip(keys[part], values[part], strict=True))))
+
+    def note_filled(self, added_bytes: int) -> None:
+        """Counts the values that have replaced placeholders. The loader writes them straight into the blocks
+        from `locate_many`, to save a call for each."""
+        self.bytes += added_bytes
 
     def copy_from(self, other: Table) -> None:
         """Fills this empty table with the pairs of another. Call it on the thread that changes the other."""

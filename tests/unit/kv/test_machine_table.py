@@ -251,16 +251,16 @@ def test_first_is_the_oldest_of_ascending_keys() -> None:
             added += 1
         for _ in range(step % 5):
             if removed < added:
-                first = table.first()
+                first = table.first_if_added_in_order()
                 assert first == (removed.to_bytes(8), b"x")
                 table.delete(first[0])
                 removed += 1
     assert removed > 100
     while removed < added:
-        assert table.first() == (removed.to_bytes(8), b"x")
+        assert table.first_if_added_in_order() == (removed.to_bytes(8), b"x")
         table.delete(removed.to_bytes(8))
         removed += 1
-    assert table.first() is None
+    assert table.first_if_added_in_order() is None
 
 
 def test_many_keys_create_few_gc_tracked_objects() -> None:
