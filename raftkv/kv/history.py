@@ -26,6 +26,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
@@ -57,6 +58,17 @@ class Change(NamedTuple):
     new: Record
 
 
+@dataclass(frozen=True, slots=True)
+class Overflow:
+    """Changes that left the history before this node's watchers had heard of all of them."""
+
+    floor: int  # It has the changes after this revision, up to the history's own floor.
+    segments: list[Segment]  # oldest first; never empty
+
+    def copy(self) -> Overflow:
+        return Overflow(self.floor, self.segments.copy())
+
+
 class History(Bounds):
     """The changes after `floor`, oldest first.
 
@@ -69,7 +81,6 @@ class History(Bounds):
         "_count",
         "_dropped",
         "_dropped_to",
-        "_overflow_floor",
         "_segments",
         "_tail_bytes",
         "announced",
@@ -78,8 +89,9 @@ class History(Bounds):
         "unsaved_writes",
     )
 
-    def __init__(self, changes: list[bytes]) -> None:
-        super().__init__(changes)
+    def __init__(self, hash_input: list[bytes]) -> None:
+        """`hash_input` is the list that feeds the state hash. `Bounds` says what the history adds to it."""
+        super().__init__(hash_input)
         self.new = Changes()  # those of the entry that is being applied
         # Oldest first. The last segment, the tail, takes new changes. All others are sealed and not empty.
         self._segments: list[Segment] = [_empty_segment()]
@@ -92,8 +104,7 @@ class History(Bounds):
 
         # The rest is local to this node, and not part of the replicated state.
         self.announced: int | None = None  # Watchers know of this revision. With None, no overflow is kept.
-        self.overflow: list[Segment] = []  # the changes after `_overflow_floor`, up to `floor`
-        self._overflow_floor = 0  # It has no meaning while `overflow` is empty.
+        self.overflow: Overflow | None = None
         self.unsaved_writes = 0  # the single keys that changed since a snapshot was last loaded or begun
         self._dropped: list[Segment] = []  # no longer needed, but not freed yet
 
@@ -145,6 +156,9 @@ class History(Bounds):
             self._drop_to(self.floor)
             self.free_some()
 
+    def note_snapshot_begun(self) -> None:
+        self.unsaved_writes = 0
+
     def free_some(self) -> None:
         """Frees a part of the changes that were dropped. Millions at once would block the loop."""
         del self._dropped[-SEGMENTS_FREED_AT_ONCE:]
@@ -179,7 +193,8 @@ class History(Bounds):
         news: Sequence[Record],
     ) -> None:
         """Adds changes without applying the window, as loading a snapshot must."""
-        tail: Any = self._segments[-1]  # Its columns are lists, since it is not sealed.
+        # The tail is not sealed, so its columns are lists. Extending them here saves each write a call.
+        tail: Any = self._segments[-1]
         tail.revisions.extend(revisions)
         tail.times.extend(times)
         tail.keys += keys
@@ -229,19 +244,18 @@ class History(Bounds):
             self.drop_overflow()
             return
         # An earlier overflow is continued only if the watchers have yet to hear of it.
-        if not self.overflow or self._dropped_to <= self.announced:
+        if self._dropped_to <= self.announced:
             self.drop_overflow()
-            self._overflow_floor = self._dropped_to
-        for segment in self._segments:
-            end = bisect_right(segment.revisions, floor)
-            if not end:
-                break
-            entire = segment.sealed and end == len(segment.keys)
-            self.overflow.append(segment if entire else segment.part(0, end))
+        leaving = _up_to(self._segments, floor)
+        if self.overflow is not None:
+            self.overflow.segments.extend(leaving)
+        elif leaving:
+            self.overflow = Overflow(floor=self._dropped_to, segments=leaving)
 
     def drop_overflow(self) -> None:
-        self._dropped += self.overflow
-        self.overflow = []
+        if self.overflow is not None:
+            self._dropped += self.overflow.segments
+            self.overflow = None
 
     def _forget_clocks(self) -> None:
         """Removes the clock marks that date only dropped changes."""
@@ -252,13 +266,13 @@ class History(Bounds):
 
     def for_watchers(self, revision: int) -> Iterator[Segment] | None:
         """Like `after`, but includes the overflow. Returns None if some of the changes are gone."""
-        if revision < (self._overflow_floor if self.overflow else self.floor):
-            return None
         if self._was_rolled_back(revision):
             return None
         if revision >= self.floor:
             return self.after(revision)
-        return chain(_after(self.overflow, revision), self.after(revision))
+        if self.overflow is None or revision < self.overflow.floor:
+            return None
+        return chain(_after(self.overflow.segments, revision), self.after(revision))
 
     def after(self, revision: int) -> Iterator[Segment]:
         """Returns the changes after `revision`, oldest first. `revision` must not be below the floor. Later
@@ -287,7 +301,7 @@ class History(Bounds):
         self._count = other._count
         self._bytes, self._tail_bytes = other._bytes, other._tail_bytes
         self.announced, self.unsaved_writes = other.announced, other.unsaved_writes
-        self.overflow, self._overflow_floor = list(other.overflow), other._overflow_floor
+        self.overflow = None if other.overflow is None else other.overflow.copy()
 
     def clear(self) -> None:
         """Frees everything, in steps so that other threads can run in between."""
@@ -297,6 +311,18 @@ class History(Bounds):
         while self._dropped:
             self.free_some()
         self._count = self._bytes = self._tail_bytes = 0
+
+
+def _up_to(segments: list[Segment], revision: int) -> list[Segment]:
+    """Returns the changes up to and including `revision`. Later writes do not affect the result."""
+    earlier = []
+    for segment in segments:
+        end = bisect_right(segment.revisions, revision)
+        if not end:
+            break
+        entire = segment.sealed and end == len(segment.keys)
+        earlier.append(segment if entire else segment.part(0, end))
+    return earlier
 
 
 def _after(segments: list[Segment], revision: int) -> Iterator[Segment]:

@@ -290,7 +290,7 @@ class Compaction:
             self._retain(SNAPSHOTS_KEPT - 1)
         membership = core.members.at(index)
         image = self._machine().image(self._forced_layout or Layout.at(membership.level))
-        self._machine().open_history.unsaved_writes = 0
+        self._machine().open_history.note_snapshot_begun()
         writer = SnapshotWriter(
             self._store,
             cluster=core.membership.cluster,
