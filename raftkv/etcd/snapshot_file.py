@@ -34,8 +34,9 @@ from raftkv.etcd.encoding import message_sizes, messages
 from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
 from raftkv.etcd.revision_order import POSITION, Batch, deal, positions, sorted_batches
 from raftkv.kv import record
+from raftkv.kv.bounds import Window
+from raftkv.kv.changes import is_gone
 from raftkv.kv.collector import release
-from raftkv.kv.history import Window, is_gone
 from raftkv.kv.image import PAGE_RECORDS, MachineState, Page, Section
 from raftkv.kv.leases import LeaseTable
 from raftkv.kv.machine import Machine

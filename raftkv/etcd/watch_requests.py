@@ -16,7 +16,8 @@ from raftkv.etcd.errors import (
 )
 from raftkv.etcd.messages_pb2 import WatchCreateRequest
 from raftkv.etcd.ranges import bounds
-from raftkv.kv.history import Change, is_gone
+from raftkv.kv.changes import is_gone
+from raftkv.kv.history import Change
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Record
 from raftkv.service.feeds import Range, Revision

@@ -30,11 +30,8 @@ from dataclasses import dataclass
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
-from raftkv.kv.bounds import Bounds, ClockMark
-from raftkv.kv.bounds import Window as Window
-from raftkv.kv.changes import DELETED as DELETED
+from raftkv.kv.bounds import Bounds, ClockMark, Window
 from raftkv.kv.changes import Changed, Changes, DeletedRun
-from raftkv.kv.changes import is_gone as is_gone
 from raftkv.kv.eviction import last_evicted
 from raftkv.kv.record import Key, Record
 from raftkv.kv.segment import Segment, size_of
@@ -50,7 +47,7 @@ _ABOVE_ALL_REVISIONS: Final = 1 << 64
 
 
 class Change(NamedTuple):
-    """If the key was removed, `new` is DELETED or EXPIRED; see `is_gone`."""
+    """If the key was removed, `new` is DELETED or EXPIRED; see `changes.is_gone`."""
 
     revision: int
     key: Key

@@ -31,8 +31,9 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Protocol
 
 from raftkv.kv import record
+from raftkv.kv.bounds import Window
 from raftkv.kv.changes import DELETED, DeletedRun, lease_of
-from raftkv.kv.history import History, Window
+from raftkv.kv.history import History
 from raftkv.kv.idempotency import IdempotencyTable, Known
 from raftkv.kv.image import Image, Layout, MachineState, Page, Section, load_pages, take_image
 from raftkv.kv.leases import LOCK_KEYS_MAX, Lease, LeaseTable

@@ -26,7 +26,8 @@ from msgspec import Raw
 
 from raftkv.budget import Budget, Part
 from raftkv.errors import Compacted, RaftkvError
-from raftkv.kv.history import Change, is_gone
+from raftkv.kv.changes import is_gone
+from raftkv.kv.history import Change
 from raftkv.kv.record import Record
 from raftkv.net.tls.transports import secured
 from raftkv.rest.history import change_body

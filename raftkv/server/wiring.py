@@ -27,7 +27,7 @@ from raftkv.config.load import Config
 from raftkv.config.secrets import read_secrets
 from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError
-from raftkv.kv import history
+from raftkv.kv import bounds
 from raftkv.net.addresses import parse_address
 from raftkv.net.tls.credentials import Credentials, Security
 from raftkv.net.tls.files import ApiFiles, PeerFiles
@@ -115,8 +115,8 @@ def _drill_settings(config: Config) -> DrillSettings | None:
     )
 
 
-def _history_window(limits: Limits) -> history.Window:
-    return history.Window(
+def _history_window(limits: Limits) -> bounds.Window:
+    return bounds.Window(
         limits.history_changes_max, limits.history_bytes_max, 1000 * limits.history_seconds_max
     )
 

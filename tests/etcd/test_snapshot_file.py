@@ -23,7 +23,7 @@ from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import key_value
 from raftkv.etcd.snapshot_file import SnapshotFile
 from raftkv.kv import record
-from raftkv.kv.history import Window
+from raftkv.kv.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put, Transaction, users
 from raftkv.kv.tokens import User

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from raftkv.kv.history import Window
+from raftkv.kv.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import ClusterOperation, Idempotency
 from raftkv.levels import WITH_ANNOUNCEMENTS, WITH_HISTORY, WITH_LASTING_HISTORY, WITH_LOGGED_LEASES

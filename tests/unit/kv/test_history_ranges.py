@@ -7,6 +7,7 @@ import random
 import pytest
 
 from raftkv.kv import history
+from raftkv.kv.changes import DELETED
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Compact, Delete, DeleteRange, Put, RangeTransaction, Step
 from raftkv.kv.operations.operation import ALL_KEYS
@@ -51,7 +52,7 @@ async def test_past_ranges_have_the_keys_of_their_time(seed: int, monkeypatch: p
         changes = [each.change for each in await past.latest_changes(machine, start, end, ALL_KEYS, 1 << 30)]
         assert changes == sorted(changes, key=lambda change: -change.revision)
         assert sorted(changes) == [
-            (at, key, states[at - 1].get(key), states[at].get(key, history.DELETED))
+            (at, key, states[at - 1].get(key), states[at].get(key, DELETED))
             for at in range(floor + 1, machine.revision + 1)
             for key in keys
             if states[at - 1].get(key) != states[at].get(key)

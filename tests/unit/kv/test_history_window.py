@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftkv.errors import Compacted
 from raftkv.kv import history as history_module
-from raftkv.kv.history import is_gone
+from raftkv.kv.changes import is_gone
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Adopt,
