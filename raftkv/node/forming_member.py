@@ -38,6 +38,12 @@ class FormingMember:
     def tick(self) -> None:
         """Does nothing, because the links drive the forming."""
 
+    def drain(self) -> None:
+        """Does nothing, because this node accepts no writes yet."""
+
+    def halt(self) -> None:
+        """Does nothing, because there is no engine to stop."""
+
     async def wait_for_leader(self, *, deadline: Deadline) -> None:
         """Returns at once, because no election is under way."""
 

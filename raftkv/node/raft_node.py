@@ -3,6 +3,7 @@
 A node opens its disk and listens for peers. It is a `FormingMember` until that disk belongs to a cluster, and
 a `RunningMember` from then on. The API is open all the while, so that it can say what the node waits for.
 `RaftNode` is the object that stays the same across this change, and passes each call to the current member.
+On the path of a request it uses the member's engine directly, which saves a call.
 """
 
 from __future__ import annotations
@@ -208,7 +209,8 @@ class RaftNode:
             on_fatal=self._on_fatal,
         )
         engine = member.engine
-        engine.draining = self._phase is not _Phase.SERVING
+        if self._phase is not _Phase.SERVING:
+            member.drain()
         self.machine = engine.machine
         member.start(self.supervisor)
         links.membership_changed()
@@ -251,7 +253,7 @@ class RaftNode:
             reason = self._why_not_ready()
             if not reason:
                 if await self._can_read(timeout_s):
-                    self._running_member().was_ready = True
+                    self._running_member().note_ready()
                     return
                 timeout_s = min(2 * timeout_s, READY_READ_S_MAX)
             elif reason != reported:
@@ -272,8 +274,7 @@ class RaftNode:
         """Stops accepting writes."""
         if self._phase is _Phase.SERVING:
             self._phase = _Phase.DRAINING
-        if self._member.formed:
-            self._member.engine.draining = True
+        self._member.drain()
 
     async def hand_over(self) -> None:
         """If this node is the leader, tries to transfer leadership. The node keeps serving."""
@@ -288,8 +289,7 @@ class RaftNode:
         """Stops taking part in consensus, without waiting for anything. `stop` must still be called."""
         self._executors.stop()
         self._ticker.stop()
-        if self._member.formed:
-            self._member.engine.stopped = True
+        self._member.halt()
 
     async def stop(self) -> None:
         """Stops at once, without transferring leadership or finishing pending requests. Idempotent."""
@@ -316,7 +316,7 @@ class RaftNode:
         return self._member.engine
 
     def _running_member(self) -> RunningMember:
-        self._running_engine()
+        self.check_formed()
         assert isinstance(self._member, RunningMember)
         return self._member
 
@@ -386,7 +386,7 @@ class RaftNode:
         )
 
     async def wait_revision(self, revision: int, *, deadline: Deadline) -> None:
-        self._running_engine()
+        self.check_formed()
         if self.machine.revision < revision:
             await self._waiting.for_revision(revision, deadline=deadline)
 

@@ -70,7 +70,7 @@ class RunningMember:
         self._led_until = -math.inf  # when a majority was last known to follow this node
         self._verifying_disk = False  # Only one check runs at a time, so that none queue up on a hung disk.
         self._wall_clock_offset_s = time.time() - now_s()
-        self.was_ready = False  # Once set, it stays set.
+        self._was_ready = False  # Once set, it stays set.
         self.engine = self._make_engine(settings, snapshots, hooks)
         self.disk_space = DiskSpace(disk, self.engine)
         self._drills = None if settings.drill is None else Drills(settings.drill, self.engine)
@@ -174,13 +174,23 @@ class RunningMember:
             condition = replace(condition, divergence=detail)
         return condition
 
+    def note_ready(self) -> None:
+        """Records that the node has started, which its status says from now on."""
+        self._was_ready = True
+
+    def drain(self) -> None:
+        self.engine.drain()
+
+    def halt(self) -> None:
+        self.engine.stop()
+
     def complete(self, status: NodeStatus) -> NodeStatus:
         """Adds what only the engine knows."""
         engine = self.engine
-        self.was_ready = self.was_ready or status.ready
+        self._was_ready = self._was_ready or status.ready
         return replace(
             status,
-            started=self.was_ready,
+            started=self._was_ready,
             commit_index=engine.core.commit_index,
             applied_index=engine.core.last_applied,
             protocol_level=engine.core.committed_membership.level,
@@ -202,7 +212,7 @@ class RunningMember:
         if behind := self.engine.why_behind():
             return behind
         # A new cluster can serve reads one entry before it can serve watches and leases.
-        expects_history = not self.was_ready and self.engine.core.committed_membership.level >= WITH_HISTORY
+        expects_history = not self._was_ready and self.engine.core.committed_membership.level >= WITH_HISTORY
         if expects_history and self.engine.machine.history.window is None:
             return "the cluster's first leader has yet to start the history"
         return ""

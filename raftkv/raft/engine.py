@@ -359,6 +359,14 @@ class Engine:
         self.proposals.skipped_to(index)
         self.forwarder.skipped_entries()
 
+    def drain(self) -> None:
+        """Rejects new writes from now on."""
+        self.draining = True
+
+    def stop(self) -> None:
+        """Ignores all inputs from now on."""
+        self.stopped = True
+
     def fail(self, error: BaseException) -> None:
         """Stops the engine for good. A node that cannot trust its own data must not continue."""
         if self.stopped:
