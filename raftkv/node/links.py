@@ -54,6 +54,7 @@ class Links:
         *,
         credentials: Credentials | None,
         engine: Callable[[], Engine | None],
+        has_halted: Callable[[], bool],
         accept_stream: Accept,
         on_formed: Callable[[Formed], None],
         on_members: Callable[[], None],
@@ -67,6 +68,7 @@ class Links:
         )
         self.known.learn(disk.opened.membership)
         self._engine = engine
+        self._has_halted = has_halted
         self._name = disk.stored.identity.name
         self._disk = disk
         self._executors = executors
@@ -178,7 +180,7 @@ class Links:
             if isinstance(result, BaseException):
                 fatal = result if isinstance(result, Fatal) else Fatal(f"can't found the cluster: {result}")
                 self._on_fatal(fatal)
-            else:
+            elif not self._has_halted():  # Nothing would stop an engine that started after the halt.
                 self._act(self._forming.persisted())
 
         self._executors.run("journal", lambda: self._disk.join_cluster(action), persisted)

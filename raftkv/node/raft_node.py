@@ -62,6 +62,7 @@ class _Phase(Enum):
 
     SERVING = auto()
     DRAINING = auto()  # It accepts no new writes, but finishes those that it has, and still votes.
+    HALTED = auto()  # It takes no part in consensus, but its sockets and files are still open.
     STOPPED = auto()
 
 
@@ -149,6 +150,7 @@ class RaftNode:
             self._executors,
             credentials=self._credentials,
             engine=self.engine_if_formed,
+            has_halted=lambda: self._phase in (_Phase.HALTED, _Phase.STOPPED),
             accept_stream=lambda: self._subscribers.accept_stream(),
             on_formed=self._start_engine,
             on_members=self._note_leadership,
@@ -287,6 +289,8 @@ class RaftNode:
 
     def halt(self) -> None:
         """Stops taking part in consensus, without waiting for anything. `stop` must still be called."""
+        if self._phase is not _STOPPED:
+            self._phase = _Phase.HALTED
         self._executors.stop()
         self._ticker.stop()
         self._member.halt()

@@ -93,6 +93,20 @@ async def test_a_node_that_began_to_stop_while_it_was_forming_accepts_no_write(t
             put(node)
 
 
+@pytest.mark.parametrize("halts_first", [False, True])
+async def test_a_node_that_stops_while_it_writes_its_first_membership_starts_no_engine(
+    tmp_path: Path, halts_first: bool
+) -> None:
+    async with started(tmp_path, ALONE) as node:
+        assert "to write the membership" in node.status().ready_reason
+        if halts_first:
+            node.halt()
+            await node._executors.close()  # The write has reported its result when this returns.
+    assert node.engine_if_formed() is None
+    async with started(tmp_path, ALONE) as restarted:
+        assert restarted.engine_if_formed() is not None
+
+
 @pytest.mark.parametrize("end", [RaftNode.drain, RaftNode.halt])
 async def test_a_node_that_drains_or_has_halted_accepts_no_write(leader: RaftNode, end: Any) -> None:
     end(leader)
