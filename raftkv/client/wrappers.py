@@ -120,7 +120,7 @@ class _Block(Generic[T]):
             if self._entered:
                 self._entered = False
                 await self._block.__aexit__(
-                    type(error) if error else None, error, getattr(error, "__traceback__", None)
+                    None if error is None else type(error), error, getattr(error, "__traceback__", None)
                 )
 
 
