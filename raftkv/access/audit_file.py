@@ -73,12 +73,13 @@ class AuditFile(logging.Handler):
         while True:
             self._wake.wait(RETRY_S if self.failure or self._text else None)
             self._wake.clear()
-            self._stopping.wait(BATCH_S)  # batch many lines into one system call
+            # The wait batches lines into one system call. Only a write that began after `stop` has them all.
+            is_last_write = self._stopping.wait(BATCH_S)
             try:
                 self._write_all()
             except OSError as error:
                 self._report_failure(error.strerror or str(error))
-            if self._stopping.is_set():
+            if is_last_write:
                 os.close(self._file)
                 return
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -132,3 +133,21 @@ def test_lines_beyond_the_queue_are_counted_and_the_outage_is_logged_once(
         f"audit_not_written path={full_disk.path} reason=No space left on device",
         f"audit_written_again path={full_disk.path} lost=2",
     ]
+
+
+def test_a_line_that_arrives_between_a_write_and_the_stop_is_kept(tmp_path: Path) -> None:
+    has_written = threading.Event()
+
+    class Preempted(AuditFile):
+        def _write_all(self) -> None:
+            super()._write_all()
+            has_written.set()
+            self._stopping.wait()
+
+    file = Preempted(tmp_path / "audit.log", logging.Formatter("%(message)s"), str)
+    file.add("first")
+    has_written.wait()
+    file.add("last")
+    file.stop()
+    file._thread.join()
+    assert file.path.read_text() == "first\nlast\n"
