@@ -283,6 +283,8 @@ class _RetryReporter(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """The client logs each retry with two arguments: the error's code and its reason."""
+        if not str(record.msg).startswith("retry "):
+            return
         now = time.monotonic()
         is_new_outage = now > self._last_retry_at + RETRY_REPORT_GAP_S
         if is_new_outage:
