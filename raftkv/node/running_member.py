@@ -254,7 +254,7 @@ class RunningMember:
             defects = ", ".join(sorted(engine.fitness.reasons_of(to or "") or ()))
             cause = f"it is unfit ({defects})" if defects else "it was not caught up or did not respond"
             raise TransferFailed(
-                f"{to or 'no other member'} did not take over in time, since {cause}: "
+                f"{to or 'the successor'} did not take over in time, since {cause}: "
                 f"{engine.name} remains the leader{later}"
             )
 
