@@ -121,7 +121,7 @@ def _range_bounds(bucket: Bucket, cluster: str, names: list[str]) -> Iterator[Ex
     for first in ranges.sealed_firsts(cluster, names):
         try:
             yield Extent(first, ranges.read_head(bucket, cluster, first).last)
-        except SnapshotDamaged:
+        except (SnapshotDamaged, SnapshotMissing):  # An empty object counts as missing.
             yield Extent(first, first)  # a reader will report the damage
     newest = bucket.load(ranges.register_name(cluster))
     if newest is not None:

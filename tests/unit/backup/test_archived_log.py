@@ -292,3 +292,12 @@ def test_catalogue_is_rebuilt_from_the_objects(log: Log, tmp_path: Path) -> None
 
 def test_an_object_is_named_by_its_first_entry() -> None:
     assert object_name("c", 12) == "c.00000000000000000012.range"
+
+
+@pytest.mark.parametrize("content", [b"", b"damaged"])
+def test_a_catalogue_is_rebuilt_past_an_unreadable_range(log: Log, content: bytes) -> None:
+    log.fill(7)
+    log.fill(130, log.begin(100, log.archived.newest()))
+    log.bucket.write([(object_name(CLUSTER, 2), content)])
+    del log.bucket.objects[f"{CLUSTER}.catalogue"]
+    assert log.read_from(100) == entries(101, 130)
