@@ -45,19 +45,22 @@ class Difference(NamedTuple):
         return "deleted" if self.new is None else "changed"
 
 
-def stored(item: ClientItem) -> Item:
+def from_client_item(item: ClientItem) -> Item:
     """Converts a client's item to the state machine's representation. Of a large value's reference, only the
-    length and the digest are known."""
-    large = Reference(0, 0, item.size or 0, bytes.fromhex(item.sha256), large=True) if item.sha256 else None
+    length and the digest are known, so it can be compared but not fetched."""
+    reference = None
+    if item.sha256:
+        digest = bytes.fromhex(item.sha256)
+        reference = Reference(object=0, offset=0, length=item.size or 0, digest=digest, large=True)
     return Item(
-        key_bytes(item.key),
-        item.value or b"",
-        item.content_type,
-        item.create_revision,
-        item.mod_revision,
-        item.version,
-        int(item.lease or "0", 16),
-        large,
+        key=key_bytes(item.key),
+        value=item.value or b"",
+        content_type=item.content_type,
+        create_revision=item.create_revision,
+        mod_revision=item.mod_revision,
+        version=item.version,
+        lease=int(item.lease or "0", 16),
+        reference=reference,
     )
 
 
@@ -115,7 +118,10 @@ class Plan:
     leased: int = 0  # keys that differ, but are skipped because of a lease
 
     def add(self, current: Iterable[Item], restored: Iterable[Item]) -> None:
-        """Adds a range of keys, given their current items and the items to revert to."""
+        """Adds a range of keys, given their current items and the items to revert to.
+
+        A difference describes what the revert will do: `old` is the current item, and `new` is the backup's.
+        """
         for difference in differences(current, restored):
             if self.only_missing and difference.old is not None:
                 continue
@@ -129,12 +135,12 @@ class Plan:
                 self.examples.append(difference)
 
 
-def operations(writes: Iterable[tuple[Key, int, Item | None]]) -> Iterator[Mapping[str, Any]]:
-    """Yields batch lines, each conditional on the key still having the revision that the plan saw. Each write
-    comes with the item to revert to, including its value."""
-    for key, revision, item in writes:
-        line = {"key": key_text(key), "if_revision": revision}
-        if item is None:
-            yield {"op": "delete", **line}
-        else:
-            yield {"op": "put", **line, "value": item.value, "content_type": item.content_type}
+def batch_line(write: Write, item: Item | None) -> Mapping[str, Any]:
+    """Returns the line that reverts a key, provided that it still has the revision that the plan saw.
+
+    `item` is the backup's, including its value, or None if the backup lacks the key.
+    """
+    line = {"key": key_text(write.key), "if_revision": write.revision}
+    if item is None:
+        return {"op": "delete", **line}
+    return {"op": "put", **line, "value": item.value, "content_type": item.content_type}

@@ -20,7 +20,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.backups.comparison import items_of, same_content, stored
+from cluster.backups.comparison import from_client_item, items_of, same_content
 from cluster.backups.restore import local_members, restore_from
 from cluster.backups.values import Destination, has_values
 from cluster.local import LocalCluster, NodeFailed, find_base_port
@@ -169,7 +169,7 @@ def _check_node(name: str, observed: _Observation, expected: _Summary) -> Iterat
 
 def _first_difference(machine: Machine, client: SyncClient) -> str:
     """Describes the first difference among the keys without a lease, or returns ""."""
-    exported = (item for item in map(stored, client.export()) if not item.lease)
+    exported = (item for item in map(from_client_item, client.export()) if not item.lease)
     with closing(machine.view(b"", None)) as view:
         expected = (item for item in items_of(view) if not item.lease)
         for expected_item, actual_item in zip_longest(expected, exported):

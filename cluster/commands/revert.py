@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import click
 
-from cluster.backups.comparison import PAGE_ITEMS, Plan, Write, items_of, operations, stored
+from cluster.backups.comparison import PAGE_ITEMS, Plan, Write, batch_line, from_client_item, items_of
 from cluster.backups.values import with_value
 from cluster.commands.confirmation import confirm, is_unattended, yes_option
 from cluster.commands.connection import client_settings, connection_options, describe, exit_on_error
@@ -136,7 +136,7 @@ async def _current_items(client: Client, keys: Keys) -> AsyncIterator[Item]:
     while True:
         try:
             async for item in client.list(start=start, end=end):
-                yield stored(item)
+                yield from_client_item(item)
                 start = item.key + "\0"
             return
         except ClientError as error:
@@ -146,11 +146,11 @@ async def _current_items(client: Client, keys: Keys) -> AsyncIterator[Item]:
             start = item.key + "\0"
             try:
                 async for whole in client.list(start=item.key, end=start):
-                    yield stored(whole)
+                    yield from_client_item(whole)
             except ClientError as error:
                 if error.problem.code != ValueLost.code:
                     raise
-                yield replace(stored(item), reference=_LOST)
+                yield replace(from_client_item(item), reference=_LOST)
 
 
 async def _write(
@@ -168,16 +168,16 @@ async def _write(
 
     sent: list[Key] = []  # A result names only the number of its line.
 
-    def fetched() -> Iterator[tuple[Key, int, Item | None]]:
-        for key, revision in small:
-            found = restored.get(key)
+    def lines() -> Iterator[Mapping[str, Any]]:
+        for write in small:
+            found = restored.get(write.key)
             try:
                 item = None if found is None else with_value(found, objects)
             except ValueLost as error:
-                outcome.count(key, error)
+                outcome.count(write.key, error)
             else:
-                sent.append(key)
-                yield key, revision, item
+                sent.append(write.key)
+                yield batch_line(write, item)
 
     def on_result(result: LineResult) -> None:
         outcome.count(sent[result.number - 1], result.error)
@@ -185,7 +185,7 @@ async def _write(
     with outcome.progress:
         async with connect() as client:
             try:
-                await client.batch(operations(fetched()), on_result)
+                await client.batch(lines(), on_result)
                 for item, revision in large:
                     outcome.count(item.key, await _upload(client, item, revision, objects))
             except (ClientError, RaftkvError, asyncio.CancelledError):  # Ctrl-C cancels it

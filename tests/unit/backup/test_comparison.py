@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from cluster.backups.comparison import Plan, differences, items_of, operations
+from cluster.backups.comparison import Plan, batch_line, differences, items_of
 from raftkv.backup import stored_log
 from raftkv.backup.changes import Changes
 from raftkv.backup.recovery import History, Target, read_history
@@ -202,7 +202,8 @@ def build_plan(running: Machine, past_state: Machine, prefix: bytes = b"") -> Pl
 def write(running: Machine, plan: Plan, past_state: Machine) -> int:
     """Applies the lines of a batch as a node does. Returns how many were rejected."""
     refused = 0
-    for line in operations((key, revision, past_state.get(key)) for key, revision in plan.writes):
+    for planned_write in plan.writes:
+        line = batch_line(planned_write, past_state.get(planned_write.key))
         operation = parse_line(encode_json(to_json(line)), Limits()).operation
         assert operation is not None
         applied = running.apply(running.applied_index + 1, 0, operation)
