@@ -54,6 +54,12 @@ class Switch:
     def _cluster(self) -> str:
         return self.membership.cluster
 
+    @property
+    def _has_trusted_backups(self) -> bool:
+        """False if the old store is down, or if this node has keys and found it unencrypted. Anybody could
+        have written such backups."""
+        return self.old is self.backup.store
+
     async def run(self) -> MoveRecord | None:
         """Returns the record of the move, or None if the target has turned out to be the old store itself,
         perhaps under another URL. Raises StoreUnavailable."""
@@ -66,12 +72,18 @@ class Switch:
         self.copier.on_target_found(identity)
         await self._wait_until_found(identity)
         start = partial(
-            record_start, continues_history=self.backup.divergence is None, check_leads=self.job.step
+            record_start,
+            self._target,
+            identity,
+            self.old,
+            self.membership,
+            continues_history=self.backup.divergence is None,
+            check_leads=self.job.step,
         )
-        record = await self.job.call(partial(start, self._target, identity, self.old, self.membership))
+        record = await self.job.call(start)
         try:
             if record is None:  # Only the URL changes, so there is nothing to copy.
-                await self._pause(wait=False)
+                self._pause()
             else:
                 await self._copy_and_pause(record, mirror, backups_from)
         except BaseException:
@@ -93,33 +105,26 @@ class Switch:
 
     async def _takes_backups(self) -> bool:
         """Whether the old store's backups are copied too. They must be of this node's history."""
-        if self.old is not self.backup.store:
-            # The old store is down, or this node has keys and found it unencrypted. Anybody could have
-            # written such backups.
+        if not self._has_trusted_backups:
             return False
         keeps_values = self.member.machine.objects.is_configured
         if not (keeps_values or await self.job.call(partial(self._target.has_backups, self._cluster))):
             return False  # Without `--values-in-store`, an empty location is a fresh start.
-        for _ in range(COMPARE_POLLS):
-            if self.backup.is_confirmed or self.backup.divergence is not None:
-                break
-            await asyncio.sleep(POLL_S)
+        await _poll(lambda: self.backup.is_confirmed or self.backup.divergence is not None, COMPARE_POLLS)
         return self.backup.is_confirmed
 
     async def _wait_until_found(self, store: StoreIdentity) -> None:
         """Raises StoreUnavailable unless a majority of the voters finds this store at its URL. Backups alone
         don't need that, since only the leader writes them, unless the two stores have one URL."""
         is_needed = self.member.machine.objects.is_configured or store.url == self.recorded.url
-        if not is_needed or self.votes is None:
+        votes = self.votes
+        if not is_needed or votes is None:
             return
-        for _ in range(FIND_POLLS):
-            votes = self.votes()
-            blind = votes.still_looking_for(store)
-            if votes.majority_has_found(store):
-                return
-            await asyncio.sleep(POLL_S)
+        if await _poll(lambda: votes().majority_has_found(store), FIND_POLLS):
+            return
+        still_looking = " and ".join(votes().still_looking_for(store))
         raise StoreUnavailable(
-            f"{' and '.join(blind)} can't find the store that this node has at {store.url}: give every node "
+            f"{still_looking} can't find the store that this node has at {store.url}: give every node "
             "access to it, and if it is a directory, mount the same file system there",
             reason="other_store",
         )
@@ -137,27 +142,40 @@ class Switch:
             await self.copier.check_loss(cluster, target, record.previous, missing)
 
         await copy()
-        await self._pause(wait=backups_from is not None)
+        self._pause()
+        if backups_from is not None:
+            await self._wait_until_idle()
         await copy()
         next_number = self.member.machine.objects.next_number
         await self.job.call(partial(record_switch, target, cluster, next_number, backups_from))
 
-    async def _pause(self, *, wait: bool) -> None:
-        """Stops the backups to the old store, and with `wait`, waits for their last job. From then on,
-        journals drop no entry that the new store would not get."""
+    def _pause(self) -> None:
+        """Stops the backups to the old store. From then on, journals drop no entry that the new store would
+        not get."""
         assert self.job.term is not None
         self.backup.pause(self.job.term)
-        for _ in range(IDLE_POLLS):
-            if self.backup.is_idle or not wait:
-                return
-            await asyncio.sleep(POLL_S)
-        raise StoreUnavailable(f"a backup to {self.backup.store.url} is still running", reason="timed_out")
+
+    async def _wait_until_idle(self) -> None:
+        """Waits for the last job of the paused backups. Raises StoreUnavailable if it takes too long."""
+        if not await _poll(lambda: self.backup.is_idle, IDLE_POLLS):
+            raise StoreUnavailable(
+                f"a backup to {self.backup.store.url} is still running", reason="timed_out"
+            )
 
     def _next_stores(self, primary: StoreIdentity, record: MoveRecord | None) -> StoreList:
         # If the old store has another history, so do its copies.
         kept = self.membership.copies if self.backup.divergence is None else ()
         copies = tuple(each for each in kept if each.id != primary.id)
         return StoreList(primary, copies, self.membership.leaving if record is None else record.previous)
+
+
+async def _poll(condition: Callable[[], bool], polls_max: int) -> bool:
+    """Waits for the condition, for up to `polls_max` times `POLL_S`. Returns whether it holds."""
+    for _ in range(polls_max):
+        if condition():
+            return True
+        await asyncio.sleep(POLL_S)
+    return condition()
 
 
 def _refuse_superseded(target: BackupStore, cluster: str) -> None:
