@@ -8,7 +8,7 @@ removed by a leader with the first release, or after the store has been converte
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -19,7 +19,7 @@ from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.log_reader import Newest
 from raftkv.backup.older import format_1
 from raftkv.backup.older.format_1 import Chain, Index
-from raftkv.backup.ranges import Head, Range, head_after
+from raftkv.backup.ranges import Entry, Head, Range, head_after
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.errors import SnapshotMissing, StoreFenced
@@ -39,14 +39,14 @@ class CompatibleLog(StoredLog):
         if not self._store.has_format_1():
             return super().begin(newest, index, term, log_time_ms)
 
-        def add_chain(entries: Index) -> Index:
-            known = any(chain.first == index + 1 for chain in format_1.chains(entries, self.cluster))
+        def add_chain(store_index: Index) -> Index:
+            known = any(chain.first == index + 1 for chain in format_1.chains(store_index, self.cluster))
             chain = Chain(self.cluster, index + 1, (index + 1,))
-            return entries if known else format_1.with_chain(entries, chain)
+            return store_index if known else format_1.with_chain(store_index, chain)
 
         self._change_index(add_chain)
         head = Head.of_new_stretch(self.cluster, index, term, log_time_ms)
-        return Newest(Range(head, (), "", 0), None, stated=False)
+        return _without_register(_unstored_range(head))
 
     def add(self, newest: Newest, addition: Addition) -> Newest:
         if not self._store.has_format_1():
@@ -57,15 +57,17 @@ class CompatibleLog(StoredLog):
         if not addition.entries:
             return newest
         head = replace(newest.range.head, clocks=addition.clocks, revision=addition.revision)
-        times = self._times(Range(head, addition.entries, "", 0))
+        times = self._times(_unstored_range(head, addition.entries))
         sealed = self._seal(replace(head, format=1, clocks=(), times=times), addition.entries)
         self._unmarked += 1
         if self._unmarked >= MARK_RANGES:
-            self._change_index(lambda entries: self._with_mark(entries, head.first))
+            self._change_index(lambda store_index: self._with_mark(store_index, head.first))
             self._unmarked = 0
         return _end_at(sealed)
 
     def newest(self) -> Newest | None:
+        """Finds the end of the log. Also recounts the ranges since the last mark, because an earlier leader
+        may have written some of them, and `add` must continue that count."""
         if not self._store.has_format_1():
             return super().newest()
         for chain in reversed(format_1.chains(self._bucket.index_of_format_1(), self.cluster)):
@@ -98,11 +100,11 @@ class CompatibleLog(StoredLog):
             last_index_by_time.setdefault(time_ms, index)
         return tuple((index, time_ms) for time_ms, index in sorted(last_index_by_time.items()))
 
-    def _with_mark(self, entries: Index, first: int) -> Index:
-        chains = format_1.chains(entries, self.cluster)
+    def _with_mark(self, store_index: Index, first: int) -> Index:
+        chains = format_1.chains(store_index, self.cluster)
         if not chains or chains[-1].marks[-1] >= first:
-            return entries
-        return format_1.with_chain(entries, replace(chains[-1], marks=(*chains[-1].marks, first)))
+            return store_index
+        return format_1.with_chain(store_index, replace(chains[-1], marks=(*chains[-1].marks, first)))
 
     def _change_index(self, decide: Callable[[Index], Index]) -> None:
         if format_1.change_index(self._bucket, decide) is None:
@@ -110,5 +112,20 @@ class CompatibleLog(StoredLog):
 
 
 def _end_at(sealed: Range) -> Newest:
+    """Returns the empty range after `sealed`, at which the next addition begins.
+
+    That range is never stored. It has the digest and size of `sealed`, which was written in its place: the
+    log shipper counts that size as sent.
+    """
     head = replace(head_after(sealed, sealed.head), last=sealed.head.last, clocks=())
-    return Newest(Range(head, (), sealed.sha256, sealed.bytes), None, stated=False)
+    return _without_register(Range(head, entries=(), sha256=sealed.sha256, bytes=sealed.bytes))
+
+
+def _unstored_range(head: Head, entries: Sequence[Entry] = ()) -> Range:
+    """Returns a range that has not been encoded, and so has no digest or size."""
+    return Range(head, entries, sha256="", bytes=0)
+
+
+def _without_register(end: Range) -> Newest:
+    """In format 1, no register states that the log ends here."""
+    return Newest(end, version=None, stated=False)
