@@ -3,8 +3,11 @@
 The methods follow the frame definitions of RFC 9113 §6. Each raises `Broken` if the frame violates them. A
 *stream error* names a stream, and resets only that. Any other is a *connection error* (§5.4).
 
-`number` is always the frame's stream identifier, where 0 stands for the connection itself. Frames that make
-work without advancing a request cost *credit*, with which `http2_session.py` limits their rate.
+A `stream_id` of 0 stands for the connection itself. Frames that make work without advancing a request cost
+*credit*, with which `http2_session.py` limits their rate.
+
+DATA and WINDOW_UPDATE frames can come with every request. To save calls, their methods adjust the windows of
+the session and the stream directly.
 """
 
 from __future__ import annotations
@@ -31,8 +34,6 @@ from raftkv.wire.http2.header_blocks import HeaderBlocks, Malformed, check_field
 RAPID_RESET_S: Final = 0.1
 PRIORITY_BYTES: Final = 5  # a stream dependency and a weight
 FRAME_SIZE_LIMIT: Final = (1 << 24) - 1  # the most that a client may announce (§6.5.2)
-# A new initial window is applied to every open stream, so it costs one credit for this many of them.
-STREAMS_PER_CREDIT: Final = 10
 
 
 class _UnfinishedBlock(NamedTuple):
@@ -59,21 +60,21 @@ class Receiver:
         """Returns for how long a header block has been incomplete, or 0 if none is."""
         return 0.0 if self._block is None else now - self._block.since
 
-    def receive(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+    def receive(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         """Raises Broken on a connection error. A stream error only resets its stream."""
-        if self._block is not None and (kind != frames.CONTINUATION or number != self._block.stream):
+        if self._block is not None and (kind != frames.CONTINUATION or stream_id != self._block.stream):
             raise Broken(PROTOCOL_ERROR, "a header block is interrupted")
         try:
             if kind == frames.DATA:
-                self._on_data(flags, number, payload)
+                self._on_data(flags, stream_id, payload)
             elif kind == frames.HEADERS:
-                self._on_headers(flags, number, payload)
+                self._on_headers(flags, stream_id, payload)
             elif kind == frames.WINDOW_UPDATE:
-                self._on_window_update(number, payload)
+                self._on_window_update(stream_id, payload)
             elif kind == frames.CONTINUATION:
                 self._on_continuation(flags, payload)
             else:
-                self._on_control_frame(kind, flags, number, payload)
+                self._on_control_frame(kind, flags, stream_id, payload)
         except Broken as error:
             if not error.stream:
                 raise
@@ -84,19 +85,19 @@ class Receiver:
                 stream.lose()
             session.reset(error.stream, error.code)
 
-    def _on_data(self, flags: int, number: int, payload: bytes) -> None:
+    def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
         session = self._session
         size, ends = len(payload), flags & frames.END_STREAM != 0
         session.receive_window -= size
         if session.receive_window < 0:
             raise Broken(FLOW_CONTROL_ERROR, "the connection's flow-control window was exceeded")
-        stream = session.streams.get(number)
+        stream = session.streams.get(stream_id)
         if stream is None or stream.client_ended:
             session.give_back(size)  # Even a discarded frame counts against the connection's window (§6.9).
-            if not number or number > session.newest:
+            if not stream_id or stream_id > session.newest:
                 raise Broken(PROTOCOL_ERROR, "a DATA frame arrived before the request's headers")
-            if number not in session.recently_reset:
-                raise Broken(STREAM_CLOSED, "the stream has ended", number)
+            if stream_id not in session.recently_reset:
+                raise Broken(STREAM_CLOSED, "the stream has ended", stream_id)
             return
         stream.receive_window -= size
         if stream.receive_window < 0:
@@ -106,28 +107,28 @@ class Receiver:
             session.consumed(stream, size - len(payload))
         if not payload and not ends:
             session.spend_credit()
-        has_ended = stream.ended
+        response_ended = stream.ended
         try:
             stream.receive(payload, ends=ends)
         except Broken:
             session.give_back(len(payload))
             raise
-        if has_ended and ends:  # If the response ends last, `Session.finished` does this.
-            session.forget(number)
+        if response_ended and ends:  # If the response ends last, `Session.finished` does this.
+            session.forget(stream_id)
 
-    def _on_headers(self, flags: int, number: int, payload: bytes) -> None:
+    def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         if flags & frames.PADDED:
             payload = unpadded(flags, payload)
         if flags & frames.PRIORITIZED:
             if len(payload) < PRIORITY_BYTES:
                 raise Broken(FRAME_SIZE_ERROR, "a HEADERS frame is too short")
-            _check_dependency(number, payload)
+            _check_dependency(stream_id, payload)
             payload = payload[PRIORITY_BYTES:]
         ends = flags & frames.END_STREAM != 0
         if flags & frames.END_HEADERS:
-            self._on_block(number, payload, ends=ends)
+            self._on_block(stream_id, payload, ends=ends)
         else:
-            self._block = _UnfinishedBlock(number, ends, self._session.active_at, [])
+            self._block = _UnfinishedBlock(stream_id, ends, self._session.active_at, [])
             self._add_to_block(self._block, payload)
 
     def _on_continuation(self, flags: int, payload: bytes) -> None:
@@ -145,104 +146,104 @@ class Receiver:
         if sum(map(len, block.parts)) > self._block_bytes_max:
             raise Broken(ENHANCE_YOUR_CALM, f"a header block has more than {self._block_bytes_max} bytes")
 
-    def _on_block(self, number: int, block: bytes, *, ends: bool) -> None:
+    def _on_block(self, stream_id: int, block: bytes, *, ends: bool) -> None:
         """Handles a complete header block: a new request, or the trailers of an open one."""
         session = self._session
-        if number <= session.newest or not number & 1:  # A client opens odd streams, in ascending order.
-            self._on_trailers(number, block, ends=ends)
+        if stream_id <= session.newest or not stream_id & 1:  # Clients open odd streams, in rising order.
+            self._on_trailers(stream_id, block, ends=ends)
             return
-        session.newest = number
+        session.newest = stream_id
         # Even an ignored block is decoded, because it updates HPACK's table.
-        request = self._blocks.request(block, number)
+        request = self._blocks.request(block, stream_id)
         if session.goaway_sent:
-            session.recently_reset.append(number)  # GOAWAY told the client that this stream is not processed
+            session.recently_reset.append(stream_id)  # GOAWAY told the client that it is not processed.
         else:
-            self._dispatcher.open(number, request, ends=ends)
+            self._dispatcher.open(stream_id, request, ends=ends)
 
-    def _on_trailers(self, number: int, block: bytes, *, ends: bool) -> None:
+    def _on_trailers(self, stream_id: int, block: bytes, *, ends: bool) -> None:
         session = self._session
-        stream = session.streams.get(number)
-        if stream is None and number not in session.recently_reset:
-            ended = number in session.recently_ended
+        stream = session.streams.get(stream_id)
+        if stream is None and stream_id not in session.recently_reset:
+            ended = stream_id in session.recently_ended
             raise Broken(STREAM_CLOSED if ended else PROTOCOL_ERROR, "this stream can't be opened")
         fields = self._blocks.trailers(block)
         if stream is None:
             return
         if stream.client_ended:
-            raise Broken(STREAM_CLOSED, "the stream has ended", number)
+            raise Broken(STREAM_CLOSED, "the stream has ended", stream_id)
         if not ends:
-            raise Broken(PROTOCOL_ERROR, "trailers must end the stream", number)
+            raise Broken(PROTOCOL_ERROR, "trailers must end the stream", stream_id)
         try:
             check_fields(fields)
         except Malformed as error:
-            raise Broken(PROTOCOL_ERROR, str(error), number) from error
-        has_ended = stream.ended
+            raise Broken(PROTOCOL_ERROR, str(error), stream_id) from error
+        response_ended = stream.ended
         stream.receive(b"", ends=True)
-        if has_ended:
-            session.forget(number)
+        if response_ended:
+            session.forget(stream_id)
 
-    def _on_window_update(self, number: int, payload: bytes) -> None:
+    def _on_window_update(self, stream_id: int, payload: bytes) -> None:
         session = self._session
         if len(payload) != 4:
             raise Broken(FRAME_SIZE_ERROR, "a WINDOW_UPDATE frame has the wrong size")
-        more = int.from_bytes(payload, "big") & WINDOW_MAX
-        if not more:
-            raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame has an increment of 0", number)
-        if not number:
-            session.send_window += more
+        increment = int.from_bytes(payload, "big") & WINDOW_MAX
+        if not increment:
+            raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame has an increment of 0", stream_id)
+        if not stream_id:
+            session.send_window += increment
             if session.send_window > WINDOW_MAX:
                 raise Broken(FLOW_CONTROL_ERROR, "the window of the connection is too large")
             session.push_waiting()
             return
-        if number > session.newest:
+        if stream_id > session.newest:
             raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame is on a stream that is not open")
-        stream = session.streams.get(number)
+        stream = session.streams.get(stream_id)
         if stream is not None:
-            stream.send_window += more
+            stream.send_window += increment
             if stream.send_window > WINDOW_MAX:
-                raise Broken(FLOW_CONTROL_ERROR, "the window of the stream is too large", number)
+                raise Broken(FLOW_CONTROL_ERROR, "the window of the stream is too large", stream_id)
             stream.push()
 
-    def _on_control_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+    def _on_control_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         """Handles frames that carry no part of a request. Those of unknown types are ignored (§5.5)."""
         session = self._session
         session.spend_credit()
         if kind == frames.PING:
-            if number:
+            if stream_id:
                 raise Broken(PROTOCOL_ERROR, "a PING frame is on a stream")
             if len(payload) != 8:
                 raise Broken(FRAME_SIZE_ERROR, "a PING frame has the wrong size")
             if not flags & frames.ACK:
                 session.acknowledge_ping(payload)
         elif kind == frames.SETTINGS:
-            self._on_settings(flags, number, payload)
+            self._on_settings(flags, stream_id, payload)
         elif kind == frames.RST_STREAM:
-            self._on_reset(number, payload)
+            self._on_reset(stream_id, payload)
         elif kind == frames.PRIORITY:
-            _check_priority(number, payload)
+            _check_priority(stream_id, payload)
         elif kind == frames.GOAWAY:
-            if number:
+            if stream_id:
                 raise Broken(PROTOCOL_ERROR, "a GOAWAY frame is on a stream")
             session.leave()
         elif kind == frames.PUSH_PROMISE:
             raise Broken(PROTOCOL_ERROR, "a client can't push")
 
-    def _on_reset(self, number: int, payload: bytes) -> None:
+    def _on_reset(self, stream_id: int, payload: bytes) -> None:
         session = self._session
         if len(payload) != 4:
             raise Broken(FRAME_SIZE_ERROR, "a RST_STREAM frame has the wrong size")
-        if not number or number > session.newest:
+        if not stream_id or stream_id > session.newest:
             raise Broken(PROTOCOL_ERROR, "a RST_STREAM frame is on a stream that is not open")
-        stream = session.streams.get(number)
+        stream = session.streams.get(stream_id)
         if stream is not None:
             if session.active_at - stream.began > RAPID_RESET_S:
-                session.control_credit += 1  # refunds this frame
+                session.refund_credit()
             stream.lose()
-            session.forget(number)
+            session.forget(stream_id)
 
-    def _on_settings(self, flags: int, number: int, payload: bytes) -> None:
+    def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
         session = self._session
-        if number:
+        if stream_id:
             raise Broken(PROTOCOL_ERROR, "a SETTINGS frame is on a stream")
         if len(payload) % frames.SETTING.size or (flags & frames.ACK and payload):
             raise Broken(FRAME_SIZE_ERROR, "a SETTINGS frame has the wrong size")
@@ -256,23 +257,13 @@ class Receiver:
                 raise Broken(PROTOCOL_ERROR, f"setting {name} has the value {value}, which is not allowed")
         changes_windows = initial_send_window != session.initial_send_window
         if changes_windows:
-            self._set_initial_window(initial_send_window)
+            if initial_send_window > WINDOW_MAX:
+                raise Broken(FLOW_CONTROL_ERROR, "the initial window size is too large")
+            session.set_initial_send_window(initial_send_window)
         session.send(frames.frame(frames.SETTINGS, frames.ACK, 0))
         if changes_windows:  # data that the new windows allow follows the ACK (RFC 9113 §6.5.3)
             for stream in list(session.streams.values()):
                 stream.push()
-
-    def _set_initial_window(self, value: int) -> None:
-        """Also adjusts the windows of open streams, which may become negative (RFC 9113 §6.9.2)."""
-        session = self._session
-        if value > WINDOW_MAX:
-            raise Broken(FLOW_CONTROL_ERROR, "the initial window size is too large")
-        more, session.initial_send_window = value - session.initial_send_window, value
-        session.control_credit -= len(session.streams) // STREAMS_PER_CREDIT
-        for stream in list(session.streams.values()):
-            stream.send_window += more
-            if stream.send_window > WINDOW_MAX:
-                raise Broken(FLOW_CONTROL_ERROR, "the window of a stream is too large")
 
 
 def _is_valid_setting(name: int, value: int) -> bool:
@@ -285,15 +276,15 @@ def _is_valid_setting(name: int, value: int) -> bool:
     return True
 
 
-def _check_priority(number: int, payload: bytes) -> None:
-    if not number:
+def _check_priority(stream_id: int, payload: bytes) -> None:
+    if not stream_id:
         raise Broken(PROTOCOL_ERROR, "a PRIORITY frame is on stream 0")
     if len(payload) != PRIORITY_BYTES:
-        raise Broken(FRAME_SIZE_ERROR, "a PRIORITY frame has the wrong size", number)
-    _check_dependency(number, payload)
+        raise Broken(FRAME_SIZE_ERROR, "a PRIORITY frame has the wrong size", stream_id)
+    _check_dependency(stream_id, payload)
 
 
-def _check_dependency(number: int, payload: bytes) -> None:
+def _check_dependency(stream_id: int, payload: bytes) -> None:
     """Priorities are ignored, but a stream can't depend on itself (RFC 7540 §5.3.1)."""
-    if int.from_bytes(payload[:4], "big") & frames.STREAM_MAX == number:
+    if int.from_bytes(payload[:4], "big") & frames.STREAM_MAX == stream_id:
         raise Broken(PROTOCOL_ERROR, "a stream depends on itself")

@@ -19,12 +19,14 @@ from raftkv.access.certificates import Certificate
 from raftkv.http.connection import Server, address_of, certificate_of
 from raftkv.http.http2_states import CLOSED, MAY_FOLLOW, OPENING, PARSING, State
 from raftkv.wire.http2 import frames
-from raftkv.wire.http2.frames import ENHANCE_YOUR_CALM, NO_ERROR, Broken
+from raftkv.wire.http2.frames import ENHANCE_YOUR_CALM, FLOW_CONTROL_ERROR, NO_ERROR, WINDOW_MAX, Broken
 from raftkv.wire.http2.streams import STREAM_WINDOW_BYTES, Link, Stream
 
 CONTROL_FRAMES_PER_SECOND: Final = 1000
 CREDIT_PER_RESPONSE: Final = 3  # a PING, a RST_STREAM, and a browser's PRIORITY
 CREDIT_MAX: Final = 10_000  # carried into the next second, for frames that are still in flight
+# A new initial window is applied to every open stream, so it costs one credit for this many of them.
+STREAMS_PER_CREDIT: Final = 10
 PING_DELAY_S: Final = 0.01  # how long the acknowledgement of a PING may wait for a response to join
 CONNECTION_WINDOW_BYTES: Final = 8 * STREAM_WINDOW_BYTES  # the receive window of the connection
 DEFAULT_WINDOW_BYTES: Final = 65_535  # the protocol's default window
@@ -144,9 +146,23 @@ class Session(Link):
         if self.control_credit < 0:
             raise Broken(ENHANCE_YOUR_CALM, "too many frames carry no request")
 
+    def refund_credit(self) -> None:
+        """Undoes `spend_credit` for a frame that has turned out to be harmless."""
+        self.control_credit += 1
+
     def renew_credit(self) -> None:
         """Call this once a second."""
         self.control_credit = min(max(self.control_credit, CONTROL_FRAMES_PER_SECOND), CREDIT_MAX)
+
+    def set_initial_send_window(self, size: int) -> None:
+        """Also adjusts the windows of open streams, which may become negative (RFC 9113 §6.9.2)."""
+        increment = size - self.initial_send_window
+        self.initial_send_window = size
+        self.control_credit -= len(self.streams) // STREAMS_PER_CREDIT
+        for stream in self.streams.values():
+            stream.send_window += increment
+            if stream.send_window > WINDOW_MAX:
+                raise Broken(FLOW_CONTROL_ERROR, "the window of a stream is too large")
 
     def wait_for_window(self, stream: Stream) -> None:
         self._waiting[stream] = None
