@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
+from raftkv.errors import BadRequest
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header, member_id
 from raftkv.service.kv_service import KVService
@@ -32,10 +33,15 @@ def local_alarms(service: KVService) -> list[Alarm]:
 
 
 class Alarms:
-    """The leader keeps the alarms that clients raise in memory, and lists them with its own."""
+    """The leader keeps the alarms that clients raise in memory, and lists them with its own.
+
+    They last for the leader's term. The next leader does not know them, so nobody could clear them there,
+    and they must not return if this node leads again.
+    """
 
     def __init__(self) -> None:
         self._raised: dict[Alarm, None] = {}  # by clients, in the order in which they were raised
+        self._term = 0  # in which they were raised
 
     async def alarm(self, request: Request, message: pb.AlarmRequest) -> pb.AlarmResponse:
         """Any caller may list alarms, which `etcdctl endpoint health` does. Changes need an operator."""
@@ -43,17 +49,25 @@ class Alarms:
         if message.action != pb.AlarmRequest.GET:
             request.caller.check_operator()
         await leader_read(request)
+        self._enter_term(service.leadership.term)
         if message.action == pb.AlarmRequest.GET:
             reported = [alarm for alarm in self._all(service) if message.alarm in (pb.NONE, alarm.kind)]
         elif message.action == pb.AlarmRequest.ACTIVATE:
             _audit(request)
             self._raised[named] = None
             reported = [named]
-        else:
+        elif message.action == pb.AlarmRequest.DEACTIVATE:
             _audit(request)
             reported = self._clear(service, named)
+        else:
+            raise BadRequest(f"action must be GET, ACTIVATE or DEACTIVATE, not {message.action}")
         alarms = [pb.AlarmMember(memberID=member, alarm=kind) for member, kind in reported]
         return pb.AlarmResponse(header=header(service), alarms=alarms)
+
+    def _enter_term(self, term: int) -> None:
+        if term != self._term:
+            self._term = term
+            self._raised.clear()
 
     def _all(self, service: KVService) -> list[Alarm]:
         return list(dict.fromkeys((*self._raised, *local_alarms(service))))

@@ -1,11 +1,14 @@
 """etcd's probes, metrics and hashes."""
 
+from dataclasses import replace
+
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.config.limits import Limits
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
+from raftkv.etcd.errors import Code
 from raftkv.etcd.methods import PUT, RANGE, WATCH
 from raftkv.etcd.metrics import API_VERSIONS_MAX, EtcdMetrics
 from raftkv.service.readings import Reading
@@ -154,6 +157,23 @@ async def test_the_alarm_for_a_large_write_can_be_disarmed(node, limited):
     disarm = {"action": etcd.AlarmRequest.DEACTIVATE, "memberID": alarm.memberID, "alarm": alarm.alarm}
     assert await alarms(limited, **disarm) == [alarm]
     assert await statuses(node, "/health") == [200]
+
+
+async def test_a_clients_alarm_does_not_return_when_its_node_leads_again(node, limited):
+    (alarm,) = await alarms(limited, action=etcd.AlarmRequest.ACTIVATE, memberID=1, alarm=etcd.NOSPACE)
+    assert await alarms(limited) == [alarm]
+    leadership = node.consensus.leadership
+    node.consensus.leadership = replace(leadership, term=leadership.term + 2)
+    assert await alarms(limited) == []
+
+
+async def test_an_unknown_action_is_rejected_and_clears_no_alarm(limited):
+    (alarm,) = await alarms(limited, action=etcd.AlarmRequest.ACTIVATE, memberID=1, alarm=etcd.NOSPACE)
+    unknown = etcd.AlarmRequest(action=7, memberID=1, alarm=etcd.NOSPACE)
+    response = await limited.call("/etcdserverpb.Maintenance/Alarm", unknown, etcd.AlarmResponse)
+    assert await alarms(limited) == [alarm]
+    code, _ = response
+    assert code == Code.INVALID_ARGUMENT
 
 
 async def test_one_oversized_write_does_not_make_a_node_unhealthy(node, limited):
