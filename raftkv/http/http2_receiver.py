@@ -33,6 +33,7 @@ from raftkv.wire.http2.header_blocks import HeaderBlocks, Malformed, check_field
 # Resetting an older stream is free: that is a deadline or a cancelled watch, not a rapid reset attack.
 RAPID_RESET_S: Final = 0.1
 PRIORITY_BYTES: Final = 5  # a stream dependency and a weight
+GOAWAY_BYTES_MIN: Final = 8  # the last stream and an error code
 FRAME_SIZE_LIMIT: Final = (1 << 24) - 1  # the most that a client may announce (§6.5.2)
 
 
@@ -222,8 +223,7 @@ class Receiver:
         elif kind == frames.PRIORITY:
             _check_priority(stream_id, payload)
         elif kind == frames.GOAWAY:
-            if stream_id:
-                raise Broken(PROTOCOL_ERROR, "a GOAWAY frame is on a stream")
+            _check_goaway(stream_id, payload)
             session.leave()
         elif kind == frames.PUSH_PROMISE:
             raise Broken(PROTOCOL_ERROR, "a client can't push")
@@ -252,13 +252,13 @@ class Receiver:
         initial_send_window = session.initial_send_window
         for name, value in frames.SETTING.iter_unpack(payload):
             if name == frames.INITIAL_WINDOW:
+                if value > WINDOW_MAX:
+                    raise Broken(FLOW_CONTROL_ERROR, "the initial window size is too large")
                 initial_send_window = value
             elif not _is_valid_setting(name, value):
                 raise Broken(PROTOCOL_ERROR, f"setting {name} has the value {value}, which is not allowed")
         changes_windows = initial_send_window != session.initial_send_window
         if changes_windows:
-            if initial_send_window > WINDOW_MAX:
-                raise Broken(FLOW_CONTROL_ERROR, "the initial window size is too large")
             session.set_initial_send_window(initial_send_window)
         session.send(frames.frame(frames.SETTINGS, frames.ACK, 0))
         if changes_windows:  # data that the new windows allow follows the ACK (RFC 9113 §6.5.3)
@@ -274,6 +274,13 @@ def _is_valid_setting(name: int, value: int) -> bool:
     if name == frames.FRAME_SIZE_MAX:
         return PAYLOAD_BYTES_MAX <= value <= FRAME_SIZE_LIMIT
     return True
+
+
+def _check_goaway(stream_id: int, payload: bytes) -> None:
+    if stream_id:
+        raise Broken(PROTOCOL_ERROR, "a GOAWAY frame is on a stream")
+    if len(payload) < GOAWAY_BYTES_MIN:
+        raise Broken(FRAME_SIZE_ERROR, "a GOAWAY frame is too short")
 
 
 def _check_priority(stream_id: int, payload: bytes) -> None:

@@ -314,6 +314,31 @@ def test_a_connection_continues_or_closes_on_any_bytes(
     harness.loop.run_until_complete(scenario())
 
 
+def initial_windows(*sizes: int) -> bytes:
+    payload = b"".join(frames.SETTING.pack(frames.INITIAL_WINDOW, size) for size in sizes)
+    return frame(frames.SETTINGS, 0, 0, payload)
+
+
+@pytest.mark.parametrize(
+    ("sent", "code"),
+    [
+        pytest.param(frame(frames.GOAWAY, 0, 0, bytes(8)), frames.NO_ERROR, id="shortest GOAWAY"),
+        pytest.param(frame(frames.GOAWAY, 0, 0, bytes(7)), frames.FRAME_SIZE_ERROR, id="truncated GOAWAY"),
+        pytest.param(initial_windows(1 << 31), frames.FLOW_CONTROL_ERROR, id="oversized window"),
+        pytest.param(initial_windows(1 << 31, 1), frames.FLOW_CONTROL_ERROR, id="oversized, then replaced"),
+    ],
+)
+def test_goaway_says_what_was_wrong_with_a_frame(harness: Harness, sent: bytes, code: int) -> None:
+    async def scenario() -> None:
+        harness.connect().data_received(PREFACE + frames.settings({}) + sent)
+        await harness.settle()
+        goaways = [payload for kind, _, _, payload in harness.sent_frames() if kind == frames.GOAWAY]
+        await harness.end()
+        assert [int.from_bytes(payload[4:8], "big") for payload in goaways] == [code]
+
+    harness.loop.run_until_complete(scenario())
+
+
 def test_nothing_is_written_after_the_connection_is_lost(harness: Harness) -> None:
     """uvloop raises on such a write, which kept the other connections of that flush from being flushed."""
 
