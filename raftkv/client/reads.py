@@ -85,7 +85,8 @@ class Reads:
         timeout_s: float | None = None,
     ) -> AsyncIterator[ValueReader]:
         """Gives the block a value of any size as a seekable binary file. Takes the same options as `get`, but
-        `timeout_s` limits only the time without progress. Raises NotFound.
+        `timeout_s` limits only the time without progress, and `max_staleness_ms` needs `stale`. Raises
+        NotFound.
 
         >>> written = await client.put("hello", "world")
         >>> async with client.open("hello") as file:
@@ -140,8 +141,8 @@ class Reads:
         revision: int | None = None,
         timeout_s: float | None = None,
     ) -> Item:
-        """Returns the key with its value, revisions and version. Takes the same options as `get`. Raises
-        NotFound.
+        """Returns the key with its value, revisions and version. Takes the same options as `get`, but uses no
+        cache, so `max_staleness_ms` needs `stale`. Raises NotFound.
 
         >>> written = await client.put("hello", "world")
         >>> item = await client.get_item("hello")
