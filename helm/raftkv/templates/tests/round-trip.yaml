@@ -1,7 +1,7 @@
 {{- /* `helm test`: writes, reads and deletes a key through the client Service. */}}
 {{- define "raftkv.roundTrip" -}}
 key="raftkv-helm-test/$HOSTNAME"
-raftkv status
+raftkv status || true # It waits only briefly for a node, so the requests below decide.
 raftkv kv put "$key" "written by helm test"
 [ "$(raftkv kv get "$key")" = "written by helm test" ]
 raftkv kv del "$key"
