@@ -27,6 +27,7 @@ from installed import ROOT
 
 FINDINGS = ROOT / "build" / "fuzz"
 SECONDS_PER_THOUSAND_INPUTS = 30  # a slower target counts as hung
+START_SECONDS_MAX = 600  # Instrumenting all modules takes over a minute on a busy machine.
 INPUT_BYTES_MAX = 8192
 HANG_SECONDS = 10
 _DONE = re.compile(rb"Done ([0-9]+) runs in ")
@@ -91,7 +92,10 @@ def _run(name: str, inputs: int, options: argparse.Namespace) -> Outcome:
     with log.open("wb") as file:
         try:
             code = subprocess.run(
-                command, stdout=file, stderr=file, timeout=60 + inputs * SECONDS_PER_THOUSAND_INPUTS / 1000
+                command,
+                stdout=file,
+                stderr=file,
+                timeout=START_SECONDS_MAX + inputs * SECONDS_PER_THOUSAND_INPUTS / 1000,
             ).returncode
         except subprocess.TimeoutExpired:
             code = None
