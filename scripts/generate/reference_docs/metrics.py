@@ -97,7 +97,8 @@ def _rows(table: ast.expr, names: Names) -> list[list[ast.expr]]:
 
 def _in_call(call: ast.Call, names: Names) -> Iterator[Metric]:
     """Yields nothing for a call that only forwards the sample of another process."""
-    match [_resolve(argument, names) for argument in call.args]:
+    arguments = [*call.args, *(keyword.value for keyword in call.keywords if keyword.arg == "labels")]
+    match [_resolve(argument, names) for argument in arguments]:
         case [ast.Constant(value=str(name)), ast.Constant(value=str(help)), _]:
             yield Metric(f"raftkv_{name}", "histogram", (), help)
         case [ast.Constant(value=str(name)), ast.Constant(value=str(help)), _, ast.Dict(keys=keys)]:
