@@ -27,7 +27,7 @@ from raftkv.client.errors import (
     PreconditionFailed,
     Problem,
     QueueEmpty,  # noqa: F401 (pickles of 0.3.0 look for every error in this module)
-    StreamCut,  # noqa: F401
+    StreamCut,  # noqa: F401 (for pickles too)
     Unavailable,
     not_a_raftkv,
 )

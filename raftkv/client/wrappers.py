@@ -238,6 +238,7 @@ def _copy_metadata(method: Callable[..., Any], call: Callable[P, T]) -> Callable
     signature = inspect.signature(method)
     returned = str(signature.return_annotation).removeprefix("Async")
     # `inspect` reads this attribute, which functions do not declare.
+    # `inspect.signature` reads this attribute, which the type of a function does not declare.
     call.__signature__ = signature.replace(return_annotation=returned)  # type: ignore[attr-defined]
     text = re.sub(r"(?<!\w)\(await (.*?\))\)", r"\1", method.__doc__ or "")  # (await f()).x becomes f().x
     call.__doc__ = text.replace("await ", "").replace("async ", "")
