@@ -24,7 +24,7 @@ yet. A restart reads them again, and so does a leader whose follower lacks them 
 The *base* is the first entry on disk. After `compact` or `reset` a snapshot covers it, but Raft still needs
 its index and term to match the entry that follows.
 
-The methods in mixedCase are PySyncObj's journal interface. Log entries are `(payload, index, term)`.
+Log entries are `(payload, index, term)`.
 """
 
 from __future__ import annotations
@@ -72,15 +72,8 @@ RELEASED_PER_STEP = 1000  # entries freed before yielding to other threads: abou
 class Wal:
     """The write-ahead log; see the module docstring. Create one with `Wal.open`."""
 
-    __slots__ = (  # see docs/profile.md
-        "__dict__", "_bytes_before", "_can_delete_segment", "_commit_index", "_disk", "_durable_first_index",
-        "_ends", "_evicted_base", "_evicted_terms", "_in_flight", "_positions", "_reader", "_staging",
-        "_term", "_voted_for", "_writer", "disk_bytes", "durable_position", "entries", "position",
-        "recovery", "segments", "sync_count", "sync_seconds_last",
-    )  # fmt: skip
-
     # The writer's state as of the last sync. These are copies, because a thread may be using the writer.
-    segments: int
+    segment_count: int
     disk_bytes: int
     sync_count: int
     sync_seconds_last: float
@@ -118,9 +111,9 @@ class Wal:
         self._disk = disk
         self._writer = writer
         self._reader = reader
-        self._term = recovered.term
-        self._voted_for = recovered.voted_for
-        self._commit_index = recovered.commit_index  # It may lie outside the log; see `_commit_hint`.
+        self.term = recovered.term
+        self.voted_for = recovered.voted_for
+        self._commit_index = recovered.commit_index  # It may lie outside the log; see `commit_hint`.
 
         # The log in memory. Its indexes are consecutive, and its terms never decrease. The two arrays have
         # one element for each entry, and are sorted.
@@ -140,25 +133,25 @@ class Wal:
         self._durable_first_index = self.base_index
         self._copy_writer_state()
 
-    def add(self, command: bytes, idx: int, term: int) -> None:
+    def add(self, payload: bytes, index: int, term: int) -> None:
         """Appends an entry. It is durable once `durable_position` has reached the new `position`."""
         log = self.entries
         if log:
-            assert idx == log[-1][INDEX] + 1, (idx, log[-1][INDEX])
+            assert index == log[-1][INDEX] + 1, (index, log[-1][INDEX])
             assert term >= log[-1][TERM], (term, log[-1][TERM])
-        self._stage(payload_head(KIND_ENTRY, idx, term, len(command)), command)
-        self._append_in_memory((command, idx, term))
+        self._stage(payload_head(KIND_ENTRY, index, term, len(payload)), payload)
+        self._append_in_memory((payload, index, term))
 
-    def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Removes the entries from list position `entryFrom` on."""
-        assert entryFrom >= 0
-        if entryFrom >= len(self.entries):
+    def truncate(self, index: int) -> None:
+        """Removes the entry at `index`, which must not have been evicted, and all that follow it."""
+        offset = index - self.entries[0][INDEX]
+        assert offset >= 0
+        if offset >= len(self.entries):
             return
-        index = self.entries[entryFrom][INDEX]
         self._stage(encode_truncate(index))
         self._staging.truncate(index)
-        self._staging.release(self.entries[entryFrom:])
-        del self.entries[entryFrom:], self._positions[entryFrom:], self._ends[entryFrom:]
+        self._staging.release(self.entries[offset:])
+        del self.entries[offset:], self._positions[offset:], self._ends[offset:]
         self._commit_index = min(self._commit_index, index - 1)
 
     @overload
@@ -173,29 +166,19 @@ class Wal:
     def __len__(self) -> int:
         return len(self.entries)
 
-    def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
+    def set_commit_hint(self, index: int) -> None:
         """Records a hint, which is written with the next batch but doesn't trigger one."""
-        self._commit_index = raftCommitIndex
+        self._commit_index = index
 
-    def getRaftCommitIndex(self) -> int:
-        """Returns an index within the log, or 1 for an empty log, as PySyncObj expects."""
-        return max(1, self._commit_hint())
-
-    def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        assert term >= self._term, (term, self._term)
-        if (term, votedForNodeId) != (self._term, self._voted_for):
-            self._stage(encode_hard_state(term, votedForNodeId))
-            self._term, self._voted_for = term, votedForNodeId
+    def set_hard_state(self, term: int, voted_for: str | None) -> None:
+        assert term >= self.term, (term, self.term)
+        if (term, voted_for) != (self.term, self.voted_for):
+            self._stage(encode_hard_state(term, voted_for))
+            self.term, self.voted_for = term, voted_for
 
     def repeat_term(self) -> None:
         """Stages a record that changes nothing, so that there is something to sync."""
-        self._stage(encode_hard_state(self._term, self._voted_for))
-
-    def getCurrentTerm(self) -> int:
-        return self._term
-
-    def getVotedForNodeId(self) -> str | None:
-        return self._voted_for
+        self._stage(encode_hard_state(self.term, self.voted_for))
 
     @property
     def base_index(self) -> int:
@@ -291,7 +274,7 @@ class Wal:
             return None
         staging = self._staging
         # A new commit index is not worth a sync of its own, so it waits for other records.
-        commit_index = self._commit_hint() if staging.record_count else staging.before.commit_index
+        commit_index = self.commit_hint if staging.record_count else staging.before.commit_index
         self._in_flight = staging.take(self.position, self.base_index, self._carry(commit_index))
         return self._in_flight
 
@@ -343,9 +326,9 @@ class Wal:
             # makes the journal durable up to where that entry was staged.
             position = self._positions[0]
             next_index = index + 1
-        after = Carry(self._term, self._voted_for, on_disk.commit_index, next_index, base)
+        after = Carry(self.term, self.voted_for, on_disk.commit_index, next_index, base)
         self._restage(after, max(index, self.durable_index) + 1)
-        hard_state = encode_hard_state(self._term, self._voted_for)
+        hard_state = encode_hard_state(self.term, self.voted_for)
         group = Group([hard_state, payload_head(kind, index, term, len(payload)), payload], record_count=2)
         return Batch(
             position,
@@ -423,7 +406,7 @@ class Wal:
         segments = self._writer.segments.copy()
         return sum(segment.bytes for segment in segments[:-1])
 
-    def bytes_behind(self, index: int) -> int:
+    def bytes_after(self, index: int) -> int:
         """Returns the size of the payloads after the entry at `index`."""
         return self.appended_bytes - self.offset_after(index)
 
@@ -462,7 +445,8 @@ class Wal:
         self._positions.append(self.position)
         self._staging.last_index = max(self._staging.last_index, entry[INDEX])
 
-    def _commit_hint(self) -> int:
+    @property
+    def commit_hint(self) -> int:
         """Returns the commit index, moved into the log. Compacted entries were committed, so it is at
         least the first index."""
         if not self.entries:
@@ -472,13 +456,13 @@ class Wal:
     def _carry(self, commit_index: int) -> Carry:
         """Returns the state after all staged records, which a segment that begins there must repeat."""
         next_index = self.entries[-1][INDEX] + 1 if self.entries else 0
-        return Carry(self._term, self._voted_for, commit_index, next_index, self._base)
+        return Carry(self.term, self.voted_for, commit_index, next_index, self._base)
 
     def _copy_writer_state(self) -> None:
         """Refreshes the copies that the loop reads. The writer must be idle."""
         writer = self._writer
         self._can_delete_segment = writer.can_delete(self._durable_first_index)
-        self.segments = len(writer.segments)
+        self.segment_count = len(writer.segments)
         self.disk_bytes = writer.disk_bytes
         self.sync_count = writer.sync_count
         self.sync_seconds_last = writer.sync_seconds_last

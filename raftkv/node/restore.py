@@ -173,7 +173,7 @@ def _write_journal(directory: Path, manifest: Manifest, keys: DiskKeys) -> None:
     """Writes one entry at the snapshot's index. The old cluster's term is kept, so that no term repeats."""
     wal = Wal.open(OsDisk(directory), keys=keys)
     try:
-        wal.setCurrentTerm(manifest.term, None)
+        wal.set_hard_state(manifest.term, None)
         wal.reset(manifest.index, manifest.term, NO_OP)
         startup.sync(wal)
     finally:

@@ -80,7 +80,7 @@ def open_state(
 def found(wal: Wal, membership: Membership) -> None:
     """Durably writes the first entry of a new cluster's log, which is the same on every member."""
     if len(wal) == 0:
-        wal.add(encode_membership(membership), idx=FOUNDED_INDEX, term=0)
+        wal.add(encode_membership(membership), index=FOUNDED_INDEX, term=0)
         sync(wal)
 
 
@@ -94,8 +94,8 @@ def align(wal: Wal, snapshot: Manifest, directory: str) -> None:
             f"that was there, or {READMIT}"
         )
     if verdict == "reset":
-        if snapshot.term > wal.getCurrentTerm():  # A slow journal had not even recorded that leader's term.
-            wal.setCurrentTerm(snapshot.term, None)
+        if snapshot.term > wal.term:  # A slow journal had not even recorded that leader's term.
+            wal.set_hard_state(snapshot.term, None)
         wal.reset(snapshot.index, snapshot.term, NO_OP)
         sync(wal)
 

@@ -67,7 +67,7 @@ def journal_status(wal: Wal, data_dir: Path) -> JournalStatus:
         last_term=term,
         durable_index=wal.durable_index,
         bytes=wal.disk_bytes,
-        segments=wal.segments,
+        segments=wal.segment_count,
         sync_ms_last=wal.sync_seconds_last * 1000,
         disk_free_bytes=free,
         disk_bytes=total,

@@ -245,7 +245,7 @@ class Core(PySyncObjAdapter):
         self.members.restore(index, membership, self.last_index)
         self.last_applied = index
         self.commit_index = max(self.commit_index, index)
-        self.log.setRaftCommitIndex(self.commit_index)
+        self.log.set_commit_hint(self.commit_index)
 
     def _role_changed(self, previous: Role) -> None:
         self.election.role_changed()
@@ -262,7 +262,7 @@ class Core(PySyncObjAdapter):
 
     def _truncate_log(self, index: int) -> None:
         assert index > self.commit_index, f"entry {index} is committed and conflicts"
-        self.log.deleteEntriesFrom(index - self.first_index)
+        self.log.truncate(index)
         self.members.truncate(index)
 
     def _apply_entry(self, payload: bytes) -> None:

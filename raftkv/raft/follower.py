@@ -79,7 +79,7 @@ class Follower:
             self._send(peer, Echo(term, sequence, self._timing.promise_ms), AT_ONCE)
         if success:
             is_catching_up = index < message.commit_index
-            if is_catching_up and raft.log.bytes_behind(raft.last_applied) > UNAPPLIED_BYTES_MAX:
+            if is_catching_up and raft.log.bytes_after(raft.last_applied) > UNAPPLIED_BYTES_MAX:
                 index = min(index, raft.last_applied)
             self._send(peer, AppendReply(term, sequence, True, index), guards.after_sync(raft))
         elif message.acknowledged:  # We have acknowledged the very entry that we now lack.

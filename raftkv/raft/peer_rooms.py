@@ -56,7 +56,7 @@ class PeerRooms:
         for peer, report in self._current_reports().items():
             if report.room_bytes is not None:
                 index = min(max(report.applied_index, core.first_index), core.last_index)
-                rooms[peer] = report.room_bytes - copies * core.log.bytes_behind(index)
+                rooms[peer] = report.room_bytes - copies * core.log.bytes_after(index)
         return self._room_of_majority(rooms)
 
     def _room_of_majority(self, rooms: dict[str, int]) -> int | None:

@@ -43,7 +43,10 @@ _WHOLE_LOG = sys.maxsize
 
 
 class Log(Protocol):
-    """The journal, as `raftkv.journal.wal.Wal` implements it. The mixedCase names are PySyncObj's."""
+    """The journal, as `raftkv.journal.wal.Wal` implements it."""
+
+    term: int
+    voted_for: str | None
 
     @property
     def entries(self) -> list[LogEntry]:
@@ -57,20 +60,21 @@ class Log(Protocol):
     def durable_position(self) -> int:
         """The position that the latest finished sync has reached."""
 
-    def bytes_behind(self, index: int) -> int:
+    def bytes_after(self, index: int) -> int:
         """Returns the size of the payloads after the entry at `index`."""
 
     @property
     def durable_index(self) -> int:
         """The index of the last entry that is on disk."""
 
-    def add(self, command: bytes, idx: int, term: int) -> None: ...
-    def deleteEntriesFrom(self, entryFrom: int) -> None: ...
-    def getCurrentTerm(self) -> int: ...
-    def getVotedForNodeId(self) -> str | None: ...
-    def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None: ...
-    def getRaftCommitIndex(self) -> int: ...
-    def setRaftCommitIndex(self, raftCommitIndex: int) -> None: ...
+    @property
+    def commit_hint(self) -> int:
+        """An index in the log that is known to be committed."""
+
+    def add(self, payload: bytes, index: int, term: int) -> None: ...
+    def truncate(self, index: int) -> None: ...
+    def set_hard_state(self, term: int, voted_for: str | None) -> None: ...
+    def set_commit_hint(self, index: int) -> None: ...
 
 
 class RaftState:
@@ -359,11 +363,11 @@ class _Journal:
         self._log = log
         self._truncate = truncate
         self.add = append
-        self.getCurrentTerm = log.getCurrentTerm
-        self.getVotedForNodeId = log.getVotedForNodeId
-        self.setCurrentTerm = log.setCurrentTerm
-        self.getRaftCommitIndex = log.getRaftCommitIndex
-        self.setRaftCommitIndex = log.setRaftCommitIndex
+        self.getCurrentTerm = lambda: log.term
+        self.getVotedForNodeId = lambda: log.voted_for
+        self.setCurrentTerm = log.set_hard_state
+        self.getRaftCommitIndex = lambda: log.commit_hint
+        self.setRaftCommitIndex = log.set_commit_hint
         self.onOneSecondTimer = _skip
 
     def __len__(self) -> int:

@@ -31,11 +31,11 @@ COMMITS = 10  # per run, by default
 KEYS = (b"one key" * 4, b"another" * 4)
 State = tuple[list[tuple[bytes, int, int]], int, str | None, int]
 
-NOTHING_YET: State = ([], 0, None, 1)
+NOTHING_YET: State = ([], 0, None, 0)
 
 
 def state_of(wal: Wal) -> State:
-    return wal[:], wal.getCurrentTerm(), wal.getVotedForNodeId(), wal.getRaftCommitIndex()
+    return wal[:], wal.term, wal.voted_for, wal.commit_hint
 
 
 def open_wal(disk: Disk, life: int = 0) -> Wal:
@@ -88,25 +88,25 @@ def write_without_thread(wal: Wal, batch: Batch, wait: Callable[[], None] = lamb
 
 
 def stage_random_record(wal: Wal, rng: random.Random) -> None:
-    term = wal.getCurrentTerm()
+    term = wal.term
     match rng.choices(("add", "vote", "truncate", "compact", "reset", "clear"), (24, 4, 3, 3, 1, 0.3))[0]:
         case "add":
             for _ in range(rng.randint(1, 3)):
                 wal.add(random_payload(rng), wal[-1][1] + 1 if len(wal) else rng.randint(1, 9), term)
         case "vote":
-            wal.setCurrentTerm(term + 1, rng.choice((None, "n1", "n2")))
+            wal.set_hard_state(term + 1, rng.choice((None, "n1", "n2")))
         case "truncate" if len(wal) > 1:
-            wal.deleteEntriesFrom(rng.randint(max(1, len(wal) - 5), len(wal) - 1))
+            wal.truncate(wal[0][1] + rng.randint(max(1, len(wal) - 5), len(wal) - 1))
         case "compact" if len(wal):
             index = rng.choice(wal[:])[1]
             wal.compact(index, wal[index - wal[0][1]][2])
         case "reset":
-            wal.setCurrentTerm(term + 1, None)
+            wal.set_hard_state(term + 1, None)
             wal.reset((wal[-1][1] if len(wal) else 0) + rng.randint(1, 50), term + 1, random_payload(rng))
-        case "clear":
-            wal.deleteEntriesFrom(0)
+        case "clear" if len(wal):
+            wal.truncate(wal[0][1])
     # PySyncObj sets its commit index again with every message.
-    wal.setRaftCommitIndex(rng.choice(wal[:])[1] if len(wal) else 1)
+    wal.set_commit_hint(rng.choice(wal[:])[1] if len(wal) else 1)
 
 
 def random_payload(rng: random.Random) -> bytes:

@@ -38,10 +38,10 @@ def after_an_interrupted_write(seed: int, keys: DiskKeys = NOT_ENCRYPTED) -> tup
     disk = MemoryDisk(rng)
     wal = start(disk, keys, full=False)
     write_some(wal, rng, 15)
-    wal.setCurrentTerm(wal.getCurrentTerm() + 1, None)
+    wal.set_hard_state(wal.term + 1, None)
     sync(wal)
     allowed = [state_of(wal)]
-    wal.add(rng.randbytes(1500), wal[-1][1] + 1 if len(wal) else 1, wal.getCurrentTerm())
+    wal.add(rng.randbytes(1500), wal[-1][1] + 1 if len(wal) else 1, wal.term)
     allowed.append(state_of(wal))
     if seed % 2:
         disk.fail_next_sync()
@@ -109,7 +109,7 @@ def test_a_journal_that_started_in_place_deletes_only_the_segments_that_it_no_lo
             wal = start(disk, full=True)
             disk.capacity_bytes = None
             assert state_of(wal)[:3] == written
-        wal.reset(1_000, wal.getCurrentTerm(), b"")
+        wal.reset(1_000, wal.term, b"")
         while wal.dirty:
             sync(wal)
         assert len(disk.names()) == 1

@@ -283,12 +283,12 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "truncation-not-journaled",
         "a truncation happens in memory only",
-        (wal.Wal, "deleteEntriesFrom", "self._stage(encode_truncate(index))", "self.position += 1"),
+        (wal.Wal, "truncate", "self._stage(encode_truncate(index))", "self.position += 1"),
     ),
     _mutant(
         "term-not-journaled",
         "a new term without a vote is not written",
-        (wal.Wal, "setCurrentTerm", "self._stage(encode_hard_state(term, votedForNodeId))", "pass"),
+        (wal.Wal, "set_hard_state", "self._stage(encode_hard_state(term, voted_for))", "pass"),
     ),
     _mutant(
         "torn-tail-refused",

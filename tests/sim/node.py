@@ -115,7 +115,7 @@ class ObservedWal(Wal):
         return super().begin_write(batch, written)
 
     def state(self) -> Durable:
-        return Durable(self.getCurrentTerm(), self.getVotedForNodeId(), self._only_on_disk() + self[:])
+        return Durable(self.term, self.voted_for, self._only_on_disk() + self[:])
 
 
 class NodeHost:

@@ -40,7 +40,7 @@ class MemoryLog(MemoryJournal):  # type: ignore[misc]
         self.position = 0
         self.durable_position = 0
         self._durable_index = 0
-        self.commit_hint = 1
+        self.term, self.voted_for, self.commit_hint = 0, None, 1
         super().add(b"\x02{}", 1, 0)
         self._durable_index = 1
 
@@ -61,27 +61,24 @@ class MemoryLog(MemoryJournal):  # type: ignore[misc]
     def durable_index(self) -> int:
         return self._durable_index
 
-    def bytes_behind(self, index: int) -> int:
+    def bytes_after(self, index: int) -> int:
         return sum(len(payload) for payload, entry_index, _ in self.entries if entry_index > index)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         super().add(command, idx, term)
         self._staged()
 
-    def deleteEntriesFrom(self, entryFrom: int) -> None:
-        super().deleteEntriesFrom(entryFrom)
+    def truncate(self, index: int) -> None:
+        self.deleteEntriesFrom(index - self[0][1])
         self._durable_index = min(self._durable_index, self[-1][1])
         self._staged()
 
-    def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        super().setCurrentTerm(term, votedForNodeId)
+    def set_hard_state(self, term: int, voted_for: str | None) -> None:
+        self.term, self.voted_for = term, voted_for
         self._staged()
 
-    def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        self.commit_hint = raftCommitIndex
-
-    def getRaftCommitIndex(self) -> int:
-        return self.commit_hint
+    def set_commit_hint(self, index: int) -> None:
+        self.commit_hint = index
 
 
 def instance_of(name: str) -> str:

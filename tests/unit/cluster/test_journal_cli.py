@@ -19,11 +19,11 @@ SECRET = b"a value that nobody may see"
 def directory(tmp_path: Path) -> Path:
     wal = Wal.open(OsDisk(tmp_path / "journal"), 4096, draw_id=lambda size: b"j" * size)
     for index in range(1, 41):
-        wal.setCurrentTerm(1 + index // 20, "n1")
-        wal.add(SECRET * 10, index, wal.getCurrentTerm())
-        wal.setRaftCommitIndex(index - 1)
+        wal.set_hard_state(1 + index // 20, "n1")
+        wal.add(SECRET * 10, index, wal.term)
+        wal.set_commit_hint(index - 1)
         if index == 30:
-            wal.deleteEntriesFrom(25)
+            wal.truncate(26)
             wal.add(SECRET, 26, 2)
             break
         batch = wal.cut()

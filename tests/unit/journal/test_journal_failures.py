@@ -158,11 +158,11 @@ def test_a_journal_that_starts_on_a_full_disk_uses_the_rest_of_its_segment(disk:
 
 def test_a_probe_of_the_disk_keeps_the_vote(disk: MemoryDisk) -> None:
     wal = Wal.open(disk, 4096)
-    wal.setCurrentTerm(3, "n2")
+    wal.set_hard_state(3, "n2")
     sync(wal)
     wal.repeat_term()
     assert wal.dirty
     sync(wal)
     disk.power_cut()
     wal = Wal.open(disk, 4096)
-    assert (wal.getCurrentTerm(), wal.getVotedForNodeId()) == (3, "n2")
+    assert (wal.term, wal.voted_for) == (3, "n2")

@@ -41,10 +41,10 @@ def test_a_record_is_shown_with_all_its_fields_but_only_the_size_of_its_payload(
 @pytest.mark.parametrize("keys", [NOT_ENCRYPTED, DiskKeys((b"k" * 32,), encrypts=True)], ids=["plain", "key"])
 def test_an_inspection_agrees_with_the_files_and_with_the_next_start(tmp_path: Path, keys: DiskKeys) -> None:
     with closing(Wal.open(OsDisk(tmp_path), 4096, keys=keys, draw_id=bytes)) as wal:
-        wal.setCurrentTerm(9, "n2")
+        wal.set_hard_state(9, "n2")
         for index in (5, 6, 7):
             wal.add(b"x" * 1500, index, 3)
-            wal.setRaftCommitIndex(index - 1)
+            wal.set_commit_hint(index - 1)
             sync(wal)
     for name in ("notes", unfinished_name(3)):
         (tmp_path / name).touch()

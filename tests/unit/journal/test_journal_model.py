@@ -64,13 +64,13 @@ def test_log_matches_the_model(operations: list[tuple[str, int]]) -> None:
                 entry = (
                     bytes(number),
                     model.entries[-1][1] + 1 if model.entries else 1 + number,
-                    wal.getCurrentTerm(),
+                    wal.term,
                 )
                 wal.add(*entry)
                 model.add(entry)
             case "truncate" if model.entries:
                 position = number % len(model.entries)
-                wal.deleteEntriesFrom(position)
+                wal.truncate(wal[position][1])
                 model.position += 1
                 del model.entries[position:], model.positions[position:]
             case "compact" if model.entries:
@@ -79,12 +79,12 @@ def test_log_matches_the_model(operations: list[tuple[str, int]]) -> None:
                 model.position += position > 0
                 del model.entries[:position], model.positions[:position]
             case "reset":
-                entry = (b"snapshot", 1 + number, wal.getCurrentTerm())
+                entry = (b"snapshot", 1 + number, wal.term)
                 wal.reset(entry[1], entry[2], entry[0])
                 model.entries, model.positions = [], []
                 model.add(entry)
             case "vote":
-                wal.setCurrentTerm(wal.getCurrentTerm() + 1, "n1")
+                wal.set_hard_state(wal.term + 1, "n1")
                 model.position += 1
             case "cut" if in_flight is None:
                 in_flight = wal.cut()
@@ -112,4 +112,4 @@ def assert_matches(wal: Wal, model: Model) -> None:
     assert wal.durable_position == model.durable
     assert wal.durable_index == model.durable_index()
     for number, (_, index, _) in enumerate(model.entries, 1):
-        assert wal.bytes_behind(index) == sum(len(payload) for payload, _, _ in model.entries[number:])
+        assert wal.bytes_after(index) == sum(len(payload) for payload, _, _ in model.entries[number:])

@@ -37,7 +37,7 @@ def test_the_log_is_read_back_without_the_entries_that_were_truncated(
         if len(wal) > 1 and rng.random() < 0.3:
             position = rng.randrange(1, len(wal))
             del log[wal[position][1] - 1 :]
-            wal.deleteEntriesFrom(position)
+            wal.truncate(wal[position][1])
             term += 1
         for _ in range(rng.randint(1, 4)):
             log.append((rng.randbytes(20) + bytes(rng.choice((0, 200, 1200))), len(log) + 1, term))

@@ -81,11 +81,11 @@ def journal(
     history = []
     index = 0
     for payloads in commits:
-        wal.setCurrentTerm(index + 1, "n1")
+        wal.set_hard_state(index + 1, "n1")
         for payload in payloads:
             index += 1
-            wal.add(payload, index, wal.getCurrentTerm())
-        wal.setRaftCommitIndex(index)
+            wal.add(payload, index, wal.term)
+        wal.set_commit_hint(index)
         commit(wal)
         history.append({name: disk.read(name) for name in disk.names()})
     return history

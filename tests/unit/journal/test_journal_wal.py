@@ -24,20 +24,20 @@ def commit(wal: Wal) -> None:
 
 
 def state(wal: Wal) -> tuple[object, ...]:
-    return wal[:], wal.getCurrentTerm(), wal.getVotedForNodeId(), wal.getRaftCommitIndex()
+    return wal[:], wal.term, wal.voted_for, wal.commit_hint
 
 
 def test_synced_entries_survive_a_restart(tmp_path: Path) -> None:
     wal = reopen(tmp_path / "journal")
     assert wal.recovery.created
-    wal.setCurrentTerm(3, "n2")
+    wal.set_hard_state(3, "n2")
     for index in range(1, 101):
         wal.add(b"payload %d" % index, index, 3)
-        wal.setRaftCommitIndex(index)
+        wal.set_commit_hint(index)
         commit(wal)
-    wal.deleteEntriesFrom(90)
+    wal.truncate(91)
     wal.add(b"again", 91, 4)
-    wal.setCurrentTerm(4, None)
+    wal.set_hard_state(4, None)
     commit(wal)
     before = state(wal)
     assert before[1:] == (4, None, 90)
@@ -53,10 +53,10 @@ def test_unwritten_entries_are_lost_on_restart(tmp_path: Path) -> None:
     wal.add(b"one", 1, 0)
     commit(wal)
     wal.add(b"two", 2, 1)
-    wal.setCurrentTerm(1, "n1")
+    wal.set_hard_state(1, "n1")
     wal.close()
     reopened = reopen(tmp_path)
-    assert (reopened[:], reopened.getCurrentTerm()) == ([(b"one", 1, 0)], 0)
+    assert (reopened[:], reopened.term) == ([(b"one", 1, 0)], 0)
 
 
 def test_durability_is_counted_in_positions_not_in_indexes(tmp_path: Path) -> None:
@@ -65,7 +65,7 @@ def test_durability_is_counted_in_positions_not_in_indexes(tmp_path: Path) -> No
         wal.add(b"a", index, 1)
     first = wal.cut()
     assert first is not None
-    wal.deleteEntriesFrom(2)
+    wal.truncate(3)
     wal.add(b"b", 3, 2)
     wal.write(first)
     wal.synced(first)
@@ -93,7 +93,7 @@ def test_a_commit_hint_alone_makes_nothing_dirty(tmp_path: Path) -> None:
     wal = reopen(tmp_path)
     wal.add(b"a", 1, 1)
     commit(wal)
-    wal.setRaftCommitIndex(1)
+    wal.set_commit_hint(1)
     assert not wal.dirty
     assert wal.cut() is None
 
@@ -103,12 +103,12 @@ def test_compaction_keeps_the_entry_at_the_index_and_deletes_segments_behind_it(
     for index in range(1, 101):
         wal.add(b"x" * 500, index, 1)
         commit(wal)
-    assert wal.segments > 10
+    assert wal.segment_count > 10
     wal.compact(95, 1)
     commit(wal)
-    assert wal.segments <= 3
-    assert len(list(tmp_path.iterdir())) == wal.segments
-    assert (wal[0][1], len(wal), wal.bytes_behind(95)) == (95, 6, 2500)
+    assert wal.segment_count <= 3
+    assert len(list(tmp_path.iterdir())) == wal.segment_count
+    assert (wal[0][1], len(wal), wal.bytes_after(95)) == (95, 6, 2500)
     wal.close()
     reopened = reopen(tmp_path)
     assert [index for _, index, _ in reopened[:]] == list(range(95, 101))
@@ -138,7 +138,7 @@ def test_reset_replaces_the_log(tmp_path: Path) -> None:
     assert wal.durable_index == 499
     wal.add(b"y", 501, 7)
     commit(wal)
-    assert wal.segments == 1
+    assert wal.segment_count == 1
     wal.close()
     assert reopen(tmp_path)[:] == [(b"snapshot", 500, 7), (b"y", 501, 7)]
 
@@ -153,11 +153,11 @@ def test_segments_of_a_log_that_was_truncated_away_are_deleted(tmp_path: Path) -
     """Their indexes are above the compaction index, but their entries are no longer needed."""
     wal = reopen(tmp_path)
     fill(wal, 1, 60, 1)
-    wal.deleteEntriesFrom(9)
+    wal.truncate(10)
     wal.add(b"another", 10, 2)
     wal.compact(10, 2)
     commit(wal)
-    assert wal.segments == 1
+    assert wal.segment_count == 1
 
 
 def test_entries_truncated_before_they_were_written_keep_no_segment(tmp_path: Path) -> None:
@@ -165,11 +165,11 @@ def test_entries_truncated_before_they_were_written_keep_no_segment(tmp_path: Pa
     fill(wal, 1, 5, 1)
     for index in range(6, 60):
         wal.add(b"", index, 1)
-    wal.deleteEntriesFrom(5)
+    wal.truncate(6)
     fill(wal, 6, 30, 2)
     wal.compact(30, 2)
     commit(wal)
-    assert wal.segments == 1
+    assert wal.segment_count == 1
 
 
 def test_a_reset_to_a_lower_index_keeps_no_segment(tmp_path: Path) -> None:
@@ -181,24 +181,24 @@ def test_a_reset_to_a_lower_index_keeps_no_segment(tmp_path: Path) -> None:
     fill(wal, 11, 40, 2)
     wal.compact(40, 2)
     commit(wal)
-    assert wal.segments == 1
+    assert wal.segment_count == 1
 
 
 def test_the_commit_index_stays_within_the_log(tmp_path: Path) -> None:
     wal = reopen(tmp_path)
-    assert wal.getRaftCommitIndex() == 1
+    assert wal.commit_hint == 0
     fill(wal, 1, 5, 1)
-    wal.setRaftCommitIndex(99)
-    assert wal.getRaftCommitIndex() == 5
-    wal.deleteEntriesFrom(3)
-    assert wal.getRaftCommitIndex() == 3
-    wal.setRaftCommitIndex(1)
+    wal.set_commit_hint(99)
+    assert wal.commit_hint == 5
+    wal.truncate(4)
+    assert wal.commit_hint == 3
+    wal.set_commit_hint(1)
     wal.compact(2, 1)
-    assert wal.getRaftCommitIndex() == 2, "compacted entries count as committed"
-    wal.setRaftCommitIndex(99)
+    assert wal.commit_hint == 2, "compacted entries count as committed"
+    wal.set_commit_hint(99)
     commit(wal)
     wal.close()
-    assert reopen(tmp_path).getRaftCommitIndex() == 3
+    assert reopen(tmp_path).commit_hint == 3
 
 
 def test_a_frame_larger_than_a_segment_gets_its_own_segment(tmp_path: Path) -> None:
@@ -206,7 +206,7 @@ def test_a_frame_larger_than_a_segment_gets_its_own_segment(tmp_path: Path) -> N
     for index, payload in enumerate((b"first", b"small", b"z" * 3 * SEGMENT, b"y" * 1000), start=1):
         wal.add(payload, index, 1)
         commit(wal)
-    assert wal.segments == 3
+    assert wal.segment_count == 3
     assert 0 < max(path.stat().st_size for path in tmp_path.iterdir()) - 3 * SEGMENT < 1024
     before = wal[:]
     wal.close()

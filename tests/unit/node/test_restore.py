@@ -57,7 +57,7 @@ def test_restored_members_start_as_one_formed_cluster(source: Source, tmp_path: 
         assert dict(restored.membership.instances)[name] == stored.identity.instance
         assert same_state(opened.machine, source.machine(11))
         assert opened.wal[:] == [(b"\x01", 11, TERM)]
-        assert opened.wal.getCurrentTerm() == TERM
+        assert opened.wal.term == TERM
         opened.wal.close()
     assert len({instance for _, instance in restored.membership.instances}) == 3
 

@@ -30,10 +30,10 @@ def directory(tmp_path: Path) -> Path:
     """Has entries 2 to 4 of term 1. Only the first is known to be committed."""
     with open_journal(tmp_path) as wal:
         found(wal, membership_of(("n1",)))
-        wal.setCurrentTerm(5, None)
+        wal.set_hard_state(5, None)
         for index in (2, 3, 4):
             wal.add(encode_entry(0, [encode(Put(b"a", b"%d" % index))], COMMANDS), index, 1)
-        wal.setRaftCommitIndex(2)
+        wal.set_commit_hint(2)
         sync(wal)
     return tmp_path
 

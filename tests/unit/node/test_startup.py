@@ -40,7 +40,7 @@ class Disks:
         wal = Wal.open(self.journal)
         found(wal, MEMBERSHIP)
         for index, term in enumerate(terms, 2):
-            wal.setCurrentTerm(term, "n1")
+            wal.set_hard_state(term, "n1")
             wal.add(b"\x01", index, term)
         sync(wal)
         wal.close()
@@ -111,7 +111,7 @@ def test_log_that_ends_before_the_snapshot_is_discarded(disks: Disks) -> None:
     disks.write_snapshot(9, 4)
     opened = disks.open()
     assert log_of(opened) == [(9, 4)]
-    assert opened.wal.getCurrentTerm() == 4
+    assert opened.wal.term == 4
     assert opened.membership == MEMBERSHIP
 
 
@@ -213,4 +213,4 @@ def test_a_vote_does_not_carry_over_into_the_later_term_of_a_snapshot(disks: Dis
     disks.write_snapshot(9, 5)
     disks.open().wal.close()
     wal = Wal.open(disks.journal)
-    assert (wal.getCurrentTerm(), wal.getVotedForNodeId()) == (5, None)
+    assert (wal.term, wal.voted_for) == (5, None)

@@ -157,7 +157,7 @@ def test_on_a_low_disk_a_snapshot_is_due_once_it_frees_enough(change) -> None:
     [old] = solo.request()
     solo.run(change, change)
     deleted = max(0, old.raw_bytes - solo.engine.machine.image_bytes)
-    gain = solo.wal.bytes_behind(old.index) + 2 * ENTRY_OVERHEAD_BYTES + deleted
+    gain = solo.wal.bytes_after(old.index) + 2 * ENTRY_OVERHEAD_BYTES + deleted
     for room, wanted, starts in ((None, 0, False), (10**6, gain + 1, False), (10**6, gain, True)):
         solo.snapshots.save_space(room, gain_bytes_min=wanted)
         assert solo.snapshots.running == starts

@@ -787,7 +787,7 @@ def test_unarchived_entries_stay_in_the_log_up_to_a_bound() -> None:
     trio.wait(2)
     assert wal[0][1] == 20
     write(100)
-    assert 1_800 < wal.bytes_behind(wal[0][1]) < 3_000
+    assert 1_800 < wal.bytes_after(wal[0][1]) < 3_000
     assert wal[0][1] > 20
 
 

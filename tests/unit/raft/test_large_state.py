@@ -209,11 +209,11 @@ def long_journal(committed: int = 50) -> tuple[MemoryDisk, MemoryDisk]:
     journal = MemoryDisk(random.Random(1))
     wal = Wal.open(journal, 4096)
     found(wal, membership_of(("n1",)))
-    wal.setCurrentTerm(1, "n1")
+    wal.set_hard_state(1, "n1")
     for index in range(2, 51):
         put = encode_entry(index, [encode(Put(b"%03d" % index, VALUE))], COMMANDS)
         wal.add(encode_membership(WITH_LEARNER) if index == 10 else put, index, 1)
-        wal.setRaftCommitIndex(min(index - 1, committed))
+        wal.set_commit_hint(min(index - 1, committed))
         sync(wal)
     wal.close()
     return journal, MemoryDisk(random.Random(2))
@@ -231,7 +231,7 @@ def assert_complete(opened) -> None:
     assert opened.wal[-1][1] == 50
     assert opened.machine.keys == opened.snapshot.index - 2
     assert opened.membership == WITH_LEARNER
-    assert (opened.wal.getCurrentTerm(), opened.wal.getVotedForNodeId()) == (1, "n1")
+    assert (opened.wal.term, opened.wal.voted_for) == (1, "n1")
 
 
 def test_a_restart_keeps_only_the_tail_of_a_long_journal_in_memory() -> None:
