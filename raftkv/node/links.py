@@ -247,7 +247,7 @@ class Links:
     def _on_called(self, peer: Hello) -> None:
         """The peer's connection to this node was admitted."""
         self.tunnel.reset(peer.name)  # Its previous connection may have lost segments.
-        if self.known.called(peer):
+        if self.known.inbound_connected(peer):
             self.membership_changed()
 
     def _on_connected(self, peer: Hello) -> None:
@@ -255,7 +255,7 @@ class Links:
         self._refusals.on_admitted()
         if self._witness is not None:
             self._witness.tell(peer.name)
-        if self.known.linked(peer):
+        if self.known.outbound_connected(peer):
             self.membership_changed()
         self._act(self._forming.peer_connected(peer))
         if self.engine is not None:
@@ -263,7 +263,7 @@ class Links:
 
     def _on_disconnected(self, peer: str) -> None:
         self.tunnel.reset(peer)
-        self.known.unlinked(peer)
+        self.known.outbound_disconnected(peer)
         self._forming.peer_disconnected(peer)
         if self.engine is not None:
             self.engine.peer_disconnected(peer)

@@ -133,7 +133,7 @@ class RunningMember:
         """Lets a leader record what it has learned about the members, their protocol level and the stores."""
         known = self._links.known
         self.engine.maintain_members(
-            known.change_due,
+            known.reconcile,
             level=known.common_protocol(self.engine.name),
             store=None if self._stores is None else self._stores.maintenance.wanted_stores(),
         )

@@ -16,7 +16,7 @@ counts on the other.
 
 Votes and acknowledgements are always counted by the membership in the log (`raft/core.py`).
 
-The handshakes also show where each member runs, and on which disk. If the membership lacks that, `change_due`
+The handshakes also show where each member runs, and on which disk. If the membership lacks that, `reconcile`
 tells the leader to record it. But an address can differ for two reasons: the member was restarted elsewhere,
 or an operator has announced its next address, which must not be undone. So a member is **settled** once its
 running process has matched the membership, and is not moved again until it restarts.
@@ -98,7 +98,7 @@ class KnownMembers:
         self.refusals.clear()  # they date from before this node was a member
         self.learn(membership)
 
-    def called(self, hello: Hello) -> bool:
+    def inbound_connected(self, hello: Hello) -> bool:
         """Records an admitted inbound connection, and returns whether `dialed` may have changed.
 
         A newer membership that names this peer may have been reported earlier, by another peer.
@@ -111,7 +111,7 @@ class KnownMembers:
             self._settled.discard(hello.name)
         return bool(self._reported)
 
-    def linked(self, hello: Hello) -> bool:
+    def outbound_connected(self, hello: Hello) -> bool:
         """Records an outbound connection, and returns whether the peer knows a newer membership."""
         self._outbound[hello.name] = hello
         self.refusals.pop(hello.name, None)
@@ -121,7 +121,7 @@ class KnownMembers:
         """Records that the member which this node dialed as `name` rejects it."""
         self.refusals[name] = refused
 
-    def unlinked(self, name: str) -> None:
+    def outbound_disconnected(self, name: str) -> None:
         self._outbound.pop(name, None)
 
     def _is_newer(self, membership: Membership | None) -> bool:
@@ -236,7 +236,7 @@ class KnownMembers:
                 awaiting.add(name)
         return awaiting
 
-    def change_due(self, name: str) -> Change | None:
+    def reconcile(self, name: str) -> Change | None:
         """Returns the change that is needed if `name` has a disk or an address that the membership lacks.
 
         It also marks the member as settled, if that runs where the committed membership says.

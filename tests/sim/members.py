@@ -235,7 +235,7 @@ class MemberProcess(NodeProcess):
         return (not dialed or peer in self.dials) and self.check_admission(hello) is None
 
     def called(self, hello: Hello) -> None:
-        if self.known.called(hello):
+        if self.known.inbound_connected(hello):
             self._on_membership()
 
     def refused(self, peer: str, refused: DoorShut) -> None:
@@ -245,7 +245,7 @@ class MemberProcess(NodeProcess):
 
     def peer_connected(self, peer: str) -> None:
         hello = self.hellos[peer]
-        if self.known.linked(hello):
+        if self.known.outbound_connected(hello):
             self._on_membership()
         self._perform(self.forming.peer_connected(hello))
         if self.formed:
@@ -253,7 +253,7 @@ class MemberProcess(NodeProcess):
 
     def peer_disconnected(self, peer: str) -> None:
         self.hellos.pop(peer, None)
-        self.known.unlinked(peer)
+        self.known.outbound_disconnected(peer)
         self.forming.peer_disconnected(peer)
         if self.formed:
             self.engine.peer_disconnected(peer)
@@ -268,7 +268,7 @@ class MemberProcess(NodeProcess):
 
     def _maintain_members(self) -> None:
         if self.formed:
-            self.engine.maintain_members(self.known.change_due)
+            self.engine.maintain_members(self.known.reconcile)
         self._world.scheduler.after(MAINTENANCE_S, self.owner, self._maintain_members)
 
     # --- operations that require a cluster ------------------------------------------------------------------

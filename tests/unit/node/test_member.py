@@ -209,7 +209,7 @@ async def test_a_node_stops_as_a_duplicate_only_on_proof_and_if_nobody_admits_it
     async with with_silent_peer(tmp_path, fatals) as (n1, _):
         links, refusal = n1._links, Refusal(DUPLICATE, "it runs twice", proven)
         if not is_admitted:
-            links.known.unlinked("n2")
+            links.known.outbound_disconnected("n2")
         links._refusals._stop_if_duplicate("n3", refusal)
         assert not fatals
         monkeypatch.setattr(

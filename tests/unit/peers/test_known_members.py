@@ -32,32 +32,32 @@ def test_learner_is_bound_to_the_disk_that_it_presents() -> None:
     members.effective = changed(
         FOUNDING, Add(Member("n4", "10.0.0.4:8401", "http://10.0.0.4:8400")), term=1, index=2
     )
-    assert members.change_due("n4") is None
-    members.linked(hello("n4", "4" * 32))
-    assert members.change_due("n4") == Bind("n4", "4" * 32)
+    assert members.reconcile("n4") is None
+    members.outbound_connected(hello("n4", "4" * 32))
+    assert members.reconcile("n4") == Bind("n4", "4" * 32)
 
 
 def test_readded_member_is_bound_to_its_current_disk() -> None:
     members = known()
-    members.called(hello("n2", "2" * 32, FOUNDING.cluster))
-    members.linked(hello("n2", "2" * 32, FOUNDING.cluster))
+    members.inbound_connected(hello("n2", "2" * 32, FOUNDING.cluster))
+    members.outbound_connected(hello("n2", "2" * 32, FOUNDING.cluster))
     removed = changed(FOUNDING, Remove("n2"), term=1, index=2)
     members.effective = changed(removed, Add(MEMBERS[1]), term=1, index=3)
-    members.unlinked("n2")
-    assert members.change_due("n2") is None
-    members.linked(hello("n2", "9" * 32))
-    assert members.change_due("n2") == Bind("n2", "9" * 32)
-    members.linked(hello("n2", "2" * 32, FOUNDING.cluster))
-    assert members.change_due("n2") == Bind("n2", "2" * 32)
+    members.outbound_disconnected("n2")
+    assert members.reconcile("n2") is None
+    members.outbound_connected(hello("n2", "9" * 32))
+    assert members.reconcile("n2") == Bind("n2", "9" * 32)
+    members.outbound_connected(hello("n2", "2" * 32, FOUNDING.cluster))
+    assert members.reconcile("n2") == Bind("n2", "2" * 32)
 
 
 def test_common_protocol_level_is_known_only_while_all_are_connected() -> None:
     members = known()
     assert members.common_protocol("n1") == 0
     for name in ("n2", "n3"):
-        members.linked(hello(name, name[1] * 32, FOUNDING.cluster))
+        members.outbound_connected(hello(name, name[1] * 32, FOUNDING.cluster))
     assert members.common_protocol("n1") == 1
-    members.unlinked("n3")
+    members.outbound_disconnected("n3")
     assert members.common_protocol("n1") == 0
 
 
@@ -85,7 +85,7 @@ def test_membership_claimed_by_one_peer_excludes_nobody() -> None:
     assert check_admission(claim, members.admission_state(identity)) is None, (
         "it may have been added while this node was away"
     )
-    members.called(claim)
+    members.inbound_connected(claim)
     assert members.refused_by_majority(identity) is None
     assert check_admission(hello("n2", "2" * 32, FOUNDING.cluster), members.admission_state(identity)) is None
     assert members.members == MEMBERS
@@ -97,10 +97,14 @@ def test_member_admitted_on_a_peers_membership_is_dialed() -> None:
     members = known()
     removed = changed(FOUNDING, Remove("n2"), term=1, index=2)
     readded = changed(removed, Add(MEMBERS[1]), term=1, index=3)
-    members.called(msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=FOUNDING))
+    members.inbound_connected(
+        msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=FOUNDING)
+    )
     members.learn(removed)
     assert members.dialed == (MEMBERS[0], MEMBERS[2])
-    members.called(msgspec.structs.replace(hello("n3", "3" * 32, FOUNDING.cluster), membership=readded))
+    members.inbound_connected(
+        msgspec.structs.replace(hello("n3", "3" * 32, FOUNDING.cluster), membership=readded)
+    )
     assert (
         check_admission(
             hello("n2", "2" * 32, FOUNDING.cluster),
@@ -115,9 +119,11 @@ def test_member_named_by_peers_is_dialed_as_soon_as_it_connects() -> None:
     """A follower that missed the entry adding its leader received every message but replied to none."""
     members = known()
     expanded = changed(FOUNDING, Add(Member("n4", "10.0.0.4:8401", "http://10.0.0.4:8400")), term=1, index=2)
-    members.linked(msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=expanded))
+    members.outbound_connected(
+        msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=expanded)
+    )
     assert "n4" not in [member.name for member in members.dialed]
-    assert members.called(
+    assert members.inbound_connected(
         msgspec.structs.replace(hello("n4", "4" * 32, FOUNDING.cluster), membership=FOUNDING)
     )
     assert "n4" in [member.name for member in members.dialed]
@@ -144,7 +150,7 @@ def test_readded_member_stays_before_a_majority_learns_of_it() -> None:
     without = changed(FOUNDING, Remove("n1"), term=1, index=2)
     readded = changed(without, Add(MEMBERS[0]), term=1, index=3)
     leader = msgspec.structs.replace(hello("n4", "4" * 32, FOUNDING.cluster), membership=readded)
-    members.called(leader)
+    members.inbound_connected(leader)
     for name, instance in (("n2", "2" * 32), ("n3", "3" * 32)):
         stale = msgspec.structs.replace(hello(name, instance, FOUNDING.cluster), membership=without)
         members.refused(name, Refused(stale, Refusal("unknown_name", ""), by_peer=True))
@@ -160,20 +166,20 @@ def test_a_leader_records_its_own_new_address() -> None:
     secured = Member("n1", MEMBERS[0].peer, "https://10.0.0.1:8400")
     members = KnownMembers((secured, *MEMBERS[1:]), None, joining=False, name="n1")
     members.learn(FOUNDING)
-    assert members.change_due("n1") == Move(secured)
+    assert members.reconcile("n1") == Move(secured)
     members.learn(changed(FOUNDING, Move(secured), term=1, index=2))
-    assert members.change_due("n1") is None
+    assert members.reconcile("n1") is None
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"])
 def test_an_announced_move_is_not_undone_by_the_next_leader(name: str) -> None:
     members = KnownMembers(MEMBERS, FOUNDING, joining=False, name="n1")
     greeting = msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), me=MEMBERS[1], process="a")
-    members.called(greeting)
+    members.inbound_connected(greeting)
     members.effective = changed(FOUNDING, Redirect(name, "10.0.0.9:8401"), term=1, index=2)
     members.learn(members.effective)
-    members.linked(greeting)
-    assert members.change_due(name) is None
+    members.outbound_connected(greeting)
+    assert members.reconcile(name) is None
 
 
 def test_an_announced_move_is_not_undone_when_the_same_process_reconnects() -> None:
@@ -181,13 +187,13 @@ def test_an_announced_move_is_not_undone_when_the_same_process_reconnects() -> N
     greeting = msgspec.structs.replace(
         hello("n2", "2" * 32, FOUNDING.cluster), me=MEMBERS[1], process="first"
     )
-    members.called(greeting)
-    members.linked(greeting)
-    assert members.change_due("n2") is None
+    members.inbound_connected(greeting)
+    members.outbound_connected(greeting)
+    assert members.reconcile("n2") is None
     members.effective = changed(FOUNDING, Redirect("n2", "10.0.0.9:8401"), term=1, index=2)
     members.learn(members.effective)
-    members.called(greeting)
-    assert members.change_due("n2") is None
+    members.inbound_connected(greeting)
+    assert members.reconcile("n2") is None
 
 
 OWN = Identity("n1", "1" * 32, FOUNDING.cluster)
@@ -201,8 +207,8 @@ def hello_of(member: Member, **fields) -> Hello:
 
 def connect(members: KnownMembers, *hellos: Hello) -> None:
     for each in hellos:
-        members.called(each)
-        members.linked(each)
+        members.inbound_connected(each)
+        members.outbound_connected(each)
 
 
 def test_members_that_take_each_others_addresses_move_in_one_change() -> None:
@@ -213,10 +219,10 @@ def test_members_that_take_each_others_addresses_move_in_one_change() -> None:
         Member("n3", n1.peer, ""),
     )
     members = KnownMembers(moved, FOUNDING, joining=False, name="n1")
-    assert members.change_due("n1") == Move(moved[0])
+    assert members.reconcile("n1") == Move(moved[0])
     connect(members, *map(hello_of, moved[1:]))
-    assert members.change_due("n1") == Move(moved[0], moved[1:])
-    assert changed(FOUNDING, members.change_due("n2"), term=1, index=2).members == moved
+    assert members.reconcile("n1") == Move(moved[0], moved[1:])
+    assert changed(FOUNDING, members.reconcile("n2"), term=1, index=2).members == moved
 
 
 @pytest.mark.parametrize("flaw", [None, "only calls", "only responds", "another responds", "another disk"])
@@ -225,19 +231,19 @@ def test_a_member_moves_only_if_it_both_calls_and_responds_from_its_own_disk(fla
     greeting = hello_of(moved, instance=("9" if flaw == "another disk" else "2") * 32)
     connect(members, hello_of(MEMBERS[2]))
     if flaw != "only responds":
-        members.called(greeting)
+        members.inbound_connected(greeting)
     if flaw != "only calls":
-        members.linked(hello_of(MEMBERS[1]) if flaw == "another responds" else greeting)
-    assert members.change_due("n2") == (None if flaw else Move(moved))
+        members.outbound_connected(hello_of(MEMBERS[1]) if flaw == "another responds" else greeting)
+    assert members.reconcile("n2") == (None if flaw else Move(moved))
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"])
 def test_a_redirected_member_awaits_its_move_until_it_restarts(name: str) -> None:
     members = KnownMembers(MEMBERS, FOUNDING, joining=False, name="n1")
     connect(members, *map(hello_of, MEMBERS[1:]))
-    assert (members.change_due(name), members.awaiting_move()) == (None, set())
+    assert (members.reconcile(name), members.awaiting_move()) == (None, set())
     members.effective = changed(FOUNDING, Redirect(name, "new:1"), term=1, index=2)
-    assert (members.change_due(name), members.awaiting_move()) == (None, {name})
+    assert (members.reconcile(name), members.awaiting_move()) == (None, {name})
     connect(members, hello_of(MEMBERS[1], process="second"))
     assert members.awaiting_move() == {name} - {"n2"}
 
@@ -248,10 +254,10 @@ def test_only_a_node_that_waits_to_join_replaces_a_placeholder(joining: bool) ->
     current = changed(FOUNDING, Raise(WITH_PLACEHOLDERS), term=1, index=2)
     members.effective = changed(current, Reserve("public:1"), term=1, index=3)
     [placeholder] = members.effective.learners
-    assert members.change_due(placeholder) is members.change_due("unknown") is None
+    assert members.reconcile(placeholder) is members.reconcile("unknown") is None
     members.refused(placeholder, Refused(hello_of(N4, joining=joining), Refusal("wrong_target", ""), True))
     introduction = Introduce(placeholder, Member("n4", "public:1", N4.client_url))
-    assert members.change_due(placeholder) == (introduction if joining else None)
+    assert members.reconcile(placeholder) == (introduction if joining else None)
 
 
 def test_a_departing_member_stays_connected_but_its_process_is_not_bound_again() -> None:
@@ -267,9 +273,9 @@ def test_a_departing_member_stays_connected_but_its_process_is_not_bound_again()
     assert members.member("n2") is None
     assert check_admission(greeting, members.admission_state(OWN)).code == "unknown_name"
     members.effective = changed(removed, Add(MEMBERS[1]), term=1, index=3)
-    assert members.change_due("n2") is None
+    assert members.reconcile("n2") is None
     connect(members, hello_of(MEMBERS[1], process="second"))
-    assert members.change_due("n2") == Bind("n2", greeting.instance)
+    assert members.reconcile("n2") == Bind("n2", greeting.instance)
 
 
 def test_only_a_later_membership_of_the_same_cluster_is_news() -> None:
@@ -277,7 +283,11 @@ def test_only_a_later_membership_of_the_same_cluster_is_news() -> None:
     foreign = msgspec.structs.replace(later, cluster="f" * 32)
     for membership in (None, FOUNDING, foreign, later):
         greeting = hello_of(MEMBERS[1], membership=membership)
-        assert members.linked(greeting) == members.called(greeting) == (membership is later)
+        assert (
+            members.outbound_connected(greeting)
+            == members.inbound_connected(greeting)
+            == (membership is later)
+        )
     members.learn(later)
     members.learn(FOUNDING)
     assert members.committed == later
@@ -297,7 +307,7 @@ def test_an_outdated_refusal_stops_no_node(event: str) -> None:
         members.refused(member.name, refusal)
     assert members.refused_by_majority(OWN) == ("unknown_name", FOUNDING)
     if event == "connected":
-        members.linked(hello_of(MEMBERS[1]))
+        members.outbound_connected(hello_of(MEMBERS[1]))
     else:
         members.joined(added := changed(FOUNDING, Add(N4), term=1, index=2))
         assert members.committed == added

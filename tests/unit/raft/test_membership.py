@@ -425,7 +425,7 @@ def test_a_stale_node_admits_an_unknown_leader() -> None:
     assert refusal.code == "unknown_name"
     newer = hello("n4", "4" * 32, THREE.cluster, expanded)
     assert check_admission(newer, known.admission_state(identity)) is None
-    assert known.called(newer)
+    assert known.inbound_connected(newer)
     assert [member.name for member in known.dialed] == ["n1", "n2", "n3", "n4"]
     assert known.refused_by_majority(identity) is None
 
@@ -462,9 +462,9 @@ def test_member_address_changes_are_detected() -> None:
     known.learn(THREE)
     moved = Member("n2", "elsewhere:1", "http://elsewhere:2")
     greeting = replace(hello("n2", instance_of("n2"), THREE.cluster), me=moved)
-    known.called(greeting)
-    assert known.change_due("n2") is None, "it has yet to respond at that address"
-    known.linked(greeting)
-    assert known.change_due("n2") == Move(moved)
+    known.inbound_connected(greeting)
+    assert known.reconcile("n2") is None, "it has yet to respond at that address"
+    known.outbound_connected(greeting)
+    assert known.reconcile("n2") == Move(moved)
     known.effective = after(THREE, Move(moved))
-    assert known.change_due("n2") is None
+    assert known.reconcile("n2") is None
