@@ -9,7 +9,7 @@ Time comes with the entries. One thread does all the work, so a command's cost m
     operations/      one file per operation: its encoding, its effect, and who may request it
     machine.py       applies the log
     command.py       the format of log entries
-    table.py         an ordered table, stored in small blocks
+    table.py         an ordered table, stored in small blocks; `portions.py` reads its ranges
     record.py        what is stored for one key
     columns.py       reads a field of a whole block of records at once
     changes.py       the changes of the entry or the transaction that is being applied

@@ -20,4 +20,4 @@ class DiscardedTable(Table):
     def _reject(self, *_: object, **__: object) -> NoReturn:
         raise NotReady("the node is loading a snapshot from the leader; try another node")
 
-    get = locate = read = count_within = first = view = blocks = _share_with = _reject
+    get = locate = read = count_within = view = view_as_stored = blocks = _share_with = _reject

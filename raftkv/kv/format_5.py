@@ -19,6 +19,7 @@ from raftkv.kv.history import History
 from raftkv.kv.history_pages import NumberedChange
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Table
+from raftkv.kv.table_draft import TableDraft
 
 _KEY = struct.Struct(">QI")
 _RECORD = struct.Struct("<QII")
@@ -38,13 +39,18 @@ class Loader:
     """Like `history_pages.Loader`. In memory, the changes share their records with the items."""
 
     def __init__(self, items: Table, history: History) -> None:
-        self._items = items
+        self._items = items  # empty until `finish`
+        self._draft = TableDraft()
+        self._size_bytes = 0  # of the keys and records in the draft
         self._history = history
         # The records that later changes will replace. With the key, all its changes can share one object.
         self._last: dict[Key, tuple[Key, Record]] = {}
 
     def add_items(self, keys: Sequence[Key], records: Sequence[Record]) -> None:
-        self._items.extend(keys, records)
+        if not all(records):
+            raise ValueError("a value is empty or missing")
+        self._draft.extend(keys, records)
+        self._size_bytes += sum(map(len, keys)) + sum(map(len, records))
 
     def add_changes(self, positions: Sequence[bytes], records: Sequence[bytes]) -> None:
         try:
@@ -59,7 +65,7 @@ class Loader:
         keys: list[Key] = []
         olds: list[Record | None] = []
         news: list[Record] = []
-        blocks = self._items.locate_many(parsed_keys)
+        blocks = self._draft.locate_many(parsed_keys)
         for stored, head, parsed_key, block in zip(records, heads, parsed_keys, blocks, strict=True):
             _, key_length, old_length_plus_one = head
             at = key_at + key_length
@@ -79,4 +85,4 @@ class Loader:
         self._history.append(revisions, [time for time, _, _ in heads], keys, olds, news)
 
     def finish(self) -> None:
-        """The items were complete from the start."""
+        self._draft.move_to(self._items, self._size_bytes)

@@ -31,6 +31,7 @@ from raftkv.kv.history import History
 from raftkv.kv.record import HEAD_BYTES, Key, Record, mod_revision
 from raftkv.kv.segment import Segment
 from raftkv.kv.table import Table, TableView
+from raftkv.kv.table_draft import TableDraft
 
 _POSITION: Final = struct.Struct(">QQII")
 _ABSENT: Final = 0
@@ -162,21 +163,26 @@ class Loader:
     """Loads the items, and then replays the changes onto them. Every method raises ValueError for pages that
     contradict each other.
 
-    An item whose record was left out gets its own key as a placeholder value. Looking it up thus returns the
-    table's key object, which a dict has no other way to hand out. The history shares that object, because a
-    copy of each key would take a seventh more memory.
+    An item whose record was left out gets its own key as a placeholder in the draft. A lookup thus returns
+    the table's key object, which a dict has no other way to hand out. The history shares that object, since
+    a copy of each key would take a seventh more memory.
     """
 
     def __init__(self, items: Table, history: History) -> None:
-        self._items = items
+        self._items = items  # empty until `finish`
+        self._draft = TableDraft()
+        self._size_bytes = 0  # of the keys and records in the draft
         self._history = history
         self._missing = 0  # the records that were left out, less those that were supplied so far
         # The current records of the keys that are not among the items. A later change must delete each.
         self._doomed: dict[Key, Record] = {}
 
     def add_items(self, keys: Sequence[Key], records: Sequence[Record]) -> None:
-        self._items.extend_with_placeholders(keys, records)
-        self._missing += records.count(_IN_HISTORY)
+        self._size_bytes += sum(map(len, keys)) + sum(map(len, records))
+        if not all(records):
+            self._missing += records.count(_IN_HISTORY)
+            records = [stored or key for key, stored in zip(keys, records, strict=True)]
+        self._draft.extend(keys, records)
 
     def add_changes(self, positions: Sequence[bytes], records: Sequence[bytes]) -> None:
         try:
@@ -198,7 +204,7 @@ class Loader:
         news = list(records)
         doomed = self._doomed
         count = size = 0  # the records that these changes supply, less those that they replace
-        for at, block in enumerate(self._items.locate_many(keys)):
+        for at, block in enumerate(self._draft.locate_many(keys)):
             key, old_length, new = keys[at], old_lengths[at], news[at]
             held = block.get(key)  # the record from the key's previous change, or else the placeholder
             if held is None:  # The key is not an item, so `doomed` takes the place of its block.
@@ -221,9 +227,10 @@ class Loader:
             elif block is not doomed:
                 block[key] = key  # The item was deleted, so it waits for its record again.
         self._missing -= count
-        self._items.note_filled(size)
+        self._size_bytes += size
         return keys, olds, news
 
     def finish(self) -> None:
         if self._missing or self._doomed:
             raise ValueError("the history does not end with the records that the items leave out")
+        self._draft.move_to(self._items, self._size_bytes)

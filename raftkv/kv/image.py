@@ -136,7 +136,7 @@ def take_image(
     state: MachineState, tables: Mapping[Section, Table], history: History, layout: Layout
 ) -> Image:
     """Opens an image of the tables and the history. Nothing is encoded until it is read."""
-    table_views = {section: table.view(raw=True) for section, table in tables.items()}
+    table_views = {section: table.view_as_stored() for section, table in tables.items()}
     views: dict[Section, View] = dict(table_views)
     changes = history_pages.numbered_changes(history)
     if layout is Layout.SHARED and history.window is not None:

@@ -38,7 +38,7 @@ from raftkv.kv.idempotency import IdempotencyTable, Known
 from raftkv.kv.image import Image, Layout, MachineState, Page, Section, load_pages, take_image
 from raftkv.kv.leases import LOCK_KEYS_MAX, Lease, LeaseTable
 from raftkv.kv.lock_holders import LockHolders
-from raftkv.kv.objects import ObjectTable
+from raftkv.kv.objects import Mode, ObjectTable
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.range_deletion import delete_in_runs
 from raftkv.kv.record import Key, Record, Value
@@ -245,6 +245,11 @@ class Machine:
         self.revision = max(self.revision, 1)  # An empty store is at revision 1, as in etcd.
         self.open_history.begin(self.revision, window, self.log_time_ms, time_ms)
 
+    def set_values_mode(self, mode: Mode) -> None:
+        """Sets whether values may move to the store. From now on, reads count such a value at its full size."""
+        self.objects.set_mode(mode)
+        self.items.count_extra_bytes(record.cold_bytes)
+
     def atomically(self, work: Callable[[], Result]) -> Result:
         """Runs `work`, and rolls back its changes if it returns `Refused`. Calls must not be nested."""
         revision_before = self.revision
@@ -377,7 +382,7 @@ class Machine:
         machine.tokens.check()
         machine.objects.load()
         if machine.objects.is_configured:
-            machine.items.extra_bytes = record.cold_bytes
+            machine.items.count_extra_bytes(record.cold_bytes)
         return machine
 
     def copy(self) -> Machine:

@@ -52,8 +52,7 @@ class Past:
         fold: Callable[[Key], Key | None] | None = None,
     ) -> None:
         self.revision = revision
-        self.items = Table()
-        self.items.extra_bytes = machine.items.extra_bytes
+        self.items = Table(extra_bytes=machine.items.extra_bytes)
         self._machine = machine
         self._start = start
         self._end = end  # lowered once enough rows have been found

@@ -25,21 +25,21 @@ copy costs a pointer for each block, and another thread may use it while the ori
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate
-from operator import add, lt
+from collections.abc import Iterator, Sequence
+from operator import lt
 from weakref import WeakSet
 
 from raftkv.kv.collector import release, untracked
+from raftkv.kv.portions import Block, ExtraBytes, Pairs, Portion, keys_within, read_pairs
+
+__all__ = ["Block", "Table", "TableView", "append_sorted"]
 
 BLOCK_KEYS_MAX = 340
 _BLOCK_KEYS_HALF = BLOCK_KEYS_MAX // 2  # A merged block stays within this, so it is not split again soon.
 _BLOCK_KEYS_LOW = BLOCK_KEYS_MAX // 4  # Below this, a deletion tries to merge the block with a neighbour.
 _BLOCK_KEYS_LOADED = BLOCK_KEYS_MAX * 3 // 4  # room for some inserts before the first split
 
-_ABSENT = b""  # in place of a value: see `Table`
-
-Block = dict[bytes, bytes]
+_ABSENT = b""  # in place of a value: there is no such key
 
 
 class Table:
@@ -48,7 +48,8 @@ class Table:
     Callers never store an empty value. That leaves it free to mean "no such key" in two places: the list of
     changes, and the private table in which a view keeps old values.
 
-    A range [start, end) has no upper bound if `end` is None. A table belongs to one thread at a time.
+    A range [start, end) has no upper bound if `end` is None. A table belongs to one thread at a time. Its
+    public attributes are read only.
     """
 
     __slots__ = (
@@ -64,7 +65,7 @@ class Table:
         "extra_bytes",
     )
 
-    def __init__(self, changes: list[bytes] | None = None) -> None:
+    def __init__(self, changes: list[bytes] | None = None, *, extra_bytes: ExtraBytes | None = None) -> None:
         """Each change is also appended to `changes` as the key and its new value, which is empty for a
         deletion. Their order does not depend on the layout of the blocks.
         """
@@ -77,14 +78,19 @@ class Table:
         self._views: list[TableView] = []  # the open ones, which must hear of each change before it is made
         self.count = 0  # of keys
         self.bytes = 0  # lengths of all keys and values
-        # What a value counts towards the byte limit of a read, in addition to its length. The items get
-        # `record.cold_bytes` once the log has allowed values in the store. Until then, reads skip the calls.
-        self.extra_bytes: Callable[[bytes], int] | None = None
+        self.extra_bytes = extra_bytes  # Without it, a value counts only its length towards a read's limit.
 
     def __del__(self) -> None:
         """Leaves the freeing of a large table to a thread. Its last owner is often on the event loop, such as
         the reader of a past revision, and would block the loop otherwise."""
         release(self._blocks, self.count)
+
+    def count_extra_bytes(self, extra_bytes: ExtraBytes) -> None:
+        """Makes later reads count more than a value's length, for values that refer to larger ones.
+
+        That costs a call for each value, so the owner turns it on only once such values can occur.
+        """
+        self.extra_bytes = extra_bytes
 
     def get(self, key: bytes) -> bytes | None:
         return self._blocks[bisect_right(self._lows, key) - 1].get(key)
@@ -177,103 +183,39 @@ class Table:
                     del self._lows[left + 1]
                     return
 
-    def locate_many(self, keys: Sequence[bytes]) -> list[Block]:
-        """Like `locate` for each key, without the cost of a call for each."""
-        blocks, lows = self._blocks, self._lows
-        return [blocks[bisect_right(lows, key) - 1] for key in keys]
-
     def blocks(self, start: bytes, end: bytes | None) -> Iterator[Block]:
         """Yields the pairs in [start, end) without sorting them. The blocks ascend, and none is empty.
         They are read only, and valid while the table exists and does not change."""
         at = bisect_right(self._lows, start) - 1
         while self._begins_below(at, end):
-            block, entire, upper = self._portion(at, start, end, None)
-            if not entire:
-                block = {key: block[key] for key in _within(block, start, upper)}
+            portion = self._portion(at, start, end)
+            block = portion.block
+            if not portion.is_whole:
+                block = {key: block[key] for key in keys_within(block, start, portion.end)}
             if block:
                 yield block
             at += 1
 
-    def read(
-        self,
-        start: bytes,
-        end: bytes | None,
-        count: int,
-        bytes_max: int | None = None,
-        overlay: Table | None = None,
-        *,
-        raw: bool = False,
-    ) -> tuple[list[bytes], list[bytes], bytes | None]:
-        """Returns `(keys, values, next)` for the pairs in [start, end), in key order.
+    def read(self, start: bytes, end: bytes | None, count: int, bytes_max: int | None = None) -> Pairs:
+        """Returns the first pairs in [start, end), in key order.
 
         It stops after `count` pairs, or after the pair that reaches `bytes_max`. So even a tiny `bytes_max`
-        yields a pair. With `raw`, `extra_bytes` does not count towards that limit. `next` is the `start` from
-        which to continue, or None at the end of the range.
-
-        Values in `overlay` replace the table's own, and an empty one hides its key.
+        yields a pair.
         """
-        keys: list[bytes] = []
-        values: list[bytes] = []
-        size = 0
-        at = bisect_right(self._lows, start) - 1
-        while len(keys) < count:
-            if end is not None and start >= end:
-                return keys, values, None
-            block, entire, upper = self._portion(at, start, end, overlay)
-            block_keys = sorted(block) if entire else sorted(_within(block, start, upper))
-            if len(block_keys) > count - len(keys):
-                del block_keys[count - len(keys) :]
-                upper = block_keys[-1] + b"\0"  # the lowest key above the last one
-            block_values = list(map(block.__getitem__, block_keys))
-            if bytes_max is not None:
-                cut, cut_bytes = self._cut_at(bytes_max - size, block_keys, block_values, raw=raw)
-                if cut < len(block_keys):
-                    del block_keys[cut:], block_values[cut:]
-                    upper = block_keys[-1] + b"\0"
-                size += cut_bytes
-            keys += block_keys
-            values += block_values
-            if upper is None:
-                return keys, values, None
-            start = upper
-            if keys and bytes_max is not None and size >= bytes_max:
-                break
-            if upper == self._high(at):  # With an overlay, a block may take several portions.
-                at += 1
-        return keys, values, start
+        return read_pairs(
+            self.first_portion, start, end, count=count, bytes_max=bytes_max, extra_bytes=self.extra_bytes
+        )
 
-    def _cut_at(self, limit: int, keys: list[bytes], values: list[bytes], *, raw: bool) -> tuple[int, int]:
-        """Returns the number and size of the first pairs that reach `limit` bytes, or else of all pairs."""
-        sizes = map(add, map(len, keys), map(len, values))
-        if not raw and self.extra_bytes is not None:
-            sizes = map(add, sizes, map(self.extra_bytes, values))
-        totals = list(accumulate(sizes, initial=0))  # at n, the size of the first n pairs
-        count = min(bisect_left(totals, limit, lo=1), len(keys))
-        return count, totals[count]
+    def first_portion(self, start: bytes, end: bytes | None) -> Portion:
+        """Returns the part of [start, end) that lies in the block of `start`."""
+        return self._portion(bisect_right(self._lows, start) - 1, start, end)
 
-    def _portion(
-        self, at: int, start: bytes, end: bytes | None, overlay: Table | None
-    ) -> tuple[Block, bool, bytes | None]:
-        """Returns `(block, entire, upper)` for the next step of a read, which covers [start, upper).
-
-        `block` is block `at`, with the overlay applied. If `entire`, all its keys belong to the step, and
-        the caller need not filter them.
-
-        The step ends with that block, the overlay's block or the range, whichever comes first. The overlay's
-        block is a bound because, after many deletions, one block may span thousands of overlay pairs.
-        """
-        block, high = self._blocks[at], self._high(at)
-        upper = _lower(high, end)
-        if overlay is not None:
-            overlay_at = bisect_right(overlay._lows, start) - 1
-            upper = _lower(upper, overlay._high(overlay_at))
-            block = _overlaid(block, overlay._blocks[overlay_at], start, upper)
-        entire = start <= self._lows[at] and upper == high
-        return block, entire, upper
-
-    def _high(self, at: int) -> bytes | None:
-        """Returns the upper bound of block `at`, or None for the last block."""
-        return self._lows[at + 1] if at + 1 < len(self._lows) else None
+    def _portion(self, at: int, start: bytes, end: bytes | None) -> Portion:
+        """Returns the part of [start, end) that lies in block `at`."""
+        block_end = self._lows[at + 1] if at + 1 < len(self._lows) else None
+        end = _lower(block_end, end)
+        is_whole = start <= self._lows[at] and end == block_end
+        return Portion(self._blocks[at], start, end, is_whole)
 
     def _begins_below(self, at: int, end: bytes | None) -> bool:
         """Whether there is a block `at`, and it may hold keys below `end`."""
@@ -291,7 +233,7 @@ class Table:
         first = bisect_right(lows, start) - 1
         last = len(blocks) if end is None else bisect_left(lows, end) - 1
         if first == last:
-            return len(_within(blocks[first], start, end))
+            return len(keys_within(blocks[first], start, end))
         below_end = 0 if end is None else _count_below(end, blocks[last])
         return sum(map(len, blocks[first:last])) + below_end - _count_below(start, blocks[first])
 
@@ -304,19 +246,21 @@ class Table:
         return _lower(self._lows[at], end) if at < len(self._lows) else end
 
     def bytes_within(self, start: bytes, end: bytes | None, limit: int, *, keys_only: bool = False) -> int:
-        """Returns the size of the pairs with `start <= key < end`, without sorting or copying them. It stops
+        """Returns the size of the pairs in [start, end) as `read` counts it, without sorting them. It stops
         counting at the end of the block that exceeds `limit`."""
         size = 0
         for block in self.blocks(start, end):
-            size += sum(map(len, block)) + (0 if keys_only else sum(map(len, block.values())))
-            if self.extra_bytes is not None and not keys_only:
-                size += sum(map(self.extra_bytes, block.values()))
+            size += sum(map(len, block))
+            if not keys_only:
+                size += sum(map(len, block.values()))
+                if self.extra_bytes is not None:
+                    size += sum(map(self.extra_bytes, block.values()))
             if size > limit:
                 break
         return size
 
     def delete_first(self, start: bytes, end: bytes | None, count: int) -> tuple[list[bytes], list[bytes]]:
-        """Deletes the first `count` keys with `start <= key < end`. Returns them, in order, and their values.
+        """Deletes the first `count` keys in [start, end). Returns them, in order, and their values.
 
         It detaches the blocks that lie wholly within the range.
         """
@@ -324,8 +268,8 @@ class Table:
         values: list[bytes] = []
         at = bisect_right(self._lows, start) - 1
         while len(keys) < count and self._begins_below(at, end):
-            block, entire, upper = self._portion(at, start, end, None)
-            removed = sorted(block if entire else _within(block, start, upper))[: count - len(keys)]
+            block = self._blocks[at]
+            removed = self._portion(at, start, end).sorted_keys()[: count - len(keys)]
             olds = list(map(block.__getitem__, removed))
             keys += removed
             values += olds
@@ -372,43 +316,25 @@ class Table:
         """Returns the highest key below `end` (None: no end). There must be one."""
         at = len(self._blocks) if end is None else bisect_left(self._lows, end)
         # Block `at - 1` is the last whose lower bound is below `end`, but all its keys may be higher.
-        below = _within(self._blocks[at - 1], b"", end)
+        below = keys_within(self._blocks[at - 1], b"", end)
         return max(below) if below else max(self._blocks[at - 2])
 
     def extend(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Loads pairs whose keys all come after the table's last. No view may be open. Raises ValueError if
-        the keys are out of order, or one has no value."""
+        """Loads pairs whose keys all come after the table's last. Loading is not recorded as a change.
+        Raises ValueError if the keys are out of order, or one has no value."""
+        assert not self._views
         if not all(values):
             raise ValueError("a value is empty or missing")
-        self.extend_with_placeholders(keys, values)
-
-    def extend_with_placeholders(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Like `extend`, but an empty value is one that `history_pages.Loader` fills in later. Until then
-        the key stands in for it, and the value counts as 0 bytes."""
-        assert not self._views
-        if not keys:
-            return
-        block = self._unshare(self._lows[-1])
-        follows_table = not block or max(block) < keys[0]
-        if not (follows_table and all(map(lt, keys, keys[1:]))):
-            raise ValueError("keys are not in ascending order")
-        if len(keys) != len(values):
-            raise ValueError("a value is empty or missing")
+        self._unshare(self._lows[-1])
+        append_sorted(self._lows, self._blocks, keys, values)
         self.count += len(keys)
         self.bytes += sum(map(len, keys)) + sum(map(len, values))
-        if not all(values):
-            values = [value or key for key, value in zip(keys, values, strict=True)]
-        room = max(_BLOCK_KEYS_LOADED - len(block), 0)
-        block.update(zip(keys[:room], values[:room], strict=True))
-        for begin in range(room, len(keys), _BLOCK_KEYS_LOADED):
-            part = slice(begin, begin + _BLOCK_KEYS_LOADED)
-            self._lows.append(keys[begin])
-            self._blocks.append(untracked(dict(zip(keys[part], values[part], strict=True))))
 
-    def note_filled(self, added_bytes: int) -> None:
-        """Counts the values that have replaced placeholders. The loader writes them straight into the blocks
-        from `locate_many`, to save a call for each."""
-        self.bytes += added_bytes
+    def adopt(self, lows: list[bytes], blocks: list[Block], size_bytes: int) -> None:
+        """Loads this empty table with blocks that `append_sorted` has built, and takes ownership of them."""
+        assert not self.count
+        self._lows, self._blocks = lows, blocks
+        self.count, self.bytes = sum(map(len, blocks)), size_bytes
 
     def copy_from(self, other: Table) -> None:
         """Fills this empty table with the pairs of another. Call it on the thread that changes the other."""
@@ -431,9 +357,15 @@ class Table:
         """Whether a view is open."""
         return bool(self._views)
 
-    def view(self, start: bytes = b"", end: bytes | None = None, *, raw: bool = False) -> TableView:
-        """Opens a view of [start, end), which the caller must close. `raw` is as in `read`."""
-        view = TableView(self, start, end, raw=raw)
+    def view(self, start: bytes = b"", end: bytes | None = None) -> TableView:
+        """Opens a view of [start, end), which the caller must close. It counts bytes as `read` does."""
+        return self._register(TableView(self, start, end, self.extra_bytes))
+
+    def view_as_stored(self) -> TableView:
+        """Opens a view of all pairs that ignores `extra_bytes`, since a snapshot holds only what is stored."""
+        return self._register(TableView(self, start=b"", end=None, extra_bytes=None))
+
+    def _register(self, view: TableView) -> TableView:
         self._views.append(view)
         return view
 
@@ -443,7 +375,8 @@ class Table:
             self._views.remove(view)
 
     def clear(self) -> None:
-        """Frees everything, block by block, so that other threads can run in between."""
+        """Frees a table that has been replaced, block by block, so that other threads can run in between.
+        This is not recorded as a change, and no view may be open."""
         while self._blocks:
             self._blocks.pop()
         self._blocks, self._lows = [{}], [b""]
@@ -467,11 +400,11 @@ class TableView:
     has not read yet, in the worst case its whole range.
     """
 
-    __slots__ = ("_end", "_kept", "_next", "_raw", "_table")
+    __slots__ = ("_end", "_extra_bytes", "_kept", "_next", "_table")
 
-    def __init__(self, table: Table, start: bytes, end: bytes | None, *, raw: bool = False) -> None:
+    def __init__(self, table: Table, start: bytes, end: bytes | None, extra_bytes: ExtraBytes | None) -> None:
         self._table = table
-        self._raw = raw
+        self._extra_bytes = extra_bytes
         self._end = end
         self._next: bytes | None = start  # keys below it have been read; None once all have
         self._kept = Table()  # the old values of keys that changed before they were read
@@ -487,18 +420,42 @@ class TableView:
         return self._next is None
 
     def read(self, count: int, bytes_max: int | None = None) -> tuple[list[bytes], list[bytes]]:
-        """Returns the next pairs in key order, or none at the end. The limits are as in `Table.read`."""
+        """Returns the next keys and their values, or none at the end. The limits are as in `Table.read`."""
         if self._next is None:
             return [], []
-        overlay = self._kept if self._kept.count else None
-        keys, values, self._next = self._table.read(
-            self._next, self._end, count, bytes_max, overlay, raw=self._raw
+        first_portion = self._first_old_portion if self._kept.count else self._table.first_portion
+        keys, values, self._next = read_pairs(
+            first_portion,
+            self._next,
+            self._end,
+            count=count,
+            bytes_max=bytes_max,
+            extra_bytes=self._extra_bytes,
         )
         if self._next is None:
             self.close()
-        elif overlay is not None:
-            overlay.drop_blocks_below(self._next)
+        elif self._kept.count:
+            self._kept.drop_blocks_below(self._next)
         return keys, values
+
+    def _first_old_portion(self, start: bytes, end: bytes | None) -> Portion:
+        """Like `Table.first_portion`, with the changes since the view was taken undone.
+
+        The portion also ends with the block of old values. After many deletions, one block of the table could
+        otherwise span thousands of them.
+        """
+        old = self._kept.first_portion(start, end)
+        current = self._table.first_portion(start, old.end)
+        changed = keys_within(old.block, start, current.end)
+        if not changed:
+            return current
+        block = current.block.copy()
+        for key in changed:
+            if old.block[key] == _ABSENT:
+                block.pop(key, None)
+            else:
+                block[key] = old.block[key]
+        return Portion(block, start, current.end, current.is_whole)
 
     def skip_to(self, key: bytes | None) -> None:
         """Leaves out the keys below `key`, or all that remain if it is None."""
@@ -523,28 +480,29 @@ class TableView:
             self._kept.store(block, key, None, _ABSENT if old is None else old)
 
 
-def _overlaid(block: Block, overlay: Block, start: bytes, upper: bytes | None) -> Block:
-    """Returns the block with the overlay's values in [start, upper). It is a copy if there are any."""
-    changed = _within(overlay, start, upper)
-    if not changed:
-        return block
-    block = block.copy()
-    for key in changed:
-        if overlay[key] == _ABSENT:
-            block.pop(key, None)
-        else:
-            block[key] = overlay[key]
-    return block
+def append_sorted(
+    lows: list[bytes], blocks: list[Block], keys: Sequence[bytes], values: Sequence[bytes]
+) -> None:
+    """Fills up the last block, and adds new ones for the other pairs. Raises ValueError unless the keys
+    ascend from those in the blocks, and each has a value."""
+    if not keys:
+        return
+    last = blocks[-1]
+    follows_blocks = not last or max(last) < keys[0]
+    if not (follows_blocks and all(map(lt, keys, keys[1:]))):
+        raise ValueError("keys are not in ascending order")
+    if len(keys) != len(values):
+        raise ValueError("a value is empty or missing")
+    room = max(_BLOCK_KEYS_LOADED - len(last), 0)
+    last.update(zip(keys[:room], values[:room], strict=True))
+    for begin in range(room, len(keys), _BLOCK_KEYS_LOADED):
+        part = slice(begin, begin + _BLOCK_KEYS_LOADED)
+        lows.append(keys[begin])
+        blocks.append(untracked(dict(zip(keys[part], values[part], strict=True))))
 
 
 def _count_below(bound: bytes, block: Block) -> int:
     return len([key for key in block if key < bound])
-
-
-def _within(block: Block, start: bytes, upper: bytes | None) -> list[bytes]:
-    if upper is None:
-        return [key for key in block if key >= start]
-    return [key for key in block if start <= key < upper]
 
 
 def _lower(one: bytes | None, other: bytes | None) -> bytes | None:

@@ -21,7 +21,8 @@ from raftkv.kv import collector
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, GetRange, Put, get
-from raftkv.kv.table import BLOCK_KEYS_MAX, Block, Table
+from raftkv.kv.portions import Portion
+from raftkv.kv.table import BLOCK_KEYS_MAX, Table
 from raftkv.rest.ranges import export_lines
 from tests.unit.snapshot_samples import reloaded
 
@@ -43,16 +44,13 @@ def filled(keys: int = KEYS) -> Machine:
 def test_each_snapshot_step_reads_at_most_one_page(monkeypatch: pytest.MonkeyPatch) -> None:
     machine, rng = filled(), random.Random(2)
     records_read: list[int] = []
-    portion = Table._portion
+    sorted_keys = Portion.sorted_keys
 
-    def counted(
-        table: Table, block_index: int, start: bytes, end: bytes | None, overlay: Table | None
-    ) -> tuple[Block, bool, bytes | None]:
-        result = portion(table, block_index, start, end, overlay)
-        records_read.append(len(result[0]))
-        return result
+    def counted(portion: Portion) -> list[bytes]:
+        records_read.append(len(portion.block))
+        return sorted_keys(portion)
 
-    monkeypatch.setattr(Table, "_portion", counted)
+    monkeypatch.setattr(Portion, "sorted_keys", counted)
     image = machine.image()
     assert records_read == []
     written = read = 0
@@ -108,11 +106,12 @@ def test_the_keys_of_a_deleted_range_are_hidden_from_the_collector_at_once() -> 
 
 
 def test_a_view_copies_no_block_for_a_change_in_another() -> None:
-    items, overlay = filled(1_000).items, Table()
-    overlay.set(items.last_below(None), b"old")
-    block, entire, _ = items._portion(0, b"", None, overlay)
-    assert block is items.locate(b"")
-    assert entire
+    items = filled(1_000).items
+    view = items.view()
+    items.set(items.last_below(None), b"new")
+    portion = view._first_old_portion(b"", None)
+    assert portion.block is items.locate(b"")
+    assert portion.is_whole
 
 
 @pytest.mark.parametrize("keys", [10, 11])

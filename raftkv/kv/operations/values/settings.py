@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.kv.objects import Mode, ObjectTable
 from raftkv.kv.operations.operation import (
@@ -33,8 +32,7 @@ class SetValueMode(ValueCommand, frozen=True, tag="Vm"):
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
         if not (_has_object_table(machine) and self._takes_effect(machine.objects)):
             return ObjectsChanged(0)
-        machine.objects.set_mode(self.mode)
-        machine.items.extra_bytes = record.cold_bytes
+        machine.set_values_mode(self.mode)
         return ObjectsChanged(1)
 
     def _takes_effect(self, objects: ObjectTable) -> bool:

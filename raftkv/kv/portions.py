@@ -1,0 +1,93 @@
+"""Reads a range in key order from unordered blocks, up to a number of pairs and bytes.
+
+A range is read in *portions*, each of which lies within one block, so no step sorts more than a block.
+A table and its views (`table.py`) differ only in where their portions come from.
+"""
+
+from __future__ import annotations
+
+import sys
+from bisect import bisect_left
+from collections.abc import Callable
+from itertools import accumulate
+from operator import add
+from typing import NamedTuple
+
+import msgspec
+
+Block = dict[bytes, bytes]
+
+# Returns what a value counts towards a limit on bytes, in addition to its own length.
+ExtraBytes = Callable[[bytes], int]
+
+
+class Portion(msgspec.Struct, frozen=True, gc=False):
+    """The pairs of `block` in [start, end). An `end` of None is unbounded."""
+
+    block: Block
+    start: bytes
+    end: bytes | None
+    is_whole: bool  # The block has no other keys, so it needs no filtering.
+
+    def sorted_keys(self) -> list[bytes]:
+        return sorted(self.block if self.is_whole else keys_within(self.block, self.start, self.end))
+
+
+class Pairs(NamedTuple):
+    """The result of a read, in key order."""
+
+    keys: list[bytes]
+    values: list[bytes]
+    next_start: bytes | None  # where the next read continues, or None if this one found the range's end
+
+
+def read_pairs(
+    first_portion: Callable[[bytes, bytes | None], Portion],
+    start: bytes,
+    end: bytes | None,
+    *,
+    count: int,
+    bytes_max: int | None,
+    extra_bytes: ExtraBytes | None,
+) -> Pairs:
+    """Reads from [start, end) until it has `count` pairs, or the pair that reaches `bytes_max`.
+
+    `first_portion` is given the rest of the range, and returns the portion with which that begins.
+    """
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    room = sys.maxsize if bytes_max is None else max(bytes_max, 1)  # Every read makes progress.
+    next_start: bytes | None = start
+    while next_start is not None and len(keys) < count and room > 0:
+        if end is not None and next_start >= end:
+            return Pairs(keys, values, None)
+        portion = first_portion(next_start, end)
+        new_keys = portion.sorted_keys()
+        available = len(new_keys)
+        del new_keys[count - len(keys) :]
+        new_values = list(map(portion.block.__getitem__, new_keys))
+        if bytes_max is not None:
+            room -= _truncate(new_keys, new_values, room, extra_bytes)
+        keys += new_keys
+        values += new_values
+        # Appending a zero byte gives the lowest key above the last one.
+        next_start = portion.end if len(new_keys) == available else keys[-1] + b"\0"
+    return Pairs(keys, values, next_start)
+
+
+def _truncate(keys: list[bytes], values: list[bytes], room: int, extra_bytes: ExtraBytes | None) -> int:
+    """Removes the pairs after the one that fills `room`. Returns the size of those that remain."""
+    sizes = map(add, map(len, keys), map(len, values))
+    if extra_bytes is not None:
+        sizes = map(add, sizes, map(extra_bytes, values))
+    totals = list(accumulate(sizes, initial=0))  # at n, the size of the first n pairs
+    count = bisect_left(totals, room, hi=len(keys))
+    del keys[count:], values[count:]
+    return totals[count]
+
+
+def keys_within(block: Block, start: bytes, end: bytes | None) -> list[bytes]:
+    """Returns the block's keys in [start, end), unsorted."""
+    if end is None:
+        return [key for key in block if key >= start]
+    return [key for key in block if start <= key < end]
