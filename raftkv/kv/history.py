@@ -289,9 +289,8 @@ class History(Bounds):
         super().load_bounds()
         self._dropped_to = self.floor
 
-    def copy_from(self, other: History) -> None:
-        """Fills this empty history. Full segments are shared, since they never change."""
-        self.bounds.copy_from(other.bounds)
+    def copy_changes(self, other: History) -> None:
+        """Completes a copy of the other's table. Sealed segments are shared, since they never change."""
         self.load_bounds()
         self._segments = [*other._segments[:-1], other._segments[-1].part(0)]
         self._dropped_to = other._dropped_to

@@ -43,7 +43,7 @@ import re
 import struct
 from collections.abc import Generator
 from contextlib import closing
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -75,6 +75,15 @@ _FINGERPRINT, _RESULT = -2, -1  # The rows of both `plain` and `outcomes` end wi
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
+
+
+class Keyed(Protocol):
+    """An idempotency key, and the fingerprint of its request."""
+
+    @property
+    def key(self) -> bytes: ...
+    @property
+    def fingerprint(self) -> bytes: ...
 
 
 class Known(NamedTuple):
@@ -194,9 +203,9 @@ class IdempotencyTable:
                     if rows:
                         yield [from_array(_decode(row)[_RESULT]) for row in rows if _DIGEST_HEADER in row]
 
-    def is_new(self, key: bytes) -> bool:
-        """Whether it is a plain key, or the first one of its client."""
-        match = _CLIENT_KEY.fullmatch(key)
+    def adds_outcome(self, keyed: Keyed) -> bool:
+        """Whether the key needs more memory, and not just a place in the window of a known client."""
+        match = _CLIENT_KEY.fullmatch(keyed.key)
         return match is None or self.clients.get(match[1]) is None
 
     def lookup_and_touch(self, key: bytes, fingerprint: bytes, now_ms: int) -> Known | Slot:

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 from raftkv.kv.prefixes import shared_prefix
 from raftkv.kv.table import Table
 
+NO_LEASE: Final = 0  # in place of an id
 LEASES_MAX: Final = 1_000_000
 KEYS_MAX: Final = 10_000  # on one lease, below level 5
 LOCK_KEYS_MAX: Final = 10_000  # under one lock's prefix, because each fenced write scans them all
@@ -161,7 +162,7 @@ class LeaseTable:
         self.news.append((lease, 0))
 
     def move(self, key: bytes, before: int, after: int) -> None:
-        """Moves the key from one lease to another; 0 means no lease."""
+        """Moves the key from one lease to another. Either may be `NO_LEASE`."""
         if before != after:
             if after:
                 self.attach(after, key)
@@ -172,9 +173,9 @@ class LeaseTable:
         """Like `move`, but attaches first, so that an own lease survives if its last key is replaced."""
         moves = [(key, before, after) for key, before, after in moves if before != after]
         for key, _, after in moves:
-            self.move(key, before=0, after=after)
+            self.move(key, before=NO_LEASE, after=after)
         for key, before, _ in moves:
-            self.move(key, before=before, after=0)
+            self.move(key, before=before, after=NO_LEASE)
 
     def attach(self, lease: int, key: bytes) -> None:
         """The lease must exist, and must not have the key yet."""

@@ -27,16 +27,17 @@ those values, and a table of the objects that hold them (`objects.py`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Protocol
 
 from raftkv.kv import record
 from raftkv.kv.bounds import Window
 from raftkv.kv.changes import DELETED, DeletedRun, lease_of
 from raftkv.kv.history import History
-from raftkv.kv.idempotency import IdempotencyTable, Known
+from raftkv.kv.idempotency import IdempotencyTable, Keyed, Known
 from raftkv.kv.image import Image, Layout, MachineState, Page, Section, load_pages, take_image
-from raftkv.kv.leases import LOCK_KEYS_MAX, Lease, LeaseTable
+from raftkv.kv.leases import LOCK_KEYS_MAX, NO_LEASE, Lease, LeaseTable
 from raftkv.kv.lock_holders import LockHolders
 from raftkv.kv.objects import Mode, ObjectTable
 from raftkv.kv.prefixes import prefix_end
@@ -50,15 +51,6 @@ from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, Cold, Item, Reference, Refused, Result
 
 _ENCODING_BYTES = 10  # the lengths of a key and its record in a snapshot
-
-
-class Keyed(Protocol):
-    """An idempotency key, and the fingerprint of its request."""
-
-    @property
-    def key(self) -> bytes: ...
-    @property
-    def fingerprint(self) -> bytes: ...
 
 
 class Command(Protocol):
@@ -79,12 +71,12 @@ class Machine:
 
     __slots__ = (
         "_hashes",
-        "_idempotency",
         "_lock_holders",
         "_undo",
         "applied_index",
         "attached",
         "frozen",
+        "idempotency",
         "items",
         "leases",
         "log_time_ms",
@@ -99,7 +91,7 @@ class Machine:
         # reports its changes to the hash chain.
         self._hashes = HashChain(state_hash)
         self.items = Table(self._hashes.changes)  # from key to record
-        self._idempotency = IdempotencyTable(self._hashes.changes)
+        self.idempotency = IdempotencyTable(self._hashes.changes)
         self.tokens = TokenTable(self._hashes.changes)
         self.leases = LeaseTable(self._hashes.changes)
         self.objects = ObjectTable(self._hashes.changes)
@@ -110,11 +102,11 @@ class Machine:
 
         # The command that is being applied.
         self._undo: UndoLog | None = None  # None outside of a transaction
-        self.attached: dict[bytes, Value] = {}  # cold values by digest, while `WithValues` is applied
+        self.attached: dict[bytes, Value] = {}  # cold values by digest, within `attaching`
 
         # These are local to the node.
         self._lock_holders = LockHolders()
-        self.frozen = False  # A thread is applying the next entry to a copy (`raft/long_entries.py`).
+        self.frozen = False  # from `freeze` until `swap`
 
     def apply(self, index: int, log_time_ms: int, command: Command) -> Applied:
         """Applies one command of the entry at `index`; commands of one entry share index and time.
@@ -128,21 +120,21 @@ class Machine:
             self.applied_index = index
         if log_time_ms > self.log_time_ms:
             self.log_time_ms = log_time_ms
-        if self.log_time_ms >= self._idempotency.due_ms:
-            self._idempotency.expire(self.log_time_ms)
+        if self.log_time_ms >= self.idempotency.due_ms:
+            self.idempotency.expire(self.log_time_ms)
         keyed = command.idempotency
         if keyed is None or not keyed.key:
             if self.objects.count and command.needs(self):
                 return Applied(index, Cold())
             return Applied(index, command.apply(self, self.revision + 1))
-        found = self._idempotency.lookup_and_touch(keyed.key, keyed.fingerprint, self.log_time_ms)
+        found = self.idempotency.lookup_and_touch(keyed.key, keyed.fingerprint, self.log_time_ms)
         if isinstance(found, Known):
             return Applied(index, found.result, found.replayed)
         if self.objects.count and command.needs(self):
             return Applied(index, Cold())
         result = command.apply(self, self.revision + 1)
         if result.final:
-            self._idempotency.keep(found, keyed.fingerprint, result, self.log_time_ms)
+            self.idempotency.keep(found, keyed.fingerprint, result, self.log_time_ms)
         return Applied(index, result)
 
     def advance(self, index: int) -> None:
@@ -179,6 +171,16 @@ class Machine:
         self.seal()
         return self._hashes.hash
 
+    @contextmanager
+    def attaching(self, values: Iterable[tuple[bytes, Value]]) -> Iterator[None]:
+        """Makes values from the store, each given with its digest, available to `value`. Calls may nest."""
+        outer = self.attached
+        self.attached = {**outer, **dict(values)}
+        try:
+            yield
+        finally:
+            self.attached = outer
+
     def value(self, stored: Record) -> Value:
         """Returns a record's value. If it is in the store, the command must have named it in `needs`."""
         reference = record.reference(stored)
@@ -201,15 +203,14 @@ class Machine:
         self.revision = revision
 
     def remove(self, key: Key, revision: int, tombstone: Record = DELETED) -> None:
-        """Deletes a key that exists. `tombstone` tells the history why. In a transaction it is always
-        `DELETED`, since no lease expires within one."""
+        """Deletes a key that exists. `tombstone` tells the history why."""
         old = self.items.delete(key)
         if self._undo is not None:
-            self._undo.changes.singles.append((revision, key, old, DELETED))
+            self._undo.changes.singles.append((revision, key, old, tombstone))
         elif self.open_history.window is not None:
             self.open_history.new.singles.append((revision, key, old, tombstone))
             if self.leases.count:
-                self.leases.move(key, lease_of(old), 0)
+                self.leases.move(key, before=lease_of(old), after=NO_LEASE)
         self.revision = revision
 
     def remove_range(self, start: Key, end: Key | None, limit: int, revision: int) -> list[DeletedRun]:
@@ -308,35 +309,17 @@ class Machine:
         """Returns the result for this key if the command must not run again, or else None. Only committed
         commands are applied, so the result is final even if the leader changes.
         """
-        known = self._idempotency.lookup(keyed.key, keyed.fingerprint)
-        return Applied(self.applied_index, *known) if isinstance(known, Known) else None
+        known = self.idempotency.lookup(keyed.key, keyed.fingerprint)
+        return Applied(self.applied_index, known.result, known.replayed) if isinstance(known, Known) else None
 
     def fingerprint(self, key: bytes) -> bytes | None:
         """Returns the fingerprint of the request whose outcome is stored under this idempotency key."""
-        return self._idempotency.fingerprint(key)
-
-    def keeps_more(self, keyed: Keyed) -> bool:
-        """Whether this key adds an outcome, rather than replacing an older one of the same client."""
-        return self._idempotency.is_new(keyed.key)
+        return self.idempotency.fingerprint(key)
 
     @property
     def idempotency_records(self) -> int:
         """The number of stored outcomes."""
-        return self._idempotency.records
-
-    @property
-    def idempotency_bytes(self) -> int:
-        """An estimate of the memory that the stored outcomes use."""
-        return self._idempotency.memory_bytes
-
-    @property
-    def idempotency_due_ms(self) -> int:
-        """The log time from which applying any command expires outcomes."""
-        return self._idempotency.due_ms
-
-    def outcomes_with_references(self) -> Generator[list[Result], None, None]:
-        """Yields batches of the outcomes that may refer to values in the store. The caller must close it."""
-        return self._idempotency.results_with_references()
+        return self.idempotency.records
 
     @property
     def keys(self) -> int:
@@ -356,7 +339,7 @@ class Machine:
     def state(self) -> MachineState:
         """Returns the counters that a snapshot stores beside its pages."""
         return MachineState(
-            self.applied_index, self.revision, self.log_time_ms, self._idempotency.sequence, self.state_hash
+            self.applied_index, self.revision, self.log_time_ms, self.idempotency.sequence, self.state_hash
         )
 
     def image(self, layout: Layout = Layout.REPEATED) -> Image:
@@ -378,7 +361,7 @@ class Machine:
         machine.applied_index = state.index
         machine.revision = state.revision
         machine.log_time_ms = state.log_time_ms
-        machine._idempotency.load(state.sequence)
+        machine.idempotency.load(state.sequence)
         machine.tokens.check()
         machine.objects.load()
         if machine.objects.is_configured:
@@ -388,19 +371,22 @@ class Machine:
     def copy(self) -> Machine:
         """Returns an independent machine with the same state, which another thread may use. Call it between
         entries. It costs a few pointers for each block, since the two share what neither has changed."""
-        self.seal()
-        clone = Machine(self._hashes.hash)
+        clone = Machine(self.state_hash)
         originals = self._tables()
         for section, table in clone._tables().items():
-            if section is not Section.HISTORY_BOUNDS:  # The history copies that table itself.
-                table.copy_from(originals[section])
-        clone.open_history.copy_from(self.open_history)
+            table.copy_from(originals[section])
+        clone.open_history.copy_changes(self.open_history)
         clone.applied_index, clone.revision = self.applied_index, self.revision
         clone.log_time_ms = self.log_time_ms
-        clone._idempotency.copy_counters(self._idempotency)
-        clone.tokens.version = self.tokens.version
+        clone.idempotency.copy_counters(self.idempotency)
+        clone.tokens.copy_version(self.tokens)
         clone.objects.copy_totals(self.objects)
         return clone
+
+    def freeze(self) -> None:
+        """Notes that this state will not advance, since a thread is applying the next entry to a copy.
+        A copy is never frozen, so the `swap` with it ends that."""
+        self.frozen = True
 
     def swap(self, other: Machine) -> None:
         """Exchanges the states of two machines. Open views stay with the state that they were taken from."""
@@ -420,7 +406,7 @@ class Machine:
 
     def _tables(self) -> dict[Section, Table]:
         """Returns every table of the state, by its section in a snapshot."""
-        idempotency = self._idempotency
+        idempotency = self.idempotency
         return {
             Section.ITEMS: self.items,
             Section.PLAIN: idempotency.plain,

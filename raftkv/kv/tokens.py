@@ -228,6 +228,10 @@ class TokenTable:
             self._enabled, self._enabled_version = self.state.enabled, self.version
         return self._enabled
 
+    def copy_version(self, other: TokenTable) -> None:
+        """Continues the other's count of changes, after its table was copied."""
+        self.version = other.version
+
     def set_state(self, state: AuthState) -> None:
         self.table.set(_STATE, _encode(state))
         self.version += 1

@@ -76,5 +76,6 @@ class LongEntries:
             if machine is self._machine():  # Otherwise a snapshot has replaced it meanwhile.
                 self.running, self._prepared = False, outcome
 
-        self.running = machine.frozen = True  # the copy is not frozen, so the swap ends that
+        self.running = True
+        machine.freeze()
         self._ports.run("snapshot", work, lambda outcome: self._handle(lambda: finish(outcome)))

@@ -62,7 +62,7 @@ class SnapshotSchedule:
     def state_bytes(self) -> int:
         """Roughly the size of a snapshot before compression."""
         machine = self._machine()
-        return machine.items.bytes + machine.open_history.bytes_kept + machine.idempotency_bytes
+        return machine.items.bytes + machine.open_history.bytes_kept + machine.idempotency.memory_bytes
 
     @property
     def _scale(self) -> float:

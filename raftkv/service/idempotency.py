@@ -172,7 +172,7 @@ class IdempotencyKeys:
         """Whether the outcomes exceed their limits, or this owner's take more memory than is left. So one
         owner can use half of the memory, two a third each, and some is always left for another."""
         machine = self._consensus.machine
-        used_bytes = machine.idempotency_bytes
+        used_bytes = machine.idempotency.memory_bytes
         owner_bytes = min(self._shares.of(owner), used_bytes)
         return (
             self.outcome_bytes_max - used_bytes < owner_bytes
@@ -186,14 +186,14 @@ class IdempotencyKeys:
 
     def charge(self, owner: str, keys: Sequence[Idempotency], response_bytes: int) -> None:
         """Charges the owner for storing these writes' outcomes. Most replace the client's older outcomes."""
-        added_outcomes = sum(map(self._consensus.machine.keeps_more, keys))
+        added_outcomes = sum(map(self._consensus.machine.idempotency.adds_outcome, keys))
         self._shares.note(owner, added_outcomes * OUTCOME_BYTES + response_bytes)
 
     def refusal(self) -> Overloaded:
         """Returns the error for a new key whose outcome can't be stored."""
         machine = self._consensus.machine
         return Overloaded(
-            f"outcomes of {machine.idempotency_records} keyed writes take {machine.idempotency_bytes} bytes "
+            f"outcomes of {machine.idempotency_records} keyed writes take {machine.idempotency.memory_bytes} bytes "
             f"(--idempotency-bytes-max {self.outcome_bytes_max}); one more would shorten the promise to "
             "keep each for 2 minutes. They expire within 4 minutes. Until then, write without an idempotency "
             "key. If this recurs, raise the flag, or read large values outside of transactions that write"

@@ -29,10 +29,10 @@ class OutcomeExpiry:
         if (
             not service.leads
             or machine.level < WITH_LOGGED_LEASES
-            or machine.idempotency_bytes <= ignored_bytes
+            or machine.idempotency.memory_bytes <= ignored_bytes
         ):
             return
-        if not self._in_flight and machine.idempotency_due_ms + OVERDUE_MS <= log_time_ms:
+        if not self._in_flight and machine.idempotency.due_ms + OVERDUE_MS <= log_time_ms:
             self._in_flight = COMMANDS_AT_ONCE
             # A renewal of no lease changes nothing, and is always admitted.
             for _ in range(COMMANDS_AT_ONCE):

@@ -156,14 +156,14 @@ class Collector:
         """Spares the objects that a retry under an idempotency key may read. No new outcome can refer to an
         unused object, so the state machine does not have to repeat this search."""
         needed: set[int] = set()
-        with closing(self._machine().outcomes_with_references()) as batches:
+        with closing(self._machine().idempotency.results_with_references()) as batches:
             for results in batches:
                 needed.update(reference.object for reference in cold_items(results))
                 await asyncio.sleep(0)
         numbers = [number for number in unused if number not in needed]
         for at in range(0, len(numbers), OBJECTS_AT_ONCE):
             await self._propose(RetireObjects(tuple(numbers[at : at + OBJECTS_AT_ONCE])))
-        if not numbers and self._machine().idempotency_due_ms <= self._log_time_ms():
+        if not numbers and self._machine().idempotency.due_ms <= self._log_time_ms():
             await self._propose(RetireObjects(()))  # Outcomes expire only while commands are applied.
 
     async def _condemn(self, found: list[StoredObject]) -> None:

@@ -73,7 +73,7 @@ def alarms(service: KVService, status: NodeStatus, security: Security, audit: Au
     yield from _node_alarms(status)
     yield from _backup_alarms(status)
     yield from _value_alarms(status)
-    yield from _capacity_alarms(service.capacity, machine.bytes, machine.idempotency_bytes)
+    yield from _capacity_alarms(service.capacity, machine.bytes, machine.idempotency.memory_bytes)
     if service.writes.keys.is_full:
         yield Alarm(
             "idempotency_full", f"keyed writes are rejected, even deletes: {service.writes.keys.refusal()}"

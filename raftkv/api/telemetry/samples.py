@@ -118,7 +118,7 @@ def _state_samples(service: KVService, status: NodeStatus) -> Iterable[Sample]:
     yield _gauge(
         "idempotency_bytes",
         "Size of the stored outcomes. Near --idempotency-bytes-max, keyed writes get 429.",
-        machine.idempotency_bytes,
+        machine.idempotency.memory_bytes,
     )
     yield _gauge("history_oldest_revision", "The oldest revision that can be read.", machine.history.floor)
     yield _gauge(

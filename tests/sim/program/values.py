@@ -195,7 +195,7 @@ class StoredValues:
         for segment in machine.history.after(machine.history.floor):
             records += (stored for stored in (*segment.olds, *segment.news) if stored and not is_gone(stored))
         references = set(filter(None, map(record.reference, records)))
-        references.update(cold_items(list(machine.outcomes_with_references())))
+        references.update(cold_items(list(machine.idempotency.results_with_references())))
         for reference in references - self._verified:
             self._verify(reference)
             self._world.counts["large value" if reference.large else "moved value"] += 1

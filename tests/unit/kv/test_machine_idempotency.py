@@ -208,17 +208,17 @@ def test_expiry_work_per_command_is_bounded(log: Log) -> None:
         assert before - now <= STEPS_PER_COMMAND
         before = now
     assert before == 0
-    assert log.machine._idempotency.queue.count == 0
-    assert log.machine._idempotency.clients.count == 0
-    assert log.machine.idempotency_bytes == 0
+    assert log.machine.idempotency.queue.count == 0
+    assert log.machine.idempotency.clients.count == 0
+    assert log.machine.idempotency.memory_bytes == 0
 
 
 def test_counters_track_stored_outcomes(log: Log) -> None:
     log(Put(b"a", b"x" * 5000))
-    assert (log.machine.idempotency_records, log.machine.idempotency_bytes) == (0, 0)
+    assert (log.machine.idempotency_records, log.machine.idempotency.memory_bytes) == (0, 0)
     log(Put(b"a", b"", return_previous=True, idempotency=key("k")))
     assert log.machine.idempotency_records == 1
-    assert 5_000 < log.machine.idempotency_bytes < 5_600
+    assert 5_000 < log.machine.idempotency.memory_bytes < 5_600
 
 
 def test_arbitrary_fingerprints_and_keys_are_accepted(log: Log) -> None:

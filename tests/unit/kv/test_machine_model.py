@@ -401,7 +401,7 @@ def test_any_decodable_command_applies_and_survives_a_snapshot(entries: list[tup
     loaded = reloaded(machine)
     assert dump(loaded) == dump(machine)
     assert (loaded.state(), loaded.keys, loaded.bytes) == (machine.state(), machine.keys, machine.bytes)
-    assert loaded.idempotency_bytes == machine.idempotency_bytes
+    assert loaded.idempotency.memory_bytes == machine.idempotency.memory_bytes
 
 
 def test_discarding_a_replaced_machine_keeps_open_images_valid() -> None:
@@ -429,5 +429,5 @@ def test_expiry_is_unaffected_by_a_reload(keyed: list[tuple[int, int]], reload_a
             replica = reloaded(replica)
         machine.apply(index, now_ms, command)
         replica.apply(index, now_ms, command)
-        assert machine._idempotency.due_ms == replica._idempotency.due_ms
+        assert machine.idempotency.due_ms == replica.idempotency.due_ms
     assert dump(machine) == dump(replica)

@@ -38,7 +38,7 @@ async def check_after(service, elapsed_ms):
 
 async def test_outcomes_that_block_keyed_writes_expire_without_other_writes():
     service = await service_with_outcomes(20, 1 << 20)
-    service.writes.keys.outcome_bytes_max = service.machine.idempotency_bytes - 1
+    service.writes.keys.outcome_bytes_max = service.machine.idempotency.memory_bytes - 1
     revision = service.machine.revision
     await check_after(service, KEEP_MS - 1)
     with pytest.raises(Overloaded):
@@ -52,7 +52,7 @@ async def test_outcomes_that_block_keyed_writes_expire_without_other_writes():
 
 async def test_the_outcomes_count_as_full_once_one_token_has_used_its_share():
     service = await service_with_outcomes(20, 1 << 20)
-    keys, used_bytes = service.writes.keys, service.machine.idempotency_bytes
+    keys, used_bytes = service.writes.keys, service.machine.idempotency.memory_bytes
     keys.outcome_bytes_max = used_bytes * 3 // 2
     keys.charge("modest", (), 1)
     assert not keys.is_full

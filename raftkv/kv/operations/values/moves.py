@@ -116,12 +116,8 @@ class WithValues(Operation, frozen=True, tag="Vw"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> Result:
-        outer = machine.attached
-        machine.attached = {**outer, **dict(self.values)}
-        try:
+        with machine.attaching(self.values):
             return self.command.apply(machine, revision)
-        finally:
-            machine.attached = outer
 
     def needs(self, machine: Machine) -> list[Reference]:
         attached = dict(self.values)
