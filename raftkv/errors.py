@@ -95,6 +95,7 @@ class Compacted(RaftkvError):
             "from its revision"
         )
         self.oldest_revision = oldest_revision
+        self.newest_revision = newest_revision
 
 
 class NoSuchLease(RaftkvError):

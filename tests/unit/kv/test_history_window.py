@@ -346,3 +346,8 @@ def test_loading_shares_the_records_of_the_items() -> None:
     (segment,) = loaded.history.after(1)
     assert segment.news[1] is loaded.lookup(b"a")
     assert segment.olds[1] is segment.news[0]
+
+
+def test_the_error_for_a_future_revision_has_both_ends_of_the_history() -> None:
+    error = Compacted(9, oldest_revision=2, newest_revision=5)
+    assert (error.oldest_revision, error.newest_revision) == (2, 5)
