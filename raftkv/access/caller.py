@@ -1,4 +1,4 @@
-"""Decides what a token permits. Each operation in `kv/operations/` checks its permissions here. PURE.
+"""Decides what a token permits. Each operation in `kv/operations/` checks its permissions here.
 
 | action | requires |
 |---|---|
@@ -24,8 +24,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from copy import copy
+from dataclasses import dataclass
 from typing import NoReturn
 from urllib.parse import quote
+
+import msgspec
 
 from raftkv.access.key_ranges import KeyRanges
 from raftkv.access.rate_limit import Bucket
@@ -40,63 +43,72 @@ EVERY_KEY = b""  # the prefix that all keys have
 QUOTED_BYTES_MAX = 80  # of a prefix in an error
 
 
+@dataclass(slots=True)
+class Validity:
+    """When a caller was last known to be valid. The token cache owns it, and advances it for as long as the
+    caller's token is unchanged. A caller shares it with its copies, so all of them end together."""
+
+    epoch: object  # The caller is valid while this is the cache's epoch.
+    switches: int  # how often authentication had been enabled or disabled when the caller was made
+
+
+_UNTRACKED = Validity(epoch=object(), switches=0)  # of a caller that no cache vouches for
+_NO_ROLES: Mapping[str, Role] = {}
+
+
 class Caller:
-    """A token's permissions, precomputed for fast checks.
+    """A token's permissions, precomputed for fast checks. They may widen (`try_update`), but never narrow.
 
     A token can be bound to the token that created it, its `maker`. It then expires no later than the maker,
     and its operations also count against the maker's rate limit.
     """
 
     __slots__ = (
+        "_maker",
         "admins",
         "bucket",
-        "epoch",
         "expires_s",
         "grants",
         "id",
         "is_sign_in",
-        "maker",
         "name",
-        "operates",
-        "origin",
         "ranges",
         "reads",
-        "switches",
         "token",
+        "validity",
         "writes",
     )
 
     def __init__(
         self,
         token: Token,
+        roles: Mapping[str, Role] = _NO_ROLES,
+        *,
         maker: Caller | None = None,
-        grants: tuple[Grant, ...] | None = None,
-        permissions: tuple[Permission, ...] = (),
+        validity: Validity = _UNTRACKED,
     ) -> None:
-        """`grants` and `permissions` are as `granted` and `permitted_ranges` return them."""
+        """`roles` are all roles that the cluster has defined, by name."""
         self.token = token
-        self.maker = maker
-        self.grants = token.grants if grants is None else grants
         self.id = token.id
         self.name = quote(token.name, safe="@") if isinstance(token, User) else token.name  # safe in logs
-        self.ranges = KeyRanges(permissions)
-        self.epoch: object = None  # the guard's current epoch as long as the token is unchanged
-        self.switches = 0  # how often authentication had been enabled or disabled when it was made
-        self.origin: Caller | None = None  # of a copy from `until`: the original, whose epoch counts
-        self.expires_s = token.expires_ms / 1000 if token.expires_ms else NEVER
-        self.is_sign_in = False  # if so, its expiry ends no request that has already begun
+        self.validity = validity
+        self._maker = maker
+
+        self.grants = _expanded_grants(token, roles, maker)
+        self.ranges = KeyRanges(_permitted_ranges(token, roles, self.grants, maker))
         # The prefixes for each role are tuples, so that one `startswith` checks all of them.
         self.admins = _prefixes(self.grants, ("admin",))
         self.reads = _prefixes(self.grants, ("read", "admin"))
         self.writes = _prefixes(self.grants, ("write", "admin"))
-        self.operates = EVERY_KEY in self.admins or any(grant.role == OPERATOR for grant in self.grants)
-        self.bucket = Bucket(token.rate) if token.rate else None
+
+        self.expires_s = token.expires_ms / 1000 if token.expires_ms else NEVER
+        self.is_sign_in = False  # If so, its expiry ends no request that has already begun.
+        self.bucket: Bucket | None = None  # the rate limit, if there is one
         if maker is not None:
             self.expires_s = min(self.expires_s, maker.expires_s)
-            if self.bucket is None:
-                self.bucket = maker.bucket
-            else:
-                self.bucket.parent = maker.bucket
+            self.bucket = maker.bucket
+        if token.rate:
+            self.bucket = Bucket(token.rate, parent=self.bucket)
 
     @property
     def who(self) -> str:
@@ -109,8 +121,29 @@ class Caller:
             return self
         caller = copy(self)
         caller.expires_s = expires_s
-        caller.origin = self.origin or self
         return caller
+
+    def signed_in_until(self, expires_s: float) -> Caller:
+        """Like `until`, for the expiring token that a user has got by signing in."""
+        caller = copy(self)
+        caller.expires_s = min(expires_s, self.expires_s)
+        caller.is_sign_in = True
+        return caller
+
+    def try_update(self, token: Token, roles: Mapping[str, Role], maker: Caller | None) -> bool:
+        """Takes on the token's current record and roles, if they differ at most by further key ranges.
+        Otherwise it changes nothing and returns False, and the token needs a new caller."""
+        before = self.token
+        if isinstance(before, User) and isinstance(token, User):  # Only what the roles permit matters.
+            before = msgspec.structs.replace(before, roles=token.roles)
+        if token != before or maker is not self._maker:
+            return False
+        if _expanded_grants(token, roles, maker) != self.grants:
+            return False
+        if not self.ranges.widen(_permitted_ranges(token, roles, self.grants, maker)):
+            return False
+        self.token = token
+        return True
 
     def check_key(self, role: KeyRole, key: bytes) -> None:
         """Raises Forbidden."""
@@ -118,9 +151,8 @@ class Caller:
             self._deny(role, f"the key or prefix {_quoted(key)}")
 
     def may(self, role: KeyRole, key: bytes) -> bool:
-        return key.startswith(self.reads if role == "read" else self.writes) or self.ranges.covers(
-            role, key, key + b"\0"
-        )
+        prefixes = self.reads if role == "read" else self.writes
+        return key.startswith(prefixes) or self.ranges.covers(role, key, key + b"\0")
 
     def may_all(self, role: KeyRole, prefix: bytes) -> bool:
         """Whether every key with this prefix is permitted."""
@@ -159,7 +191,8 @@ class Caller:
 
     def check_operator(self) -> None:
         """Raises Forbidden."""
-        if not self.operates:
+        is_operator = any(grant.role == OPERATOR for grant in self.grants)
+        if not is_operator and EVERY_KEY not in self.admins:
             raise Forbidden(
                 f"token {self.who} may not operate the cluster: that needs the role operator, or admin with "
                 "prefix ''"
@@ -190,7 +223,7 @@ class Caller:
         raise Forbidden(f"token {self.who} has no {role} for {what}; it has {role} for the prefixes {has}")
 
 
-def granted(token: Token, roles: Mapping[str, Role], maker: Caller | None = None) -> tuple[Grant, ...]:
+def _expanded_grants(token: Token, roles: Mapping[str, Role], maker: Caller | None) -> tuple[Grant, ...]:
     """Returns the token's grants, with its roles expanded. Grants that its `maker` could no longer give are
     dropped, since the maker's roles may have been narrowed."""
     grants: list[Grant] = []
@@ -204,15 +237,17 @@ def granted(token: Token, roles: Mapping[str, Role], maker: Caller | None = None
     return tuple(entry for entry in grants if maker is None or maker.may_grant(entry))
 
 
-def permitted_ranges(
-    token: Token, roles: Mapping[str, Role], grants: tuple[Grant, ...], maker: Caller | None = None
+def _permitted_ranges(
+    token: Token, roles: Mapping[str, Role], grants: tuple[Grant, ...], maker: Caller | None
 ) -> tuple[Permission, ...]:
     """The key ranges of the token's roles. If there are any, `grants` is added in the same form, so that a
     request may span both. Only an administrator of every key can give a role."""
     if maker is not None and EVERY_KEY not in maker.admins:
         return ()
     permissions = [permission for role in roles_of(token, roles) for permission in role.permissions]
-    return (*permissions, *filter(None, map(as_permission, grants))) if permissions else ()
+    if permissions:
+        permissions += filter(None, map(as_permission, grants))
+    return tuple(permissions)
 
 
 def roles_of(token: Token, roles: Mapping[str, Role]) -> list[Role]:

@@ -19,7 +19,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, cast
 
-from raftkv.access.caller import NEVER, Caller
+from raftkv.access.caller import NEVER, Caller, Validity
 from raftkv.access.certificates import Notes
 from raftkv.access.hasher import Hasher
 from raftkv.access.secret import TOKEN, without_password
@@ -77,12 +77,12 @@ class Guard:
             self._cache, hasher, refresh, issuers=issuers, notes=notes, sign_ins=sign_ins
         )
         # Brings the cache up to date, and returns the epoch. Every request calls it, so it has no wrapper.
-        self.current = self._cache.current
+        self.current = self._cache.catch_up
 
     def caller(self, authorization: str | None) -> Caller:
         """Returns the caller for an `Authorization` header. Raises Unauthenticated or Unverified."""
         text = bearer(authorization)
-        self.current()
+        self._cache.catch_up()
         verdicts = self._cache.verdicts
         digest = verdicts.digest(text)
         caller = verdicts.valid.get(digest)
@@ -93,17 +93,15 @@ class Guard:
         self.check_time(caller)
         return caller
 
-    def by_id(self, name: str) -> Caller:
+    def by_id(self, token_id: str) -> Caller:
         """Returns the caller with this token id. Raises Unauthenticated if the token is gone."""
-        self.current()
-        caller = self._cache.callers.by_id.get(name)
+        caller = self._cache.by_id(token_id)
         if caller is None:
             raise unknown_token()
         return caller
 
     def user(self, name: str) -> User | None:
-        self.current()
-        caller = self._cache.callers.users.get(name)
+        caller = self._cache.by_user_name(name)
         return None if caller is None else cast(User, caller.token)
 
     def expiring_token(self, user: User) -> str | None:
@@ -122,10 +120,10 @@ class Guard:
         if self._notes is None or authorization is None:
             return None
         certificate = self._notes.read(authorization.removeprefix("Bearer "))
-        if certificate is None or self._cache.of_identity(certificate.identities, certificate.common_name):
+        if certificate is None or self._cache.by_identity(certificate.identities, certificate.common_name):
             return None
-        caller = Caller(without_password("", certificate.common_name or "certificate", created_ms=0))
-        caller.epoch, caller.expires_s = self._cache.callers.epoch, certificate.expires_s
+        nobody = without_password(token_id="", name=certificate.common_name or "certificate", created_ms=0)
+        caller = Caller(nobody, validity=Validity(self.current(), switches=0)).until(certificate.expires_s)
         self.check_time(caller)
         return caller
 
@@ -164,8 +162,7 @@ class Guard:
     def recheck_token(self, caller: Caller) -> None:
         """Raises Unauthenticated if the token is no longer valid. Call this after a wait."""
         epoch = self.current()  # must come first, since it renews the callers' epochs
-        original = caller.origin or caller  # A copy with an earlier expiry has no epoch of its own.
-        if original.epoch is not epoch:
+        if caller.validity.epoch is not epoch:
             raise self._outdated(caller)
         if not caller.is_sign_in:  # The expiry of a sign-in ends no request that has already begun.
             self.check_time(caller)
@@ -173,8 +170,8 @@ class Guard:
     def _outdated(self, caller: Caller) -> Unauthenticated:
         """Returns the error for a caller of an earlier epoch. It has no successor if its token is gone, or if
         authentication has been switched off or on since."""
-        successor = self._cache.callers.by_id.get(caller.id)
-        if successor is None or successor.switches != caller.switches:
+        successor = self._cache.by_id(caller.id)
+        if successor is None or successor.validity.switches != caller.validity.switches:
             return unknown_token()
         return Superseded(successor)
 

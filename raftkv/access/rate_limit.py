@@ -11,10 +11,10 @@ class Bucket:
     """A token bucket for `rate` operations a second, with a burst of one second. Operations also count
     against the bucket `parent`."""
 
-    __slots__ = ("_capacity", "_level", "_rate", "_refilled_at", "parent")
+    __slots__ = ("_capacity", "_level", "_parent", "_rate", "_refilled_at")
 
-    def __init__(self, rate: int) -> None:
-        self.parent: Bucket | None = None
+    def __init__(self, rate: int, parent: Bucket | None = None) -> None:
+        self._parent = parent
         self._rate = rate
         self._capacity = self._level = float(max(rate, 1))
         self._refilled_at = -math.inf
@@ -31,6 +31,6 @@ class Bucket:
                 f"{wait_s:.3f} s",
                 retry_after_s=max(1, math.ceil(wait_s)),
             )
-        if self.parent is not None:
-            self.parent.take(now)
+        if self._parent is not None:
+            self._parent.take(now)
         self._level -= 1.0

@@ -2,19 +2,20 @@
 
 Both are derived from the replicated token table. When that changes, they keep what the change did not touch,
 so that creating one token neither ends the others' watches nor costs each of them another scrypt.
+
+Each change begins a new *epoch*, and only the callers that are still valid move to it. So a request that holds
+a caller can check it with one comparison.
 """
 
 from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TypeVar
 
-import msgspec
-
-from raftkv.access.caller import Caller, granted, permitted_ranges
-from raftkv.kv.tokens import CERTIFICATE, Grant, IdentityToken, Token, TokenTable, User
+from raftkv.access.caller import Caller, Validity
+from raftkv.kv.tokens import CERTIFICATE, IdentityToken, Token, TokenTable, User
 
 T = TypeVar("T")
 
@@ -22,90 +23,95 @@ REMEMBERED_MAX = 4_096  # valid tokens, and as many invalid ones; a cluster can'
 
 
 class TokenCache:
-    """`tokens` returns the table of the applied state. Call `current` before reading either field."""
+    """`tokens` returns the table of the applied state. Each lookup of a caller first catches up with it."""
 
     def __init__(self, tokens: Callable[[], TokenTable]) -> None:
         self._tokens = tokens
-        self.callers = Callers()
-        self.verdicts = Verdicts()  # Each valid one leads to one of `callers`, or to a copy that expires.
+        self._epoch = object()
+        # The epoch ends when a snapshot replaces this table, its version changes, or callers are dropped.
+        self._table = TokenTable()
+        self._version = self._table.version
+        self._has_dropped_callers = False
 
-    def current(self) -> object:
-        """Catches up with the table. Returns the epoch, which changes whenever the tokens do."""
-        table, callers = self._tokens(), self.callers
-        if table is not callers.table or table.version != callers.version:
-            callers.load(table)
-            self.verdicts.keep_unchanged(callers.by_id)
-        return callers.epoch
+        self._callers: dict[str, Caller] = {}  # by token id; the fields below refer only to these
+        self._users: dict[str, Caller] = {}  # by name
+        self._identities: dict[tuple[str, str], Caller] = {}  # by issuer and subject
+        self._signed_in: set[str] = set()  # the ids of users whose expiring tokens this node has accepted
+        self.verdicts = Verdicts()  # as of the last `catch_up`
+
+    def catch_up(self) -> object:
+        """Begins a new epoch if the tokens have changed. Returns the current epoch."""
+        table = self._tokens()
+        if table is not self._table or table.version != self._version or self._has_dropped_callers:
+            self._begin_epoch(table)
+        return self._epoch
 
     def by_id(self, token_id: str) -> Caller | None:
-        self.current()
-        return self.callers.by_id.get(token_id)
+        self.catch_up()
+        return self._callers.get(token_id)
 
-    def of_identity(self, names: Sequence[tuple[str, str]], user_name: str) -> Caller | None:
-        self.current()
-        return self.callers.of_identity(names, user_name)
+    def by_user_name(self, name: str) -> Caller | None:
+        self.catch_up()
+        return self._users.get(name)
 
-    def forget_certificates(self) -> None:
-        """Makes every client that may have used a certificate authenticate again."""
-        ids = self.callers.ids_for_certificates()
-        self.verdicts.forget(ids)
-        self.callers.forget(ids)
+    def by_identity(self, identities: Sequence[tuple[str, str]], user_name: str) -> Caller | None:
+        """Returns the caller of the first (issuer, subject) that has a token, or else the named user."""
+        self.catch_up()
+        for identity in identities:
+            if identity in self._identities:
+                return self._identities[identity]
+        return self._users.get(user_name) if user_name else None
 
     def accept_sign_in(self, digest: bytes, caller: Caller) -> None:
         """Remembers a user's expiring token as valid, and notes the user for `forget_sign_ins`."""
-        self.callers.signed_in.add(caller.id)
+        self._signed_in.add(caller.id)
         self.verdicts.accept(digest, caller)
 
     def forget_sign_ins(self) -> None:
         """Makes every user who has presented an expiring token authenticate again."""
-        self.callers.forget(self.callers.signed_in)  # Their verdicts don't outlast the next `load`.
+        self._drop_callers(self._signed_in)  # The verdicts on sign-ins end with the epoch anyway.
 
+    def forget_certificates(self) -> None:
+        """Makes every client that may have used a certificate authenticate again."""
+        ids = {caller.id for (issuer, _), caller in self._identities.items() if issuer == CERTIFICATE}
+        ids.update(caller.id for caller in self._users.values())  # A common name may be any user's.
+        self.verdicts.forget(ids)
+        self._drop_callers(ids)
 
-class Callers:
-    """The callers of one `version` of a token `table`."""
+    def _drop_callers(self, ids: Collection[str]) -> None:
+        """Invalidates these callers although their tokens are unchanged. The next epoch has new ones."""
+        self._callers = {caller.id: caller for caller in self._callers.values() if caller.id not in ids}
+        self._has_dropped_callers = True
 
-    def __init__(self) -> None:
-        self.table: TokenTable | None = None  # None means that `load` must precede the next lookup.
-        self.version = 0
-        # Each `load` gives a new epoch to all callers that are still valid. So a request that holds a caller
-        # can check it with one comparison.
-        self.epoch = object()
-        self.by_id: dict[str, Caller] = {}  # The fields below refer only to these.
-        self.users: dict[str, Caller] = {}  # by name
-        self.signed_in: set[str] = set()  # the ids of users whose expiring tokens this node has accepted
-        self._identities: dict[tuple[str, str], Caller] = {}  # by issuer and subject
-
-    def load(self, table: TokenTable) -> None:
-        """Begins a new epoch with the callers of this table. Unchanged ones stay the same objects."""
-        self.table, self.version = table, table.version
-        self.epoch = object()
-        # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
-        switches = table.state.switches
-        before = {caller.id: caller for caller in self.by_id.values() if caller.switches == switches}
-        self.by_id, self.users, self._identities = {}, {}, {}
-        for caller in _callers_of(table, before):
-            caller.epoch, caller.switches = self.epoch, switches
-            self.by_id[caller.id] = caller
+    def _begin_epoch(self, table: TokenTable) -> None:
+        self._epoch = object()
+        self._table, self._version, self._has_dropped_callers = table, table.version, False
+        self._callers = self._renew_callers(table)
+        self._users, self._identities = {}, {}
+        for caller in self._callers.values():
             if isinstance(caller.token, User):
-                self.users[caller.token.name] = caller
+                self._users[caller.token.name] = caller
             if isinstance(caller.token, IdentityToken):
                 self._identities[caller.token.identity] = caller
-        self.signed_in &= self.by_id.keys()
+        self._signed_in &= self._callers.keys()
+        self.verdicts.keep_unchanged(self._callers)
 
-    def forget(self, ids: Collection[str]) -> None:
-        """Invalidates these callers although their tokens are unchanged. The next `load` makes new ones."""
-        self.by_id = {caller.id: caller for caller in self.by_id.values() if caller.id not in ids}
-        self.table = None
-
-    def of_identity(self, names: Sequence[tuple[str, str]], user_name: str) -> Caller | None:
-        """Returns the caller of the first name that has a token, or else the user, if one is named."""
-        user = self.users.get(user_name) if user_name else None
-        return next((self._identities[name] for name in names if name in self._identities), user)
-
-    def ids_for_certificates(self) -> set[str]:
-        """Returns the callers that a certificate can stand for. Its common name may be any user's."""
-        ids = {caller.id for (issuer, _), caller in self._identities.items() if issuer == CERTIFICATE}
-        return ids | {caller.id for caller in self.users.values()}
+    def _renew_callers(self, table: TokenTable) -> dict[str, Caller]:
+        """Returns a caller of the new epoch for each token. A token keeps its caller if possible, and thus its
+        watches and the state of its rate limit."""
+        roles, switches = table.roles, table.state.switches
+        # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
+        reusable = {old.id: old for old in self._callers.values() if old.validity.switches == switches}
+        callers: dict[str, Caller] = {}
+        for token in table.makers_first():
+            maker = callers.get(token.ends_with)
+            caller = reusable.get(token.id)
+            if caller is not None and caller.try_update(token, roles, maker):
+                caller.validity.epoch = self._epoch
+            else:
+                caller = Caller(token, roles, maker=maker, validity=Validity(self._epoch, switches))
+            callers[token.id] = caller
+        return callers
 
 
 class Verdicts:
@@ -139,7 +145,7 @@ class Verdicts:
             if caller.is_sign_in or not _is_current(caller.token, callers):
                 continue
             latest = callers[caller.id]
-            is_same_caller = latest in (caller, caller.origin)
+            is_same_caller = latest.validity is caller.validity
             valid[digest] = caller if is_same_caller else latest.until(caller.expires_s)
         self.valid = valid
         # An id that had no record may have one now, so such a verdict is dropped too.
@@ -159,33 +165,3 @@ def _remember(cache: dict[bytes, T], digest: bytes, entry: T) -> None:
     if len(cache) >= REMEMBERED_MAX:
         del cache[next(iter(cache))]
     cache[digest] = entry
-
-
-def _callers_of(table: TokenTable, before: Mapping[str, Caller]) -> Iterator[Caller]:
-    """Yields each token's caller, after that of its maker. A token that is unchanged, or has only gained key
-    ranges, keeps its caller from `before`, and with it its watches and its rate limit's state."""
-    by_maker: dict[str, list[Token]] = {}
-    roles = table.roles
-    for token in table:
-        by_maker.setdefault(token.ends_with, []).append(token)
-    makers: list[Caller | None] = [None]
-    for maker in makers:  # grows during the loop; tokens whose maker is gone are never reached
-        for token in by_maker.get("" if maker is None else maker.id, ()):
-            old = before.get(token.id)
-            grants = granted(token, roles, maker)
-            ranges = permitted_ranges(token, roles, grants, maker)
-            if old is not None and _is_unchanged(old, token, grants, maker) and old.ranges.widen(ranges):
-                caller = old
-                caller.token = token
-            else:
-                caller = Caller(token, maker, grants, ranges)
-            makers.append(caller)
-            yield caller
-
-
-def _is_unchanged(old: Caller, token: Token, grants: tuple[Grant, ...], maker: Caller | None) -> bool:
-    """Whether nothing has changed but key ranges, or the names of a user's roles."""
-    before = old.token
-    if isinstance(before, User) and isinstance(token, User):
-        before = msgspec.structs.replace(before, roles=token.roles)
-    return (before, old.grants) == (token, grants) and old.maker is maker

@@ -33,7 +33,8 @@ if TYPE_CHECKING:  # Importing PyJWT is slow, and most nodes have no issuer.
 
 
 class Verifier:
-    """`Guard` describes the arguments."""
+    """Runs at most one check for each token. `refresh` is the read barrier. A node that lacks `issuers`,
+    `notes` or `sign_ins` rejects the tokens of that kind."""
 
     def __init__(
         self,
@@ -127,11 +128,7 @@ class Verifier:
         if self._sign_ins is None:
             return None
         expires_s = self._sign_ins.expiry_s(cast(User, user.token), secret)
-        if expires_s is None:
-            return None
-        caller = user.until(expires_s)
-        caller.is_sign_in = True
-        return caller
+        return None if expires_s is None else user.signed_in_until(expires_s)
 
     async def _verify_signed(self, digest: bytes, text: str, address: str) -> None:
         """Verifies a note or a provider's token. Raises Unauthenticated with the reason, which the holder of
@@ -146,10 +143,10 @@ class Verifier:
             user_name, expires_s = "", identity.expires_s
         else:
             raise unknown_token()
-        caller = self._cache.of_identity(names, user_name)
+        caller = self._cache.by_identity(names, user_name)
         if caller is None:
             await self._refresh()
-            caller = self._cache.of_identity(names, user_name)
+            caller = self._cache.by_identity(names, user_name)
         if caller is None:
             description = " or ".join(f"{subject!r} ({issuer})" for issuer, subject in names)
             raise Unauthenticated(

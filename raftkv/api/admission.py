@@ -122,7 +122,7 @@ class Admission:
         # The caller is cached in the head or the certificate. The cached one is valid only while the guard is
         # still in the epoch in which it was identified.
         caller = proof.caller
-        if caller is not None and (caller.origin or caller).epoch is guard.current():
+        if caller is not None and caller.validity.epoch is guard.current():
             guard.check_time(caller)
         else:
             caller = proof.caller = guard.caller(self.credentials(head, certificate))

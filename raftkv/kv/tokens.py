@@ -269,6 +269,10 @@ class TokenTable:
         _, records, _ = self.table.read(_ROLES, _STATE, ROLES_MAX)
         return {role.name: role for role in map(_role, records)}
 
+    def makers_first(self) -> list[Token]:
+        """Returns each token after the one that it `ends_with`. If that one is gone, the token is left out."""
+        return self.made_from("")
+
     def made_from(self, token_id: str) -> list[Token]:
         """Returns the tokens that are revoked with this one, directly or indirectly."""
         by_creator: dict[str, list[Token]] = {}
