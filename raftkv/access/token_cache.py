@@ -3,8 +3,8 @@
 Both are derived from the replicated token table. When that changes, they keep what the change did not touch,
 so that creating one token neither ends the others' watches nor costs each of them another scrypt.
 
-Each change begins a new *epoch*, and only the callers that are still valid move to it. So a request that holds
-a caller can check it with one comparison.
+Each change begins a new *epoch*, and only the callers that are still valid move to it. So a request that
+holds a caller can check it with one comparison.
 """
 
 from __future__ import annotations
@@ -97,8 +97,8 @@ class TokenCache:
         self.verdicts.keep_unchanged(self._callers)
 
     def _renew_callers(self, table: TokenTable) -> dict[str, Caller]:
-        """Returns a caller of the new epoch for each token. A token keeps its caller if possible, and thus its
-        watches and the state of its rate limit."""
+        """Returns a caller of the new epoch for each token. A token keeps its caller if possible, and thus
+        its watches and the state of its rate limit."""
         roles, switches = table.roles, table.state.switches
         # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
         reusable = {old.id: old for old in self._callers.values() if old.validity.switches == switches}

@@ -247,7 +247,7 @@ class Machine:
         self.open_history.begin(self.revision, window, self.log_time_ms, time_ms)
 
     def set_values_mode(self, mode: Mode) -> None:
-        """Sets whether values may move to the store. From now on, reads count such a value at its full size."""
+        """Sets whether values may move to the store. From now on, reads count them at their full size."""
         self.objects.set_mode(mode)
         self.items.count_extra_bytes(record.cold_bytes)
 
@@ -311,15 +311,6 @@ class Machine:
         """
         known = self.idempotency.lookup(keyed.key, keyed.fingerprint)
         return Applied(self.applied_index, known.result, known.replayed) if isinstance(known, Known) else None
-
-    def fingerprint(self, key: bytes) -> bytes | None:
-        """Returns the fingerprint of the request whose outcome is stored under this idempotency key."""
-        return self.idempotency.fingerprint(key)
-
-    @property
-    def idempotency_records(self) -> int:
-        """The number of stored outcomes."""
-        return self.idempotency.records
 
     @property
     def keys(self) -> int:

@@ -80,7 +80,7 @@ def _truncate(keys: list[bytes], values: list[bytes], room: int, extra_bytes: Ex
     sizes = map(add, map(len, keys), map(len, values))
     if extra_bytes is not None:
         sizes = map(add, sizes, map(extra_bytes, values))
-    totals = list(accumulate(sizes, initial=0))  # at n, the size of the first n pairs
+    totals: list[int] = list(accumulate(sizes, initial=0))  # at n, the size of the first n pairs
     count = bisect_left(totals, room, hi=len(keys))
     del keys[count:], values[count:]
     return totals[count]

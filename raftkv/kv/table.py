@@ -362,7 +362,7 @@ class Table:
         return self._register(TableView(self, start, end, self.extra_bytes))
 
     def view_as_stored(self) -> TableView:
-        """Opens a view of all pairs that ignores `extra_bytes`, since a snapshot holds only what is stored."""
+        """Opens a view of all pairs that ignores `extra_bytes`, for the pages of a snapshot."""
         return self._register(TableView(self, start=b"", end=None, extra_bytes=None))
 
     def _register(self, view: TableView) -> TableView:

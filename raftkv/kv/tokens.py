@@ -270,7 +270,7 @@ class TokenTable:
         return {role.name: role for role in map(_role, records)}
 
     def makers_first(self) -> list[Token]:
-        """Returns each token after the one that it `ends_with`. If that one is gone, the token is left out."""
+        """Returns each token after the one that it `ends_with`. Those whose maker is gone are left out."""
         return self.made_from("")
 
     def made_from(self, token_id: str) -> list[Token]:

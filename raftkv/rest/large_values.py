@@ -191,7 +191,7 @@ class _EarlierAttempt:
         earlier request may still be in flight."""
         if self._key is not None and self._outcome is None:
             machine = self._request.service.machine
-            fingerprint = machine.fingerprint(self._key.key)
+            fingerprint = machine.idempotency.fingerprint(self._key.key)
             if fingerprint is not None:
                 self._key = Idempotency(self._key.key, fingerprint)
                 self._outcome = machine.outcome(self._key)

@@ -176,7 +176,7 @@ class IdempotencyKeys:
         owner_bytes = min(self._shares.of(owner), used_bytes)
         return (
             self.outcome_bytes_max - used_bytes < owner_bytes
-            or machine.idempotency_records > self.outcomes_max
+            or machine.idempotency.records > self.outcomes_max
         )
 
     @property
@@ -193,7 +193,8 @@ class IdempotencyKeys:
         """Returns the error for a new key whose outcome can't be stored."""
         machine = self._consensus.machine
         return Overloaded(
-            f"outcomes of {machine.idempotency_records} keyed writes take {machine.idempotency.memory_bytes} bytes "
+            f"outcomes of {machine.idempotency.records} keyed writes take "
+            f"{machine.idempotency.memory_bytes} bytes "
             f"(--idempotency-bytes-max {self.outcome_bytes_max}); one more would shorten the promise to "
             "keep each for 2 minutes. They expire within 4 minutes. Until then, write without an idempotency "
             "key. If this recurs, raise the flag, or read large values outside of transactions that write"

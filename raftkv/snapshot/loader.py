@@ -25,7 +25,7 @@ def load_machine(store: Reader, snapshot: str, progress: Progress = lambda done,
         machine = Machine.load(manifest.state, read_pages(store, manifest, progress), manifest.layout)
     except ValueError as error:
         raise damaged(store, manifest_name(snapshot), error) from error
-    _check_counts(store, manifest, keys=machine.keys, outcomes=machine.idempotency_records)
+    _check_counts(store, manifest, keys=machine.keys, outcomes=machine.idempotency.records)
     return machine
 
 

@@ -136,7 +136,7 @@ def test_drill_confirms_that_a_backup_is_restorable(tmp_path: Path, monkeypatch:
         LeasedPut(b"locks/jobs/7", b"me", "text/plain", lease=7),
     ):
         machine.apply(machine.applied_index + 1, 2 * KEEP_MS, command)
-    assert machine.idempotency_records
+    assert machine.idempotency.records
     with socket.create_server(("127.0.0.1", 0)) as taken:
         monkeypatch.setenv("RAFTKV_OPS_LISTEN", f"127.0.0.1:{taken.getsockname()[1]}")
         monkeypatch.setenv("RAFTKV_AUTH", "tokens")

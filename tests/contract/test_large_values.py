@@ -347,7 +347,7 @@ async def test_a_retry_is_replayed_even_if_it_outlasts_the_stored_outcome(node):
         await accepted(connection)
         node.consensus.log_time_ms += 300_000
         await node.service.write(Put(b"a", b"newer"), deadline=deadline_in(60))
-        assert node.service.machine.fingerprint(b"once") is None
+        assert node.service.machine.idempotency.fingerprint(b"once") is None
         connection.send(LARGE)
         assert (await connection.reply()).json["revision"] == 2
     assert (await node.http("GET", "/v1/kv/a")).body == b"newer"

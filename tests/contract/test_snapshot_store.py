@@ -46,7 +46,7 @@ def test_a_snapshot_restores_the_original_machine(store: DirectoryStore, reopen:
     manifest = publish(store, machine)
     assert len(manifest.chunks) > 3
     assert (manifest.keys, manifest.index, manifest.revision) == (41, 41, machine.revision)
-    assert manifest.idempotency_records == machine.idempotency_records > 20
+    assert manifest.idempotency_records == machine.idempotency.records > 20
     for opened in (store, reopen()):
         assert opened.list() == [manifest]
         assert opened.manifest(manifest.id) == manifest

@@ -602,7 +602,7 @@ def fingerprint(machine: Machine) -> Hashable:
         machine.keys,
         machine.bytes,
         machine.log_time_ms,
-        machine.idempotency_records,
+        machine.idempotency.records,
         machine.state_hash,
     )
 

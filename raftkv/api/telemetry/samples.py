@@ -113,7 +113,7 @@ def _state_samples(service: KVService, status: NodeStatus) -> Iterable[Sample]:
     yield _gauge(
         "idempotency_records",
         "Number of stored outcomes of writes with an idempotency key.",
-        machine.idempotency_records,
+        machine.idempotency.records,
     )
     yield _gauge(
         "idempotency_bytes",

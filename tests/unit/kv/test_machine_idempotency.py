@@ -139,7 +139,7 @@ def test_plain_keys_expire_after_two_minutes_of_log_time(log: Log) -> None:
     assert log.increment("k").replayed
     log.at_ms = 120_000
     log.other_commands(1)
-    assert log.machine.idempotency_records == 0
+    assert log.machine.idempotency.records == 0
     assert log.increment("k") == Applied(104, Incremented(2, 2))
 
 
@@ -149,7 +149,7 @@ def test_a_window_holds_the_last_outcomes_of_its_client(log: Log) -> None:
         log.increment(f"c/{n}")
     assert log.increment("c/1") == Applied(WINDOW + 1, Incremented(1, 1), replayed=True)
     log.increment(f"c/{WINDOW + 1}")
-    assert log.machine.idempotency_records == WINDOW
+    assert log.machine.idempotency.records == WINDOW
     assert log.increment("c/1").result == IdempotencyExpired(2)
     assert log.increment("c/2").replayed
     assert log.increment("other/1").result == Incremented(WINDOW + 2, WINDOW + 2)
@@ -164,7 +164,7 @@ def test_sequence_numbers_may_arrive_out_of_order_within_the_window(log: Log) ->
     assert not log.increment("c/4999").replayed
     assert log.machine.revision == 3
     log.increment("c/9000000000000000000")
-    assert log.machine.idempotency_records == 1
+    assert log.machine.idempotency.records == 1
     assert isinstance(log.increment("c/5000").result, IdempotencyExpired)
 
 
@@ -176,8 +176,8 @@ def test_an_idle_client_is_forgotten_and_a_busy_one_is_not(log: Log) -> None:
         assert log.increment("busy/1").replayed  # A client that only retries is not idle.
         log.other_commands(WINDOW // STEPS_PER_COMMAND)
         if log.at_ms < KEEP_MS:
-            assert log.machine.idempotency_records == 2
-    assert log.machine.idempotency_records == 1
+            assert log.machine.idempotency.records == 2
+    assert log.machine.idempotency.records == 1
     assert not log.increment("idle/1").replayed
 
 
@@ -187,10 +187,10 @@ def test_an_expired_client_begins_a_new_session(log: Log) -> None:
     log.at_ms = KEEP_MS
     log.other_commands(1)
     # The old outcomes are still being dropped; none may be replayed in the new session.
-    assert log.machine.idempotency_records > 400
+    assert log.machine.idempotency.records > 400
     assert log.increment("c/450").result == Incremented(501, 501)
     log.other_commands(500 // STEPS_PER_COMMAND + 1)
-    assert log.machine.idempotency_records == 1
+    assert log.machine.idempotency.records == 1
     assert log.increment("c/450").replayed
 
 
@@ -201,10 +201,10 @@ def test_expiry_work_per_command_is_bounded(log: Log) -> None:
     for n in range(3_000):
         log.increment(f"plain {n}")
     log.at_ms = 10 * KEEP_MS
-    before = log.machine.idempotency_records
+    before = log.machine.idempotency.records
     for _ in range(before // STEPS_PER_COMMAND + 10):
         log.other_commands(1)
-        now = log.machine.idempotency_records
+        now = log.machine.idempotency.records
         assert before - now <= STEPS_PER_COMMAND
         before = now
     assert before == 0
@@ -215,9 +215,9 @@ def test_expiry_work_per_command_is_bounded(log: Log) -> None:
 
 def test_counters_track_stored_outcomes(log: Log) -> None:
     log(Put(b"a", b"x" * 5000))
-    assert (log.machine.idempotency_records, log.machine.idempotency.memory_bytes) == (0, 0)
+    assert (log.machine.idempotency.records, log.machine.idempotency.memory_bytes) == (0, 0)
     log(Put(b"a", b"", return_previous=True, idempotency=key("k")))
-    assert log.machine.idempotency_records == 1
+    assert log.machine.idempotency.records == 1
     assert 5_000 < log.machine.idempotency.memory_bytes < 5_600
 
 

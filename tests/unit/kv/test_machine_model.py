@@ -411,7 +411,7 @@ def test_discarding_a_replaced_machine_keeps_open_images_valid() -> None:
             machine.apply(n, 0, Put(b"%02d" % n, b"v", idempotency=Idempotency(b"c/%d" % (n + 1), b"")))
         image = machine.image_of_items() if opened else None
         machine.discard()
-        assert machine.idempotency_records == 0
+        assert machine.idempotency.records == 0
         assert machine.keys == (50 if opened else 0)
         if image is not None:
             assert sum(map(len, pages(image))) == 50

@@ -378,10 +378,10 @@ def test_commands_on_many_objects_count_each_one(log):
 @pytest.mark.parametrize("key", [b"plain", b"client/2"])
 def test_the_fingerprint_of_a_stored_outcome_is_found_by_its_key(log, key):
     log(Put(b"a", b"", idempotency=Idempotency(b"client/1", b"1" * 16)))
-    assert log.machine.fingerprint(key) is None
+    assert log.machine.idempotency.fingerprint(key) is None
 
     log(Put(b"a", b"", idempotency=Idempotency(key, b"2" * 16)))
-    assert log.machine.fingerprint(key) == b"2" * 16
+    assert log.machine.idempotency.fingerprint(key) == b"2" * 16
 
 
 def test_the_changes_of_a_revision_are_numbered_across_the_pages_of_an_image(log):

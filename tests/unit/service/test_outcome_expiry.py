@@ -46,7 +46,7 @@ async def test_outcomes_that_block_keyed_writes_expire_without_other_writes():
     assert service.writes.keys.is_full
     await check_after(service, 2 * KEEP_MS)
     assert not service.writes.keys.is_full
-    assert (service.machine.idempotency_records, service.machine.revision) == (0, revision)
+    assert (service.machine.idempotency.records, service.machine.revision) == (0, revision)
     await write(service, b"next")
 
 
