@@ -16,7 +16,7 @@ Time comes with the entries. One thread does all the work, so a command's cost m
     undo.py          commits or rolls back a transaction
     history.py       recent changes, for watches and reads at past revisions
     eviction.py      decides which changes leave the history
-    bounds.py        which revisions can be read, and how they jump after a restore
+    bounds.py        which revisions can be read; `adoption.py` makes them jump after a restore
     segment.py       a part of the history, and the index of its keys
     history_pages.py the history in a snapshot; `format_5.py` is the same for older releases
     past.py          reads a range at a past revision

@@ -87,7 +87,7 @@ class History(Bounds):
     )
 
     def __init__(self, hash_input: list[bytes]) -> None:
-        """`hash_input` is the list that feeds the state hash. `Bounds` says what the history adds to it."""
+        """`hash_input` is the list that feeds the state hash."""
         super().__init__(hash_input)
         self.new = Changes()  # those of the entry that is being applied
         # Oldest first. The last segment, the tail, takes new changes. All others are sealed and not empty.
@@ -118,14 +118,10 @@ class History(Bounds):
 
     def begin(self, revision: int, window: Window, log_time_ms: int, time_ms: int) -> None:
         """Starts recording after `revision`. A later call updates the window and the leader's clock."""
-        if self.window is None:
-            self._note_floor(revision)
-        self._set_window(window)
+        self.set_window(window, revision)
         # A mark that dates no change is replaced, so that elections in an idle cluster add none.
-        marks = self.clock
-        if marks and not self._has_change_since(marks[-1].log_time_ms):
-            marks = marks[:-1]
-        self._set_clock((*marks, ClockMark(log_time_ms, time_ms)))
+        is_last_unused = len(self.clock) > 0 and not self._has_change_since(self.clock[-1].log_time_ms)
+        self.add_clock_mark(ClockMark(log_time_ms, time_ms), replaces_last=is_last_unused)
 
     def _has_change_since(self, log_time_ms: int) -> bool:
         for segment in reversed(self._segments):
@@ -148,7 +144,7 @@ class History(Bounds):
         if self.window is not None:
             evicted = last_evicted(self._segments, self.window, self._count, self._bytes, log_time_ms)
             if evicted is not None and evicted > self.floor:
-                self._set_floor(evicted)
+                self.raise_floor(evicted)
         if self._dropped_to < self.floor:
             self._drop_to(self.floor)
             self.free_some()
@@ -233,7 +229,8 @@ class History(Bounds):
             segments[0].seal(first.bytes - size)
         else:
             self._tail_bytes -= size
-        self._forget_clocks()
+        if segments[0].times:
+            self.forget_clock_before(segments[0].times[0])
 
     def _note_overflow(self, floor: int) -> None:
         """Retains the changes about to be dropped, if watchers have not been notified of some of them."""
@@ -254,16 +251,9 @@ class History(Bounds):
             self._dropped += self.overflow.segments
             self.overflow = None
 
-    def _forget_clocks(self) -> None:
-        """Removes the clock marks that date only dropped changes."""
-        times = self._segments[0].times
-        passed = self._mark_at(times[0]) if times else 0
-        if passed > 0:
-            self._set_clock(self.clock[passed:])
-
     def for_watchers(self, revision: int) -> Iterator[Segment] | None:
         """Like `after`, but includes the overflow. Returns None if some of the changes are gone."""
-        if self._was_rolled_back(revision):
+        if self.was_rolled_back(revision):
             return None
         if revision >= self.floor:
             return self.after(revision)

@@ -405,7 +405,7 @@ class Machine:
             Section.OUTCOMES: idempotency.outcomes,
             Section.QUEUE: idempotency.queue,
             Section.TOKENS: self.tokens.table,
-            Section.HISTORY_BOUNDS: self.open_history.bounds,
+            Section.HISTORY_BOUNDS: self.open_history.table,
             Section.LEASES: self.leases.leases,
             Section.LEASE_KEYS: self.leases.keys,
             Section.OBJECTS: self.objects.table,

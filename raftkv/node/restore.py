@@ -31,7 +31,7 @@ from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, Fatal
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
-from raftkv.kv.bounds import LONG_REVISION
+from raftkv.kv.adoption import LONG_REVISION
 from raftkv.levels import FIRST_LEVEL, WITH_SHORT_REVISIONS
 from raftkv.model import Member, Membership
 from raftkv.node import startup

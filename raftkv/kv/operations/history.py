@@ -84,7 +84,7 @@ class MakeHistoryLast(ClusterOperation, frozen=True, tag="M"):
 
 class Adopt(ClusterOperation, frozen=True, tag="C"):
     """Assigns the state to the cluster with this id. If it belonged to another cluster, it was restored, and
-    its revision jumps above any that the other cluster can have issued: see `kv.bounds`.
+    its revision jumps above any that the other cluster can have issued: see `kv.adoption`.
     """
 
     since: ClassVar[int] = WITH_HISTORY
@@ -98,7 +98,7 @@ class Adopt(ClusterOperation, frozen=True, tag="C"):
         machine.revision = history.adopt(self.cluster, before, self.point)
         if history.level >= WITH_LASTING_HISTORY and machine.revision != before:
             # The restore may have rolled back renewals, so every lease restarts.
-            history.set_level(history.level, machine.log_time_ms)
+            history.restart_leases(machine.log_time_ms)
         return HistoryKept(history.floor)
 
 

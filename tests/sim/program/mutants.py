@@ -119,7 +119,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "watch-crosses-restore",
         "a watch continues from a revision that a restore has discarded",
-        (Edit(history.History, "for_watchers", "if self._was_rolled_back(revision):", "if False:"),),
+        (Edit(history.History, "for_watchers", "if self.was_rolled_back(revision):", "if False:"),),
         exposed_by=scenario("disaster"),
     ),
     Mutant(
