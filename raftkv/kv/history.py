@@ -28,13 +28,13 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, repeat
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftkv.kv.bounds import Bounds, ClockMark, Window
 from raftkv.kv.changes import Changed, Changes, DeletedRun
 from raftkv.kv.eviction import last_evicted
 from raftkv.kv.record import Key, Record
-from raftkv.kv.segment import Segment, size_of
+from raftkv.kv.segment import Segment
 
 EXPIRED: Final = b"x"  # in place of a change's new record, if the key's lease ended
 
@@ -79,7 +79,6 @@ class History(Bounds):
         "_dropped",
         "_dropped_to",
         "_segments",
-        "_tail_bytes",
         "announced",
         "new",
         "overflow",
@@ -97,7 +96,6 @@ class History(Bounds):
         self._dropped_to = 0
         self._count = 0  # this and `_bytes` are sums over `_segments`
         self._bytes = 0
-        self._tail_bytes = 0  # the tail's share of `_bytes`
 
         # The rest is local to this node, and not part of the replicated state.
         self.announced: int | None = None  # Watchers know of this revision. With None, no overflow is kept.
@@ -136,8 +134,7 @@ class History(Bounds):
         if self.new.runs:
             self._absorb_runs(log_time_ms)
         elif len(singles) == 1:  # as in every entry of a lone writer
-            ((revision, key, old, stored),) = singles
-            self.append((revision,), (log_time_ms,), (key,), (old,), (stored,))
+            self._absorb_one(singles[0], log_time_ms)
         else:
             self._absorb(singles, log_time_ms)
         singles.clear()
@@ -155,6 +152,14 @@ class History(Bounds):
     def free_some(self) -> None:
         """Frees a part of the changes that were dropped. Millions at once would block the loop."""
         del self._dropped[-SEGMENTS_FREED_AT_ONCE:]
+
+    def _absorb_one(self, change: Changed, log_time_ms: int) -> None:
+        """Like `_absorb`, without the cost of turning rows into columns."""
+        tail = self._segments[-1]
+        self._count += 1
+        self._bytes += tail.add(change, log_time_ms)
+        if len(tail.keys) >= SEGMENT_CHANGES or tail.bytes >= SEGMENT_BYTES:
+            self._seal_tail()
 
     def _absorb(self, changes: list[Changed], log_time_ms: int) -> None:
         """Adds the changes. A large revision is spread over segments, since readers take one in each step."""
@@ -186,26 +191,17 @@ class History(Bounds):
         news: Sequence[Record],
     ) -> None:
         """Adds changes without applying the window, as loading a snapshot must."""
-        # The tail is not sealed, so its columns are lists. Extending them here saves each write a call.
-        tail: Any = self._segments[-1]
-        tail.revisions.extend(revisions)
-        tail.times.extend(times)
-        tail.keys += keys
-        tail.olds += olds
-        tail.news += news
-        added = size_of(keys, olds, news)
+        tail = self._segments[-1]
         self._count += len(keys)
-        self._bytes += added
-        self._tail_bytes += added
-        if len(tail.keys) >= SEGMENT_CHANGES or self._tail_bytes >= SEGMENT_BYTES:
+        self._bytes += tail.extend(revisions, times, keys, olds, news)
+        if len(tail.keys) >= SEGMENT_CHANGES or tail.bytes >= SEGMENT_BYTES:
             self._seal_tail()
 
     def _seal_tail(self) -> None:
         """Starts a new tail, unless the current one is empty."""
         if self._segments[-1].keys:
-            self._segments[-1].seal(self._tail_bytes)
+            self._segments[-1].seal()
             self._segments.append(_empty_segment())
-            self._tail_bytes = 0
         del self._dropped[-_SEGMENTS_FREED_PER_SEAL:]
 
     def _drop_to(self, floor: int) -> None:
@@ -221,16 +217,11 @@ class History(Bounds):
         del segments[:whole]
         first = segments[0]
         end = bisect_right(first.revisions, floor)
-        size = first.size(end)
+        rest = segments[0] = first.without_first(end)
         self._count -= end
-        self._bytes -= size
-        segments[0] = first.part(end)
-        if first.sealed:
-            segments[0].seal(first.bytes - size)
-        else:
-            self._tail_bytes -= size
-        if segments[0].times:
-            self.forget_clock_before(segments[0].times[0])
+        self._bytes -= first.bytes - rest.bytes
+        if rest.times:
+            self.forget_clock_before(rest.times[0])
 
     def _note_overflow(self, floor: int) -> None:
         """Retains the changes about to be dropped, if watchers have not been notified of some of them."""
@@ -282,10 +273,10 @@ class History(Bounds):
     def copy_changes(self, other: History) -> None:
         """Completes a copy of the other's table. Sealed segments are shared, since they never change."""
         self.load_bounds()
-        self._segments = [*other._segments[:-1], other._segments[-1].part(0)]
+        self._segments = [*other._segments[:-1], other._segments[-1].without_first(0)]
         self._dropped_to = other._dropped_to
         self._count = other._count
-        self._bytes, self._tail_bytes = other._bytes, other._tail_bytes
+        self._bytes = other._bytes
         self.announced, self.unsaved_writes = other.announced, other.unsaved_writes
         self.overflow = None if other.overflow is None else other.overflow.copy()
 
@@ -296,7 +287,7 @@ class History(Bounds):
         self._segments = [_empty_segment()]
         while self._dropped:
             self.free_some()
-        self._count = self._bytes = self._tail_bytes = 0
+        self._count = self._bytes = 0
 
 
 def _up_to(segments: list[Segment], revision: int) -> list[Segment]:

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Final
 
-from raftkv.kv.changes import DELETED, DeletedRun, is_gone
+from raftkv.kv.changes import DELETED, Changed, DeletedRun, is_gone
 from raftkv.kv.collector import untracked
 from raftkv.kv.record import Key, Record
 
@@ -52,11 +52,11 @@ class Segment:
     ) -> None:
         self.revisions = revisions
         self.times = times
-        self.keys = keys
+        self.keys = keys  # While the segment grows, these three are lists. `seal` turns them into tuples.
         self.olds = olds
         self.news = news
         self.sealed = False  # it is full, and will not change
-        self.bytes = 0  # the `size` of all its changes, once it is sealed
+        self.bytes = 0  # the `size_of` its changes; not counted in the `part` that a reader gets
         # The index of a sealed segment. The first reader that needs a part of it builds that part.
         self._sorted_keys: Sequence[Key] | None = None
         self._order: Sequence[int] = ()  # the position of each of the sorted keys
@@ -68,7 +68,8 @@ class Segment:
         count = len(run.keys)
         revisions, times = array("Q", [run.revision]) * count, array("Q", [log_time_ms]) * count
         segment = cls(revisions, times, run.keys, run.olds, (DELETED,) * count)
-        segment.seal(run.bytes + OVERHEAD_BYTES * count)
+        segment.bytes = run.bytes + OVERHEAD_BYTES * count
+        segment.seal()
         segment._sorted_keys, segment._order = segment.keys, range(count)
         return segment
 
@@ -77,12 +78,48 @@ class Segment:
         """Whether it is part of a deleted range, so that its keys ascend."""
         return self._sorted_keys is self.keys
 
-    def seal(self, size_bytes: int) -> None:
-        """Makes the segment final. The caller has counted its `size` while filling it."""
+    def add(self, change: Changed, log_time_ms: int) -> int:
+        """Appends one change to a segment that is not sealed. Returns its `size_of`."""
+        assert isinstance(self.keys, list)
+        assert isinstance(self.olds, list)
+        assert isinstance(self.news, list)
+        revision, key, old, new = change
+        self.revisions.append(revision)
+        self.times.append(log_time_ms)
+        self.keys.append(key)
+        self.olds.append(old)
+        self.news.append(new)
+        size = len(key) + len(old or b"") + len(new) + OVERHEAD_BYTES
+        self.bytes += size
+        return size
+
+    def extend(
+        self,
+        revisions: Iterable[int],
+        times: Iterable[int],
+        keys: Sequence[Key],
+        olds: Sequence[Record | None],
+        news: Sequence[Record],
+    ) -> int:
+        """Like `add`, for several changes that are given by column."""
+        assert isinstance(self.keys, list)
+        assert isinstance(self.olds, list)
+        assert isinstance(self.news, list)
+        self.revisions.extend(revisions)
+        self.times.extend(times)
+        self.keys += keys
+        self.olds += olds
+        self.news += news
+        size = size_of(keys, olds, news)
+        self.bytes += size
+        return size
+
+    def seal(self) -> None:
+        """Makes the segment final."""
         self.keys = untracked(tuple(self.keys))
         self.olds = untracked(tuple(self.olds))
         self.news = untracked(tuple(self.news))
-        self.sealed, self.bytes = True, size_bytes
+        self.sealed = True
 
     def may_have(self, start: Key, end: Key | None) -> bool:
         """Returns False only if no key in `start <= key < end` changed here. This lets readers of a few keys
@@ -143,9 +180,13 @@ class Segment:
             self.news[begin:end],
         )
 
-    def size(self, end: int) -> int:
-        """Returns an upper bound on the bytes of the first `end` changes."""
-        return size_of(self.keys[:end], self.olds[:end], self.news[:end])
+    def without_first(self, count: int) -> Segment:
+        """Returns a copy of the later changes, which can take this segment's place in a history."""
+        rest = self.part(count)
+        rest.bytes = self.bytes - size_of(self.keys[:count], self.olds[:count], self.news[:count])
+        if self.sealed:
+            rest.seal()
+        return rest
 
 
 def size_of(keys: Sequence[Key], olds: Sequence[Record | None], news: Sequence[Record]) -> int:
