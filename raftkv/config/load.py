@@ -37,11 +37,11 @@ class Config(Settings):
 
     limits: Limits = Limits()  # noqa: RUF009 (frozen)
     secrets: tuple[bytes, ...] = field(repr=False)  # cluster secrets, newest first; all are accepted
-    legacy_secret: bytes | None = field(default=None, repr=False)  # see `secret_file.legacy_secret`
+    legacy_secret: bytes | None = field(default=None, repr=False)  # as older members read the file
     bootstrap_token: str | None = field(default=None, repr=False)
     audit_key: bytes | None = field(default=None, repr=False)
     backup_keys: tuple[bytes, ...] = field(default=(), repr=False)  # the first one encrypts, all decrypt
-    snapshots_kept: SnapshotRetention | None = None  # replaces the window; see `deprecated.py`
+    snapshots_kept: SnapshotRetention | None = None  # from deprecated settings, in place of `backup_window`
     warnings: tuple[str, ...] = ()  # about valid but risky settings; logged once at startup
 
     @property
@@ -74,14 +74,15 @@ def load(
     deprecated = {setting.name: explicit.pop(setting.name, None) for setting in DEPRECATED}
     has_window = "backup_window" in explicit
     values = _defaults(own_defaults or {}, explicit.get("memory_bytes_max", 0)) | explicit
-    timeout_warnings = _fit_election_timeouts(values, explicit)
+    values |= _longer_election_timeouts(values, explicit)
 
-    raw_secret, source, warnings = read_secret_source(values["secret_file"], environment)
-    secrets = parse_secrets(raw_secret, source)
+    secret_source = read_secret_source(values["secret_file"], environment)
+    secrets = parse_secrets(secret_source.raw, secret_source.name)
     token, token_warnings = read_bootstrap_token(values["bootstrap_token_file"], environment)
     backup_keys, backup_key_warnings = read_backup_keys(values["backup_key_file"], environment)
     audit_key, audit_key_warnings = read_audit_key(values["audit_key_file"])
-    warnings += token_warnings + backup_key_warnings + audit_key_warnings + timeout_warnings
+    warnings = secret_source.warnings + token_warnings + backup_key_warnings + audit_key_warnings
+    warnings += _election_timeout_warnings(values)
     warnings += deprecation_warnings(deprecated, has_window=has_window)
     warnings += unknown_variable_warnings(environment)
 
@@ -90,7 +91,7 @@ def load(
     config = Config(
         **values,
         secrets=secrets,
-        legacy_secret=legacy_secret(raw_secret),
+        legacy_secret=legacy_secret(secret_source.raw),
         bootstrap_token=token,
         backup_keys=backup_keys,
         audit_key=audit_key,
@@ -110,15 +111,18 @@ def _defaults(own_defaults: Mapping[str, object], memory_bytes_max: int) -> dict
     return defaults
 
 
-def _fit_election_timeouts(values: dict[str, Any], explicit: Mapping[str, Any]) -> list[str]:
-    """Lengthens the default timeouts for the largest transaction. Returns a warning about explicit ones."""
+def _longer_election_timeouts(values: Mapping[str, Any], explicit: Mapping[str, Any]) -> dict[str, int]:
+    """Returns timeouts that outlast the largest transaction, if the defaults don't and neither was set."""
+    pause_ms = transaction_pause_ms(values["transaction_operations_max"])
+    timeouts = {"election_timeout_ms_min": pause_ms, "election_timeout_ms_max": 2 * pause_ms}
+    are_defaults = timeouts.keys().isdisjoint(explicit)
+    return timeouts if are_defaults and pause_ms > values["election_timeout_ms_min"] else {}
+
+
+def _election_timeout_warnings(values: Mapping[str, Any]) -> list[str]:
     operations = values["transaction_operations_max"]
     pause_ms = transaction_pause_ms(operations)
     if pause_ms <= values["election_timeout_ms_min"]:
-        return []
-    timeouts = {"election_timeout_ms_min": pause_ms, "election_timeout_ms_max": 2 * pause_ms}
-    if timeouts.keys().isdisjoint(explicit):
-        values |= timeouts
         return []
     return [
         f"a transaction of {operations} operations (--transaction-operations-max) can cause an election; "

@@ -10,6 +10,7 @@ import stat
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from raftkv.access.secret import FORM, HASHED_TOKEN, split
 from raftkv.config.secret_file import HOW_TO_GENERATE, SECRET_BYTES_MIN, parse_secrets
@@ -19,60 +20,86 @@ from raftkv.system.text_files import NotText, decode_text, strip_comments
 _BACKUP_KEY = re.compile(r"[0-9a-fA-F]{64}")
 
 
+class Source(NamedTuple):
+    """The unparsed content of a secret's file or variable."""
+
+    name: str  # the path or the variable, for errors, which must never quote the content
+    raw: bytes
+    warnings: list[str]
+
+
+def read_secrets(path: Path | None, environment: Mapping[str, str]) -> tuple[tuple[bytes, ...], list[str]]:
+    """Returns the cluster's secrets, newest first, and warnings about their file. Raises ConfigError."""
+    source = read_secret_source(path, environment)
+    return parse_secrets(source.raw, source.name), source.warnings
+
+
+def read_secret_source(path: Path | None, environment: Mapping[str, str]) -> Source:
+    """Returns the cluster's secrets without parsing them. Raises ConfigError."""
+    if path is not None:
+        return _from_file(path, flag="--secret-file", description="secret")
+    if environment.get("RAFTKV_SECRET"):
+        return _from_variable("RAFTKV_SECRET", environment)
+    raise ConfigError(
+        "--secret-file is not set. Members authenticate each other with a shared secret. Create one with "
+        "`(umask 077; openssl rand -hex 32 > secret)`, copy it to every member, and pass --secret-file "
+        "secret. You can also set RAFTKV_SECRET_FILE, or put the secret itself in RAFTKV_SECRET"
+    )
+
+
 def read_bootstrap_token(path: Path | None, environment: Mapping[str, str]) -> tuple[str | None, list[str]]:
     """Returns the bootstrap token, its hash or None, and warnings about its file. Raises ConfigError."""
-    warnings: list[str] = []
     if path is not None:
-        source = str(path)
-        raw, warnings = _read_private("--bootstrap-token-file", "bootstrap token", path)
+        source = _from_file(path, flag="--bootstrap-token-file", description="bootstrap token")
     elif environment.get("RAFTKV_BOOTSTRAP_TOKEN"):
-        source, raw = "RAFTKV_BOOTSTRAP_TOKEN", environment["RAFTKV_BOOTSTRAP_TOKEN"].encode()
+        source = _from_variable("RAFTKV_BOOTSTRAP_TOKEN", environment)
     else:
-        return None, warnings
-    text = _without_comments(raw).decode(errors="replace")
+        return None, []
+    text = _without_comments(source.raw).decode(errors="replace")
     if split(text) is None and not HASHED_TOKEN.fullmatch(text):
         raise ConfigError(
-            f"{source}: these {len(text)} characters are not a token of the form {FORM}. "
+            f"{source.name}: these {len(text)} characters are not a token of the form {FORM}. "
             "Create one with `raftkv token generate`"
         )
-    return text, warnings
+    return text, source.warnings
 
 
 def read_backup_keys(
     path: Path | None, environment: Mapping[str, str]
 ) -> tuple[tuple[bytes, ...], list[str]]:
     """Returns the 32-byte backup keys, if any, and warnings about their file. Raises ConfigError."""
-    warnings: list[str] = []
-    if path is not None:
-        source = str(path)
-        raw, warnings = _read_private("--backup-key-file", "backup key", path)
-        text = _without_comments(raw).decode(errors="replace")
-    else:
-        source, text = "RAFTKV_BACKUP_KEY", environment.get("RAFTKV_BACKUP_KEY", "")
-    keys = text.split()
-    if path is not None and not keys:
+    if path is None:
+        return _parse_backup_keys(environment.get("RAFTKV_BACKUP_KEY", ""), "RAFTKV_BACKUP_KEY"), []
+    source = _from_file(path, flag="--backup-key-file", description="backup key")
+    keys = _parse_backup_keys(_without_comments(source.raw).decode(errors="replace"), source.name)
+    if not keys:
         raise ConfigError(f"--backup-key-file {path} is empty. Create a key with `raftkv backup new-key`")
+    return keys, source.warnings
+
+
+def _parse_backup_keys(text: str, source_name: str) -> tuple[bytes, ...]:
+    keys = text.split()
     for number, key in enumerate(keys, 1):
         if not _BACKUP_KEY.fullmatch(key):
             raise ConfigError(
-                f"{source}: key {number} has {len(key)} characters, but must be 64 hex digits. "
+                f"{source_name}: key {number} has {len(key)} characters, but must be 64 hex digits. "
                 "Create a key with `raftkv backup new-key`"
             )
-    return tuple(map(bytes.fromhex, keys)), warnings
+    return tuple(map(bytes.fromhex, keys))
 
 
 def read_audit_key(path: Path | None) -> tuple[bytes | None, list[str]]:
     """Returns the audit key or None, and warnings about its file."""
     if path is None:
         return None, []
-    raw, warnings = _read_private("--audit-key-file", "audit key", path)
-    key = _without_comments(raw)
+    source = _from_file(path, flag="--audit-key-file", description="audit key")
+    key = _without_comments(source.raw)
     if len(key) < SECRET_BYTES_MIN:
         raise ConfigError(
             f"--audit-key-file {path}: the key has {len(key)} bytes, but needs at least {SECRET_BYTES_MIN}. "
             f"{HOW_TO_GENERATE}"
         )
-    return key, warnings
+    return key, source.warnings
 
 
 def _without_comments(raw: bytes) -> bytes:
@@ -86,10 +113,14 @@ def _without_comments(raw: bytes) -> bytes:
     return raw.strip()
 
 
-def _read_private(flag: str, description: str, path: Path) -> tuple[bytes, list[str]]:
-    """Returns the file's bytes, and a warning if other users can read it. Raises ConfigError."""
+def _from_variable(variable: str, environment: Mapping[str, str]) -> Source:
+    return Source(variable, environment[variable].encode(), warnings=[])
+
+
+def _from_file(path: Path, *, flag: str, description: str) -> Source:
+    """Warns if other users can read the file. Raises ConfigError."""
     try:
-        return path.read_bytes(), permission_warnings(description, path)
+        return Source(str(path), path.read_bytes(), permission_warnings(description, path))
     except OSError as error:
         raise ConfigError(f"{flag} {path}: cannot be read: {error.strerror}") from error
 
@@ -100,23 +131,3 @@ def permission_warnings(description: str, path: Path) -> list[str]:
     if not mode & stat.S_IRWXO:  # group access is allowed, because Kubernetes mounts secrets that way
         return []
     return [f"{description} file {path} can be read by others (mode {mode:04o}); run: chmod 600 {path}"]
-
-
-def read_secrets(path: Path | None, environment: Mapping[str, str]) -> tuple[tuple[bytes, ...], list[str]]:
-    """Returns the cluster's secrets, newest first, and warnings about their file. Raises ConfigError."""
-    raw, source, warnings = read_secret_source(path, environment)
-    return parse_secrets(raw, source), warnings
-
-
-def read_secret_source(path: Path | None, environment: Mapping[str, str]) -> tuple[bytes, str, list[str]]:
-    """Returns the unparsed secrets, the name of their file or variable, and warnings. Raises ConfigError."""
-    if path is not None:
-        raw, warnings = _read_private("--secret-file", "secret", path)
-        return raw, str(path), warnings
-    if environment.get("RAFTKV_SECRET"):
-        return environment["RAFTKV_SECRET"].encode(), "RAFTKV_SECRET", []
-    raise ConfigError(
-        "--secret-file is not set. Members authenticate each other with a shared secret. Create one with "
-        "`(umask 077; openssl rand -hex 32 > secret)`, copy it to every member, and pass --secret-file "
-        "secret. You can also set RAFTKV_SECRET_FILE, or put the secret itself in RAFTKV_SECRET"
-    )
