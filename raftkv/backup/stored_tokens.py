@@ -52,6 +52,7 @@ def _closest_tokens(timeline: Timeline, last: int, earlier: Machine, report: Rep
             continue
         for page in pages:
             machine.tokens.table.extend(page.keys, page.records)
+        machine.tokens.load()
         return machine, upload.index
     machine.tokens.replace(earlier.tokens)
     return machine, earlier.applied_index

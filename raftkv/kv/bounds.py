@@ -15,8 +15,8 @@ From level 5 on, there are three more:
     "compaction" -> msgpack of the `_Compaction` that clients have requested
     "lasting"    -> msgpack [the `Window` for etcd's clients, whether it is in use]
 
-Of all this, only the rises of the floor enter the state hash. A restored cluster has the same state as the old
-one, although it has another id and other leaders.
+Of all this, only the rises of the floor enter the state hash. A restored cluster has the same state as the
+old one, although it has another id and other leaders.
 """
 
 from __future__ import annotations

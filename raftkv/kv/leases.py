@@ -89,7 +89,7 @@ class LeaseTable:
 
     def keys_of(self, lease: int, limit: int = sys.maxsize) -> list[bytes]:
         """Returns the lease's keys in order."""
-        rows, _, _ = self.keys.read(*_key_range(lease), limit)
+        rows = self.keys.read(*_key_range(lease), limit).keys
         return [row[_ID.size :] for row in rows]
 
     def keys_in_steps(self, lease: int, count: int) -> Generator[list[bytes], None, None]:
@@ -148,7 +148,7 @@ class LeaseTable:
 
     def with_locks(self) -> list[int]:
         """Returns the leases that hold a lock or wait for one, in order. This reads every leased key."""
-        rows, _, _ = self.keys.read(b"", None, self.keys.count)
+        rows = self.keys.read(b"", None, self.keys.count).keys
         locked = set()
         for row in rows:
             (lease,) = _ID.unpack_from(row)

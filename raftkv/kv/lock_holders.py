@@ -44,7 +44,7 @@ class LockHolders:
 
 
 def _oldest_claim(lock: Key, items: Table, keys_max: int) -> int:
-    _, records, _ = items.read(lock, prefix_end(lock), keys_max + 1)
+    records = items.read(lock, prefix_end(lock), keys_max + 1).values
     if len(records) > keys_max:  # The oldest claim may be among the keys that were not read.
         return NO_HOLDER
     claims = filter(record.lease, records)

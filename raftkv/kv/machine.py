@@ -353,7 +353,7 @@ class Machine:
         machine.revision = state.revision
         machine.log_time_ms = state.log_time_ms
         machine.idempotency.load(state.sequence)
-        machine.tokens.check()
+        machine.tokens.load()
         machine.objects.load()
         if machine.objects.is_configured:
             machine.items.count_extra_bytes(record.cold_bytes)
@@ -370,7 +370,7 @@ class Machine:
         clone.applied_index, clone.revision = self.applied_index, self.revision
         clone.log_time_ms = self.log_time_ms
         clone.idempotency.copy_counters(self.idempotency)
-        clone.tokens.copy_version(self.tokens)
+        clone.tokens.copy_derived(self.tokens)
         clone.objects.copy_totals(self.objects)
         return clone
 

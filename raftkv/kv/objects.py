@@ -18,9 +18,9 @@ the cluster may move (`values/move.py`). Its *marks* are the sizes of data at wh
             "hold" member                -> msgpack [index, until_ms]
             "mirror" member              -> msgpack of the member's `--mirror`; "" if it has dropped it
             "mode"                       -> msgpack "on", "draining" or "off"
-            "needs" member               -> msgpack [seconds, count], the backups that the member keeps
+            "needs" member               -> msgpack of `BackupNeeds`
             "next"                       -> msgpack of the next object's number
-            "node" member                -> msgpack [move, stall], the member's marks (`values/mover.py`)
+            "node" member                -> msgpack of `MemoryMarks`
             "nominee" member             -> the member's `--snapshots`, if that was ever not the cluster's
             "object" number u64 big endian -> msgpack of `StoredObject`
 """
@@ -36,6 +36,7 @@ from msgspec.structs import replace
 
 from raftkv.kv import record
 from raftkv.kv.changes import Changed, is_gone
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.table import Table
 
 # While draining, values move back into memory, and no new object can be reserved.
@@ -59,7 +60,7 @@ class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_index: int = 0  # the log entry that made it live; 0 if it was never used
     retired_index: int = 0  # the log entry that retired it; 0 if it was never used
     time_ms: int = 0  # the log time at which its reservation expires, or at which it was retired
-    large: bool = False  # it holds one large value, and is not a pack
+    large: bool = False  # It holds one large value, and not a pack of cold ones.
 
     def is_unused(self, floor: int, log_time_ms: int) -> bool:
         """Whether it can be retired. `floor` is the history's."""
@@ -73,6 +74,20 @@ class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.state == "retired" and self.time_ms <= retired_by_ms and unneeded
 
 
+class MemoryMarks(NamedTuple):
+    """The sizes of data, in bytes, at which a member's memory gets tight."""
+
+    move: int  # From here on, values must move to the store.
+    stall: int  # From here on, writes must slow down.
+
+
+class BackupNeeds(NamedTuple):
+    """The backups that a member keeps."""
+
+    seconds: float  # their greatest age
+    snapshots: int  # their number, or 0 if only the age decides
+
+
 class _Hold(NamedTuple):
     """A reader needs the objects of the state at `log_index`, until the log time `until_ms`."""
 
@@ -83,8 +98,8 @@ class _Hold(NamedTuple):
 _encode = msgspec.msgpack.Encoder().encode
 _decode_hold = msgspec.msgpack.Decoder(_Hold).decode
 _decode_object = msgspec.msgpack.Decoder(StoredObject).decode
-_decode_marks = msgspec.msgpack.Decoder(tuple[int, int]).decode
-_decode_retention = msgspec.msgpack.Decoder(tuple[float, int]).decode
+_decode_marks = msgspec.msgpack.Decoder(MemoryMarks).decode
+_decode_retention = msgspec.msgpack.Decoder(BackupNeeds).decode
 _decode_mode = msgspec.msgpack.Decoder(Mode).decode
 
 
@@ -124,8 +139,7 @@ class ObjectTable:
         """Whether the number has been used up, and its object is no longer in the table."""
         return 0 < number < self.next_number and self.get(number) is None
 
-    def marks(self, member: str) -> tuple[int, int] | None:
-        """Returns the sizes of data from which the member needs values to move, and writes to slow down."""
+    def marks(self, member: str) -> MemoryMarks | None:
         stored = self.table.get(_NODE + member.encode())
         return None if stored is None else _decode_marks(stored)
 
@@ -142,8 +156,7 @@ class ObjectTable:
         stored = self.table.get(_MIRROR + member.encode())
         return "" if stored is None else msgspec.msgpack.decode(stored, type=str)
 
-    def retention(self, member: str) -> tuple[float, int] | None:
-        """Returns the seconds and the count from the member's `NameRetention`."""
+    def retention(self, member: str) -> BackupNeeds | None:
         stored = self.table.get(_NEEDS + member.encode())
         return None if stored is None else _decode_retention(stored)
 
@@ -160,8 +173,8 @@ class ObjectTable:
         return min((hold.log_index for hold in holds if hold.until_ms > log_time_ms), default=None)
 
     def _holds(self) -> dict[bytes, _Hold]:
-        """Returns the holds by their keys in the table. The keys of the mirrors sort directly after them."""
-        keys, rows, _ = self.table.read(_HOLD, _MIRROR, self.table.count)
+        """Returns the holds by their keys in the table."""
+        keys, rows, _ = self.table.read(_HOLD, prefix_end(_HOLD), self.table.count)
         return dict(zip(keys, map(_decode_hold, rows), strict=True))
 
     def load(self) -> None:
@@ -238,17 +251,18 @@ class ObjectTable:
 
     def release(self, changes: Iterable[Changed]) -> None:
         """Subtracts the references that these changes have removed from their objects' live bytes."""
-        freed: dict[int, tuple[int, int]] = {}  # by object: the bytes, and the last revision that freed any
+        freed_bytes: dict[int, int] = {}  # by object
+        last_revisions: dict[int, int] = {}
         for revision, _, old, new in changes:
             if old is None or not record.is_reference(old):
                 continue
             reference = record.reference(old)
             assert reference is not None
             if is_gone(new) or record.reference(new) != reference:
-                size, _ = freed.get(reference.object, (0, 0))
-                freed[reference.object] = size + reference.length, revision
-        for number, (size, revision) in freed.items():
-            self.subtract(number, size, revision)
+                freed_bytes[reference.object] = freed_bytes.get(reference.object, 0) + reference.length
+                last_revisions[reference.object] = revision
+        for number, size in freed_bytes.items():
+            self.subtract(number, size, last_revisions[number])
 
     def subtract(self, number: int, size: int, revision: int = 0) -> None:
         """Takes `size` off the object's live bytes. If the history keeps the old reference, `revision` is

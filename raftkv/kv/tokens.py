@@ -208,32 +208,25 @@ class TokenTable:
     `version` grows with every change, so that caches can tell that they are stale. It is not replicated.
     """
 
-    __slots__ = ("_enabled", "_enabled_version", "table", "version")
+    __slots__ = ("enabled", "table", "version")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         self.table = Table(changes)
         self.version = 0
-        self._enabled = False
-        self._enabled_version: int | None = None  # the `version` at which `_enabled` was last read
+        self.enabled = False  # equals `state.enabled`, which is too slow for every request to decode
 
     @property
     def state(self) -> AuthState:
         stored = self.table.get(_STATE)
         return AuthState() if stored is None else _decode_state(stored)
 
-    @property
-    def enabled(self) -> bool:
-        """`state.enabled`, cached because every request needs it."""
-        if self._enabled_version != self.version:
-            self._enabled, self._enabled_version = self.state.enabled, self.version
-        return self._enabled
-
-    def copy_version(self, other: TokenTable) -> None:
-        """Continues the other's count of changes, after its table was copied."""
-        self.version = other.version
+    def copy_derived(self, other: TokenTable) -> None:
+        """Like `load`, for a copy of the other's table."""
+        self.version, self.enabled = other.version, other.enabled
 
     def set_state(self, state: AuthState) -> None:
         self.table.set(_STATE, _encode(state))
+        self.enabled = state.enabled
         self.version += 1
 
     @property
@@ -260,13 +253,13 @@ class TokenTable:
 
     def __iter__(self) -> Iterator[Token]:
         """Yields the tokens in order of id."""
-        _, records, _ = self.table.read(b"", _ROLES, TOKENS_MAX)
+        records = self.table.read(b"", _ROLES, TOKENS_MAX).values
         return map(_token, records)
 
     @property
     def roles(self) -> dict[str, Role]:
         """The roles that administrators have defined, in order of name."""
-        _, records, _ = self.table.read(_ROLES, _STATE, ROLES_MAX)
+        records = self.table.read(_ROLES, _STATE, ROLES_MAX).values
         return {role.name: role for role in map(_role, records)}
 
     def makers_first(self) -> list[Token]:
@@ -283,14 +276,16 @@ class TokenTable:
             descendants += by_creator.pop(token.id, [])
         return descendants
 
-    def check(self) -> None:
-        """Call it after loading. Raises ValueError if the loaded data are not valid tokens."""
+    def load(self) -> None:
+        """Decodes every record, after the table was filled. Raises ValueError if one is invalid."""
         try:
-            keys, _, _ = self.table.read(b"", _ROLES, TOKENS_MAX)
+            keys = self.table.read(b"", _ROLES, TOKENS_MAX).keys
             for key, token in zip(keys, self, strict=True):
                 if token.id.encode() != key:
                     raise ValueError(f"the record of token {key!r} is that of {token.id!r}")
-            _ = self.roles, self.state  # Reading them decodes their records.
+            for stored in self.table.read(_ROLES, _STATE, ROLES_MAX).values:
+                _role(stored)
+            self.enabled = self.state.enabled
         except msgspec.MsgspecError as error:
             raise ValueError(f"a record of a token can't be read: {error}") from error
 
@@ -312,6 +307,7 @@ class TokenTable:
         for key, record in after.items():
             if before.get(key) != record:
                 self.table.set(key, record)
+        self.enabled = self.state.enabled
         self.version += 1
         return removed
 

@@ -139,7 +139,7 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         must_delete_all = self.limit >= ALL_KEYS and machine.level >= WITH_UNLIMITED_KEYS
         if must_delete_all or not self.return_previous:
             return self.limit
-        fitting, _, _ = machine.items.read(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX)
+        fitting = machine.items.read(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX).keys
         return len(fitting)
 
     def permit(self, caller: Rights) -> None:

@@ -137,7 +137,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
     def needs(self, machine: Machine) -> list[Reference]:
         if self.order != "value":
             return []
-        _, records, _ = machine.items.read(self.start, self.end, machine.items.count)
+        records = machine.items.read(self.start, self.end, machine.items.count).values
         return references(records)
 
     def response_bytes(self, incoming: Incoming) -> int:

@@ -217,7 +217,7 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
         needed, items = super().needs(machine), machine.items
         for key_range in self.ranges:
             if orders_values(key_range):
-                _, records, _ = items.read(key_range.start, key_range.end, items.count)
+                records = items.read(key_range.start, key_range.end, items.count).values
                 needed += references(records)
         return needed
 
