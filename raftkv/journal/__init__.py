@@ -12,10 +12,11 @@ leaves nothing in doubt, so then the journal waits.
 
 **Where to start.**
 
-    wal.py          the interface for consensus: the log in memory, and its group commits
+    wal.py          the interface for consensus: changes to the log, and their group commits
+    memory_log.py   the part of the log that is in memory
     batch.py        collects the records of the next group commit
     opening.py      the startup, which recovers the log and writes it again
-    writer.py       writes, syncs and deletes segments in a crash-safe order
+    writer.py       writes, syncs and deletes segments in a crash-safe order; `segments.py` lists them
     kernel_sync.py  syncs without a thread, where the kernel can
     record.py       the format on disk, with `frame.py` and `segment_header.py`
     recovery.py     reads the log back at startup: `scan.py` checks frames, `replay.py` applies records

@@ -6,17 +6,33 @@ segments are still needed, without decoding anything.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+from raftkv.journal.frame import FRAME_OVERHEAD_BYTES
 from raftkv.journal.record import (
+    KIND_COMPACT,
+    KIND_ENTRY,
+    KIND_RESET,
     Carry,
     LogEntry,
     encode_commit_hint,
+    encode_hard_state,
+    encode_truncate,
+    payload_head,
 )
-from raftkv.journal.writer import Group
+from raftkv.journal.segments import NO_ENTRIES, WHOLE_LOG
 
-WHOLE_LOG = 1  # Indexes begin at 1, so a truncation from here removes every entry.
-NO_ENTRIES = 0  # the `last_index` of a batch without entries; it is below every index
+
+class Group:
+    """Encoded records that become one frame."""
+
+    __slots__ = ("frame_bytes", "parts", "record_count")
+
+    def __init__(self, parts: Sequence[bytes], record_count: int) -> None:
+        self.parts = parts
+        self.record_count = record_count
+        self.frame_bytes = FRAME_OVERHEAD_BYTES + sum(map(len, parts))
 
 
 @dataclass(slots=True)  # Each write makes one, and a frozen one takes four times as long.
@@ -27,47 +43,70 @@ class Batch:
     group: Group | None  # the records, or None if there are only segments to delete or entries to free
     before: Carry  # the state before these records, with which a new segment would begin
     truncated_from: int | None  # the lowest index that these records remove from the log's end, if any
-    last_index: int  # of the entries among them, or NO_ENTRIES
-    first_index: int  # where the log starts once they are durable
+    last_index: int  # of the entries that they add and don't remove again, or NO_ENTRIES
+    base_index: int  # where the log starts once they are durable
     released: list[list[LogEntry]]  # entries that have left memory, and are freed off the event loop
     frees_space: bool = False  # made by `Wal.for_retry`; a new segment is then as small as possible
 
 
 class Staging:
-    """The next batch, while it grows. `Batch` describes the fields of the same name."""
+    """The next batch, while it grows. Each `add_*` method encodes one record. The public fields mean
+    the same as in `Batch`."""
 
-    __slots__ = ("before", "last_index", "parts", "record_count", "released", "truncated_from")
+    __slots__ = ("_parts", "before", "last_index", "record_count", "released", "truncated_from")
 
     def __init__(self, before: Carry, released: list[list[LogEntry]]) -> None:
         self.before = before
-        self.parts: list[bytes] = []  # the encoded records; a payload is a part of its own, to save a copy
+        self._parts: list[bytes] = []  # the encoded records; a payload is a part of its own, to save a copy
         self.record_count = 0
         self.truncated_from: int | None = None
         self.last_index = NO_ENTRIES
         self.released = released
 
-    def truncate(self, index: int) -> None:
-        """Notes that the entries from `index` on, staged or on disk, are no longer needed."""
+    def add_entry(self, payload: bytes, index: int, term: int) -> None:
+        self._parts += (payload_head(KIND_ENTRY, index, term, len(payload)), payload)
+        self.record_count += 1
+        self.last_index = index
+
+    def add_hard_state(self, term: int, voted_for: str | None) -> None:
+        self._add(encode_hard_state(term, voted_for))
+
+    def add_truncation(self, index: int) -> None:
+        self._add(encode_truncate(index))
         self.truncated_from = index if self.truncated_from is None else min(self.truncated_from, index)
         self.last_index = min(self.last_index, index - 1)
+
+    def add_compaction(self, base: LogEntry) -> None:
+        payload, index, term = base
+        self._add(payload_head(KIND_COMPACT, index, term, len(payload)), payload)
+
+    def add_reset(self, base: LogEntry) -> None:
+        payload, index, term = base
+        self._add(payload_head(KIND_RESET, index, term, len(payload)), payload)
+        self.truncated_from, self.last_index = WHOLE_LOG, index
+
+    def _add(self, *parts: bytes) -> None:
+        """Adds one record. The two kinds that are in nearly every batch save this call."""
+        self._parts += parts
+        self.record_count += 1
 
     def release(self, entries: list[LogEntry]) -> None:
         """Takes over a list that has left the log in memory. The thread that writes the batch empties it."""
         self.released.append(entries)
 
-    def take(self, position: int, first_index: int, after: Carry) -> Batch:
+    def take(self, position: int, base_index: int, after: Carry) -> Batch:
         """Returns what is staged, and begins the next batch. `after` is the state between the two.
 
         A new commit index is recorded last. It takes no position, because nothing waits for it.
         """
         if after.commit_index != self.before.commit_index:
-            self.parts.append(encode_commit_hint(after.commit_index))
+            self._parts.append(encode_commit_hint(after.commit_index))
             self.record_count += 1
-        group = Group(self.parts, self.record_count) if self.record_count else None
+        group = Group(self._parts, self.record_count) if self.record_count else None
         batch = Batch(
-            position, group, self.before, self.truncated_from, self.last_index, first_index, self.released
+            position, group, self.before, self.truncated_from, self.last_index, base_index, self.released
         )
         self.before = after
-        self.parts, self.record_count, self.released = [], 0, []
+        self._parts, self.record_count, self.released = [], 0, []
         self.truncated_from, self.last_index = None, NO_ENTRIES
         return batch

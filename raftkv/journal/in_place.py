@@ -11,7 +11,8 @@ from raftkv.journal.record import Entry, Reset, Truncate
 from raftkv.journal.recovery import Recovered
 from raftkv.journal.scan import FrameFound
 from raftkv.journal.segment_header import UNFINISHED_SUFFIX, SegmentHeader, segment_name
-from raftkv.journal.writer import Segment, Writer
+from raftkv.journal.segments import WHOLE_LOG, Segments
+from raftkv.journal.writer import Writer
 
 
 class Layout:
@@ -19,22 +20,24 @@ class Layout:
 
     def __init__(self) -> None:
         self._headers: list[SegmentHeader] = []
-        self._segments: list[Segment] = []
+        self._segments = Segments()
         self._end = 0  # of the last intact frame, in the last segment
 
     def add_segment(self, name: str, header: SegmentHeader, size_bytes: int) -> None:
         self._headers.append(header)
-        self._segments.append(Segment(header.number, size_bytes, needed_index=0))
+        self._segments.add(header.number, size_bytes)
 
     def add_frame(self, frame: FrameFound) -> None:
         self._end = frame.offset + frame.head.frame_bytes
         for record in frame.records:
-            if isinstance(record, Truncate | Reset):
-                last_kept = record.index - 1 if isinstance(record, Truncate) else 0
-                for segment in self._segments:
-                    segment.needed_index = min(segment.needed_index, last_kept)
-            if isinstance(record, Entry | Reset):
-                self._segments[-1].needed_index = record.index
+            match record:
+                case Entry():
+                    self._segments.note_entries(record.index)
+                case Truncate():
+                    self._segments.note_truncation(record.index)
+                case Reset():
+                    self._segments.note_truncation(WHOLE_LOG)
+                    self._segments.note_entries(record.index)
 
     def can_resume(self, keys: DiskKeys) -> bool:
         """A start promises to re-encrypt the journal, after which the operator may discard the old key."""

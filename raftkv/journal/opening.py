@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from raftkv.encryption import DiskKeys
 from raftkv.errors import DiskFull
+from raftkv.journal.batch import Group
 from raftkv.journal.disk import Disk, Volume
 from raftkv.journal.in_place import Layout
 from raftkv.journal.record import (
@@ -30,7 +31,8 @@ from raftkv.journal.recovery import Recovered, recover
 from raftkv.journal.replay import Overflow
 from raftkv.journal.scan import TornTail
 from raftkv.journal.segment_header import JOURNAL_ID_BYTES, UNFINISHED_SUFFIX
-from raftkv.journal.writer import Group, Writer, journal_failure
+from raftkv.journal.segments import NO_ENTRIES
+from raftkv.journal.writer import Writer, journal_failure
 
 IMAGE_FRAME_BYTES = 1024 * 1024  # the size of the copy's frames, each of which is fast to encode
 
@@ -69,8 +71,10 @@ def open_journal(
     overflow: Overflow | None,
 ) -> tuple[Recovered, Writer]:
     """Returns the journal's content, and a writer that continues it. After an error, `disk` is closed."""
+    on_failure = ExitStack()
 
-    def writer_for(recovered: Recovered) -> Writer:
+    def prepare_writer(recovered: Recovered) -> Writer:
+        """Also deletes the segments that a crash left unfinished, which frees their space."""
         writer = Writer(
             disk,
             journal_id=recovered.journal_id or draw_id(JOURNAL_ID_BYTES),
@@ -85,11 +89,11 @@ def open_journal(
         writer.remove([name for name in recovered.ours if name.endswith(UNFINISHED_SUFFIX)])
         return writer
 
-    with ExitStack() as on_failure:
+    with on_failure:
         on_failure.callback(disk.close)
         disk.lock()
         recovered = read_all(disk, keys, overflow)
-        writer = writer_for(recovered)
+        writer = prepare_writer(recovered)
         try:
             _copy_log(writer, recovered, overflow)
         except DiskFull:
@@ -100,7 +104,7 @@ def open_journal(
             recovered = read_all(disk, keys, layout=layout)
             if not layout.can_resume(keys):
                 raise
-            writer = writer_for(recovered)
+            writer = prepare_writer(recovered)
             layout.resume(writer, recovered)
         on_failure.pop_all()
     return recovered, writer
@@ -121,7 +125,7 @@ def _copy_log(writer: Writer, recovered: Recovered, overflow: Overflow | None) -
     """The order makes this crash-safe: first the snapshot, then the copy, and only then the deletions."""
     if overflow is not None:
         overflow.commit()
-    last_index = recovered.entries[-1][INDEX] if recovered.entries else 0
+    last_index = recovered.entries[-1][INDEX] if recovered.entries else NO_ENTRIES
     writer.begin(list(_image(recovered)), last_index)
     writer.remove([name for name in recovered.ours if not name.endswith(UNFINISHED_SUFFIX)])
 

@@ -92,7 +92,7 @@ def recover(
         for frame in scan.frames():
             if on_frame is not None:
                 on_frame(frame)
-            replay.frame(frame, header)
+            replay.apply_frame(frame, header)
             if overflow is not None:
                 replay.evict(overflow)
         sequence = scan.sequence

@@ -36,9 +36,7 @@ from raftkv.journal.record import (
     Unreadable,
 )
 from raftkv.journal.scan import FrameFound, damaged
-from raftkv.journal.segment_header import (
-    SegmentHeader,
-)
+from raftkv.journal.segment_header import SegmentHeader
 
 _ENTRY_OVERHEAD_BYTES = 128  # the memory that an entry takes beyond its payload
 _SLACK_DIVISOR = 8  # Eviction waits until the limit is exceeded by an eighth, so that it works in batches.
@@ -73,18 +71,19 @@ class Replay:
         self._next_index = 0  # what the next entry must have
         self._is_first_record = True  # No record has been applied yet.
 
-    def frame(self, frame: FrameFound, header: SegmentHeader) -> None:
+    def apply_frame(self, frame: FrameFound, header: SegmentHeader) -> None:
         """Applies the frame's records. Raises JournalDamaged."""
         # A segment that continues the journal opens with a `Carry`. That record may appear nowhere else.
-        opens = not header.anew and frame.head.sequence == header.first_sequence
+        opens_segment = not header.anew and frame.head.sequence == header.first_sequence
         for number, record in enumerate(frame.records):
+            must_be_carry = opens_segment and number == 0
             try:
-                if isinstance(record, Carry) != (opens and number == 0):
+                if isinstance(record, Carry) != must_be_carry:
                     raise Unreadable("a state to carry over is missing or misplaced")
                 self.apply(record)
             except Unreadable as error:
                 raise damaged(frame.segment, frame.offset, f"record {number}: {error}") from error
-        if opens and not frame.records:
+        if opens_segment and not frame.records:
             raise damaged(frame.segment, frame.offset, "the segment does not open with a state to carry over")
 
     def apply(self, record: Record) -> None:

@@ -8,6 +8,9 @@ inodes too. They have no content, and nothing is lost if they are missing.
 The journal and the snapshots each must leave a part to the other. A journal that took everything could never
 be replaced by a snapshot, and a snapshot that took everything would leave no room to record that it has
 replaced the journal.
+
+`Reserve` owns the files. The journal and the snapshots each write through a `DiskWithReserve`, which asks the
+reserve for space when a call fails for the lack of it.
 """
 
 from __future__ import annotations
@@ -46,17 +49,24 @@ def rescue_bytes() -> int:
 
 
 class Reserve:
-    """Its methods block, and any thread may call them. `open_disk` is first called when the reserve is
-    needed, which is after the journal has been locked."""
+    """The reserved files. Its methods block, and any thread may call them.
+
+    `open_disk` is first called when the reserve is needed, which is after the journal has been locked.
+    """
 
     def __init__(self, open_disk: Callable[[], Volume]) -> None:
         self._open_disk = open_disk
-        self._disk: Volume | None = None  # None until `_load` has opened it
-        self._lock = threading.Lock()
+        self._disk: Volume | None = None  # None while the directory is not open; `_files` is empty then
+        self._lock = threading.Lock()  # held to change `_disk` or `_files`
         self._files: list[str] = []
         self._wanted_files = 0  # as of the last `resize`, including the journal's part
         self._journal_files_left = JOURNAL_FILES  # what the journal may take until its part is renewed
-        self._can_grow = True  # false once it is closed, or if the file system can't preallocate
+        self._can_preallocate = True  # until the file system has said otherwise
+        self._is_closed = False
+
+    @property
+    def _can_grow(self) -> bool:
+        return self._can_preallocate and not self._is_closed
 
     @property
     def files(self) -> int:
@@ -72,8 +82,8 @@ class Reserve:
         with self._lock:
             if not self._can_grow:
                 return
-            self._load()
-            self._delete(self.files - wanted)
+            self._ensure_open()
+            self._delete(max(0, self.files - wanted))
             self._wanted_files = wanted
         self._refill(wanted)
         if self.files >= wanted:
@@ -100,7 +110,7 @@ class Reserve:
         """Frees that much space and an inode. Returns False, and frees nothing, if it can't."""
         files = max(1, files_for(size_bytes))
         with self._lock:
-            self._load()
+            self._ensure_open()
             if files > min(self._journal_files_left, self.files):
                 return False
             self._journal_files_left -= files
@@ -108,10 +118,10 @@ class Reserve:
         return True
 
     def release_for_snapshot(self, size_bytes: int) -> bool:
-        """Like `release_for_journal`."""
+        """Like `release_for_journal`, but may take all files except for the `LAST_FILES`."""
         files = max(1, files_for(size_bytes))
         with self._lock:
-            self._load()
+            self._ensure_open()
             if files > self.files - LAST_FILES:
                 return False
             self._delete(files)
@@ -119,13 +129,13 @@ class Reserve:
 
     def close(self) -> None:
         with self._lock:
-            self._can_grow = False
-            self._forget()
+            self._is_closed = True
+            self._close_directory()
 
-    def _load(self) -> None:
+    def _ensure_open(self) -> None:
         """Opens the directory, also after someone who needed the space has deleted it or its files."""
         if self._disk is not None and self._files and not _is_allocated(self._disk, self._files[0]):
-            self._forget()
+            self._close_directory()
         if self._disk is None:
             with _ignoring_full_disk(), suppress(FileNotFoundError):
                 self._disk = disk = self._open_disk()
@@ -138,39 +148,51 @@ class Reserve:
                 if not _is_allocated(disk, name):  # A crash has interrupted its creation.
                     self._delete(1)
 
-    def _forget(self) -> None:
+    def _close_directory(self) -> None:
         if self._disk is not None:
             self._disk.close()
         self._disk, self._files = None, []
 
     def _add_file(self) -> bool:
         """Returns False if the disk has no space to spare. The caller holds the lock."""
-        disk = self._disk
-        if disk is None or disk.free_bytes() < (1 + LAST_FILES) * RESERVE_FILE_BYTES:
-            return False
-        inodes = disk.free_inodes()
-        if inodes is not None and inodes <= LAST_FILES:
+        if self._disk is None or not _can_spare_a_file(self._disk):
             return False
         name = f"{os.urandom(8).hex()}{_SUFFIX}"
-        is_allocated = False
         try:
-            with _ignoring_full_disk(), closing(disk.create(name)) as file:
-                try:
-                    is_allocated = self._can_grow = file.preallocate(RESERVE_FILE_BYTES)
-                finally:
-                    if not is_allocated:
-                        disk.unlink(name)
+            with _ignoring_full_disk():
+                self._can_preallocate = _allocate(self._disk, name)
+                if self._can_preallocate:
+                    self._files.append(name)
+                    return True
         except FileNotFoundError:  # the directory is gone
-            self._forget()
-        if is_allocated:
-            self._files.append(name)
-        return is_allocated
+            self._close_directory()
+        return False
 
     def _delete(self, files: int) -> None:
         for _ in range(files):
             assert self._disk is not None
             with suppress(FileNotFoundError):
                 self._disk.unlink(self._files.pop())
+
+
+def _can_spare_a_file(disk: Volume) -> bool:
+    """Whether the space and the inodes of `LAST_FILES` would still be free after one more file."""
+    if disk.free_bytes() < (1 + LAST_FILES) * RESERVE_FILE_BYTES:
+        return False
+    inodes = disk.free_inodes()
+    return inodes is None or inodes > LAST_FILES
+
+
+def _allocate(disk: Volume, name: str) -> bool:
+    """Creates a file of the full size, or none. Returns False if the file system can't preallocate."""
+    is_allocated = False
+    with closing(disk.create(name)) as file:
+        try:
+            is_allocated = file.preallocate(RESERVE_FILE_BYTES)
+        finally:
+            if not is_allocated:
+                disk.unlink(name)
+    return is_allocated
 
 
 def _is_allocated(disk: Volume, name: str) -> bool:
@@ -193,7 +215,9 @@ def _ignoring_full_disk() -> Iterator[None]:
 class DiskWithReserve:
     """A `Volume` that calls `release` and tries again when the file system is full.
 
-    Only calls that have no doubtful outcome are repeated. A sync never is."""
+    `release` gets the number of missing bytes, and returns whether it has freed them. Only calls that have no
+    doubtful outcome are repeated, so a sync never is. `before_create` runs ahead of each new file.
+    """
 
     def __init__(
         self, disk: Volume, release: Callable[[int], bool], before_create: Callable[[], None] = lambda: None
@@ -201,6 +225,7 @@ class DiskWithReserve:
         self._before_create = before_create
         self._disk = disk
         self._release = release
+        # These calls are never repeated, so they go straight to the disk.
         self.lock = disk.lock
         self.names = disk.names
         self.read = disk.read
@@ -246,8 +271,10 @@ class _FileWithReserve:
         return self._disk.with_room(size, self._preallocate, size)
 
     def _preallocate(self, size: int) -> bool:
-        # Only the segment that records a snapshot is this small (`Wal.for_retry`), and it completes a rescue.
-        kept_bytes = 0 if size <= rescue_bytes() // MINIMAL_SEGMENT_DIVISOR else rescue_bytes()
+        """Reports a full disk rather than use the `rescue_bytes`. The exception is the tiny segment that
+        records a snapshot (`Wal.for_retry`), because that completes a rescue."""
+        completes_rescue = size <= rescue_bytes() // MINIMAL_SEGMENT_DIVISOR
+        kept_bytes = 0 if completes_rescue else rescue_bytes()
         # Whether a size beyond the reported space fits is left to the file system.
         if size <= self._disk.free_bytes() < size + kept_bytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

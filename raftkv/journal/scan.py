@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
+from typing import NamedTuple
 
 from raftkv.encryption import DiskKeys
 from raftkv.errors import READMIT, JournalDamaged
@@ -53,6 +54,12 @@ class Found(Enum):
     NOTHING = "zeros to the end of the file"
     TORN = "a frame of which whole sectors, or its end, were never written"
     DAMAGE = "bytes that no interrupted write leaves behind"
+
+
+class Finding(NamedTuple):
+    what: Found
+    reason: str  # for error messages
+    head: FrameHead | None = None  # of the frame, if that much is intact
 
 
 class Region(Enum):
@@ -150,7 +157,7 @@ class Scan:
                 case Action.REFUSE:
                     raise damaged(self.name, at, f"{reason}, {self._region().value}")
 
-    def _classify(self, at: int) -> tuple[Found, str, FrameHead | None]:
+    def _classify(self, at: int) -> Finding:
         try:
             return classify(self._data, at, self._used, self.header.seed, self.sequence)
         except Unreadable as error:
@@ -199,40 +206,41 @@ def _used_bytes(data: bytes) -> int:
     return begin + len(data[begin:end].rstrip(b"\0"))
 
 
-def classify(
-    data: bytes, at: int, used: int, seed: int, expected: int
-) -> tuple[Found, str, FrameHead | None]:
-    """Returns what is at `at`, a reason for error messages, and the frame's head if that is intact. From
+def classify(data: bytes, at: int, used: int, seed: int, expected: int) -> Finding:
+    """Returns what is at the offset `at`, where the frame with the sequence `expected` should begin. From
     `used` on, all bytes are zero. Raises Unreadable for an intact frame of another version."""
     if used <= at:
-        return Found.NOTHING, "only zeros follow", None
+        return Finding(Found.NOTHING, "only zeros follow")
     head = decode_frame_head(data, at, seed)
     if head is None:
-        return *_classify_without_head(data, at, used, seed), None
+        return _classify_without_head(data, at, used, seed)
     end = at + head.frame_bytes
     if head.sequence != expected:
-        return Found.JUMP, f"frame {head.sequence} is where frame {expected} must be", head
+        return Finding(Found.JUMP, f"frame {head.sequence} is where frame {expected} must be", head)
     if is_whole(data, at, head):
-        return Found.FRAME, "", head
+        return Finding(Found.FRAME, "", head)
     if used > end:
-        return Found.DAMAGE, f"frame {expected} does not match its checksum and is not the last one", head
+        return Finding(
+            Found.DAMAGE, f"frame {expected} does not match its checksum and is not the last one", head
+        )
     lacks_end = end > len(data) or used < end  # The last byte of a whole frame is never zero.
     if lacks_end or _has_blank_sector(data, at, end):
-        return Found.TORN, f"frame {expected} of {end - at} bytes was not written to its end", head
-    return Found.DAMAGE, f"frame {expected} is complete, but does not match its checksum", head
+        return Finding(Found.TORN, f"frame {expected} of {end - at} bytes was not written to its end", head)
+    return Finding(Found.DAMAGE, f"frame {expected} is complete, but does not match its checksum", head)
 
 
-def _classify_without_head(data: bytes, at: int, used: int, seed: int) -> tuple[Found, str]:
+def _classify_without_head(data: bytes, at: int, used: int, seed: int) -> Finding:
     """Without a head, the frame's length is unknown. It counts as torn only if unwritten sectors can explain
     the head, and no intact frame follows. A later frame would prove that this one had been synced."""
     end = at + FRAME_HEAD_BYTES
     sectors_end = min(used, end + -end % SECTOR_BYTES)  # end of the last sector that the head touches
-    blank = data.count(0, at, end) == FRAME_HEAD_BYTES
-    if used > end and not blank and not _has_blank_sector(data, at, sectors_end):
-        return Found.DAMAGE, "a frame's head does not match its checksum"
+    is_blank = data.count(0, at, end) == FRAME_HEAD_BYTES
+    may_be_unwritten = used <= end or is_blank or _has_blank_sector(data, at, sectors_end)
+    if not may_be_unwritten:
+        return Finding(Found.DAMAGE, "a frame's head does not match its checksum")
     if (behind := _find_frame(data, at + 1, seed)) is not None:
-        return Found.DAMAGE, f"a frame's head is missing, yet a whole frame follows at byte {behind}"
-    return Found.TORN, "a frame's head was not written"
+        return Finding(Found.DAMAGE, f"a frame's head is missing, yet a whole frame follows at byte {behind}")
+    return Finding(Found.TORN, "a frame's head was not written")
 
 
 def _has_blank_sector(data: bytes, start: int, end: int) -> bool:

@@ -17,10 +17,10 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
 
 from raftkv.encryption import SALT_BYTES, DiskKeys, encrypted_bytes, key_id
 from raftkv.errors import READMIT, DiskFull, JournalFailed
+from raftkv.journal.batch import Batch, Group
 from raftkv.journal.disk import File, NoInodes, Volume, is_full
 from raftkv.journal.frame import (
     FRAME_HEAD_BYTES,
@@ -29,6 +29,7 @@ from raftkv.journal.frame import (
     encode_frame,
     encode_frame_at,
 )
+from raftkv.journal.record import encode_carry
 from raftkv.journal.segment_header import (
     HEADER_BYTES,
     HEADER_BYTES_MAX,
@@ -39,6 +40,7 @@ from raftkv.journal.segment_header import (
     segment_name,
     unfinished_name,
 )
+from raftkv.journal.segments import Segments
 
 GROUP_BYTES_MAX = 1 << 31  # half of a frame's limit, which leaves room for a carried state
 WRITING_FRAME = "writing a frame"
@@ -47,26 +49,38 @@ FREE_SHARE_DIVISOR = 8
 SHRUNK_DIVISOR = 64  # how many times smaller than usual a segment may be
 
 
-class Group:
-    """Encoded records that become one frame."""
+class _OpenSegment:
+    """The segment that is written to, and how its frames are encoded."""
 
-    __slots__ = ("frame_bytes", "parts", "record_count")
+    def __init__(
+        self, file: File, header: SegmentHeader, key: bytes | None, *, offset: int, limit: int
+    ) -> None:
+        self.file = file
+        self._seed = header.seed
+        self._cipher = None if key is None else BodyCipher(key, header)
+        self._limit = limit  # No frame may end beyond this offset.
+        self.offset = offset  # where the next frame begins
 
-    def __init__(self, parts: Sequence[bytes], record_count: int) -> None:
-        self.parts = parts
-        self.record_count = record_count
-        self.frame_bytes = FRAME_OVERHEAD_BYTES + sum(map(len, parts))
+    def encode(self, group: Group, sequence: int, *, may_space: bool) -> bytes | None:
+        """Returns the group as the frame at `offset`, or None if that would not fit."""
+        body, count = group.parts, group.record_count
+        if self._cipher is not None:
+            body = [self._cipher.encrypt(sequence, count, body)]
+        if may_space:
+            frame = encode_frame_at(self.offset, self._seed, sequence, count, body)
+        else:
+            frame = encode_frame(self._seed, sequence, count, body)
+        return frame if self.offset + len(frame) <= self._limit else None
 
-
-@dataclass(slots=True)
-class Segment:
-    number: int
-    bytes: int
-    needed_index: int  # the highest index of an entry in it that the log may still need
+    def move_past(self, frame: bytes) -> None:
+        self.offset += len(frame)
 
 
 class Writer:
-    """Owns the segment files. One write runs at a time, so it needs no lock."""
+    """Owns the segment files. One write runs at a time, so it needs no lock.
+
+    The first write is `begin` or `resume`. `number` and `sequence` are those of the next segment and frame.
+    """
 
     def __init__(
         self,
@@ -80,9 +94,7 @@ class Writer:
         keys: DiskKeys,
         draw_salt: Callable[[int], bytes],
     ) -> None:
-        self.segments: list[Segment] = []  # oldest first; the last one is written to
-        self.disk_bytes = 0  # of all segments
-        self.spaces_frames = True  # see "Spaced bodies" in `frame.py`
+        self.segments = Segments()
         self.sync_count = 0
         self.sync_seconds_last = 0.0
         self._disk = disk
@@ -94,29 +106,31 @@ class Writer:
         self._key = keys.newest
         self._draw_salt = draw_salt
         self._failure: JournalFailed | None = None  # Once set, it stays, and every write raises.
+        self._may_space = True
+        self._open: _OpenSegment | None = None  # None before `begin` or `resume`, and after `close`
 
-        # The segment that is written to.
-        self._file: File | None = None  # None before `begin` or `resume`, and after `close`
-        self._cipher: BodyCipher | None = None  # None without encryption
-        self._seed = 0  # for its checksums
-        self._offset = 0  # where its next frame begins
-        self._limit = 0  # A frame that would end beyond this offset goes into a new segment.
+    def allow_spaced_frames(self, allowed: bool) -> None:
+        """Decides whether later frames may have the spaced bodies that `frame.py` describes."""
+        self._may_space = allowed
 
     def begin(self, groups: Sequence[Group], last_index: int) -> None:
         """Writes a segment that restarts the journal with `groups`, and supersedes all older segments."""
         self._publish(groups, anew=True)
-        self.segments[-1].needed_index = last_index
+        self.segments.note_entries(last_index)
 
-    def resume(self, segments: list[Segment], last: SegmentHeader, end: int) -> None:
+    def resume(self, segments: Segments, last: SegmentHeader, end: int) -> None:
         """Continues with the existing segments, which needs no space. The frames of the `last` end at `end`.
 
         Its final frame may be in the page cache only, or torn. So the whole file is written again in place,
         with zeros after `end`. That can't harm a synced frame, whose sectors get the bytes that they have.
         """
         name = segment_name(last.number)
+        # An encrypted segment counts as full, since its next frame would reuse the nonce of a torn one.
+        limit = last.preallocated_bytes if last.encryption is None else end
         with self._fail_on_error(f"rewriting {name}"):
             data = self._disk.read(name)
-            self._file = file = self._disk.reopen(name)
+            file = self._disk.reopen(name)
+            self._open = _OpenSegment(file, last, self._key, offset=end, limit=limit)
             # The head of a torn frame goes last, because only the head explains the bytes after it.
             head_end = min(end + FRAME_HEAD_BYTES, len(data))
             file.write(0, data[:head_end].ljust(len(data), b"\0"))
@@ -125,38 +139,43 @@ class Writer:
             self._sync(file)
             self._disk.sync_directory()
         self.segments = segments
-        self.disk_bytes = sum(segment.bytes for segment in segments)
-        self._next_number, self._seed, self._offset = last.number + 1, last.seed, end
-        # An encrypted segment is not continued, since its next frame would reuse the nonce of a torn one.
-        self._limit = last.preallocated_bytes if last.encryption is None else 0
+        self._next_number = last.number + 1
 
     @property
     def has_failed(self) -> bool:
         return self._failure is not None
 
-    def append(self, group: Group, carry: Callable[[], bytes], *, minimal: bool = False) -> None:
-        """Writes one group commit, which is on disk when this returns. `carry` encodes the state before it,
-        with which a new segment begins. With `minimal`, such a segment has no room for further frames. After
-        DiskFull it may be called again, unless `has_failed`."""
+    def append(self, batch: Batch) -> None:
+        """Writes the batch's records, which are on disk when this returns. After DiskFull it may be called
+        again, unless `has_failed`."""
+        segment, group = self._usable_segment(), batch.group
+        assert group is not None
         size = group.frame_bytes
         if size > GROUP_BYTES_MAX:
             raise self._fail(JournalFailed(f"a group commit of {size} bytes is more than a frame can hold"))
-        frame = self._next_frame(group)
+        frame = segment.encode(group, self._next_sequence, may_space=self._may_space)
         if frame is None:
-            self._publish(
-                [Group((carry(), *group.parts), group.record_count + 1)], anew=False, minimal=minimal
-            )
-            return
-        with self._fail_on_error(WRITING_FRAME, len(frame)):
-            assert self._file is not None
-            self._file.write(self._offset, frame)
-            self._sync(self._file)
-        self._frame_is_on_disk(frame)
+            # A new segment opens with the state so far, so that the older ones can be deleted.
+            opening = Group((encode_carry(batch.before), *group.parts), group.record_count + 1)
+            self._publish([opening], anew=False, minimal=batch.frees_space)
+        else:
+            with self._fail_on_error(WRITING_FRAME, len(frame)):
+                segment.file.write(segment.offset, frame)
+                self._sync(segment.file)
+            segment.move_past(frame)
+            self._next_sequence += 1
+        self._note_indexes(batch)
 
-    def begin_append(self, group: Group, done: Callable[[JournalFailed | None], None]) -> bool:
-        """Starts an `append` without blocking. `done` is called with None once the group commit is durable,
-        or with the error. Returns False if the caller must use `append` instead."""
-        frame = self._next_frame(group)
+    def begin_append(self, batch: Batch, done: Callable[[JournalFailed | None], None]) -> bool:
+        """Starts an `append` without blocking. `done` is called with None once the batch is durable, or with
+        the error.
+
+        Returns False if the batch needs a new segment, or if the file can't be synced in the background.
+        The caller must then use `append`. That may write the frame again, but at the same offset.
+        """
+        segment = self._usable_segment()
+        assert batch.group is not None
+        frame = segment.encode(batch.group, self._next_sequence, may_space=self._may_space)
         if frame is None:
             return False
         started = self._clock()
@@ -164,40 +183,25 @@ class Writer:
         def synced(error: OSError | None) -> None:
             if error is None:
                 self._note_sync(started)
-                self._frame_is_on_disk(frame)
+                segment.move_past(frame)
+                self._next_sequence += 1
+                self._note_indexes(batch)
                 done(None)
             else:
                 done(self._fail_with_os_error(error, WRITING_FRAME, len(frame)))
 
-        self._check_usable()
-        assert self._file is not None
         try:  # This is `_fail_on_error`, without the cost of a generator for each write.
-            self._file.write(self._offset, frame)
-            return self._file.begin_sync(synced)
+            segment.file.write(segment.offset, frame)
+            return segment.file.begin_sync(synced)
         except OSError as error:
             raise self._fail_with_os_error(error, WRITING_FRAME, len(frame)) from error
 
-    def note_truncation(self, index: int) -> None:
-        """A truncation from `index` is on disk, so entries at or above it in earlier frames are no longer
-        needed."""
-        for segment in self.segments:
-            segment.needed_index = min(segment.needed_index, index - 1)
-
-    def note_entries(self, index: int) -> None:
-        """Records that the frame just written holds entries up to `index`."""
-        self.segments[-1].needed_index = max(self.segments[-1].needed_index, index)
-
-    def can_delete(self, compacted_index: int) -> bool:
-        """Whether the oldest segment is closed, and has no entry that a log starting at that index needs.
-        The entry at that index does not count, because the record of the compaction repeats it."""
-        return len(self.segments) > 1 and self.segments[0].needed_index <= compacted_index
-
     def delete_oldest(self) -> None:
-        name = segment_name(self.segments[0].number)
+        name = segment_name(self.segments.live[0].number)
         with self._fail_on_error(f"deleting {name}"):
             self._disk.unlink(name)
             self._disk.sync_directory()
-        self.disk_bytes -= self.segments.pop(0).bytes
+        self.segments.remove_oldest()
 
     def remove(self, names: Sequence[str]) -> None:
         """Deletes files that nothing depends on, in any order."""
@@ -208,12 +212,21 @@ class Writer:
                 self._disk.sync_directory()
 
     def close(self) -> None:
-        if self._file is not None:
-            self._file.close()
-            self._file = None
+        if self._open is not None:
+            self._open.file.close()
+            self._open = None
+
+    def _note_indexes(self, batch: Batch) -> None:
+        """The truncation comes first, because `last_index` counts only the entries that outlive it."""
+        if batch.truncated_from is not None:
+            self.segments.note_truncation(batch.truncated_from)
+        self.segments.note_entries(batch.last_index)
 
     def _publish(self, groups: Sequence[Group], *, anew: bool, minimal: bool = False) -> None:
-        """Creates the next segment with these frames, in the order that the module docstring gives."""
+        """Creates the next segment with these frames, in the order that the module docstring gives.
+
+        With `anew`, it supersedes all older segments. With `minimal`, it is only as large as these frames.
+        """
         content_bytes = HEADER_BYTES if self._key is None else HEADER_BYTES_MAX
         content_bytes += sum(map(self._frame_bytes, groups))
         name = segment_name(self._next_number)
@@ -222,15 +235,14 @@ class Writer:
         file, preallocated = self._allocate(size)
         with self._fail_on_error(f"making {name}", size):
             self.close()
-            self._file = file
-            self._fill(file, groups, anew=anew, preallocated_bytes=size if preallocated else 0)
+            header = self._next_header(len(groups), anew=anew, preallocated_bytes=size if preallocated else 0)
+            self._open = _OpenSegment(file, header, self._key, offset=header.bytes, limit=size)
+            file.write(0, encode_header(header))
+            self._write_first_frames(self._open, groups)
             self._sync(file)
             self._disk.rename(unfinished_name(self._next_number), name)
             self._disk.sync_directory()
-        file_bytes = size if preallocated else content_bytes
-        self.segments.append(Segment(self._next_number, file_bytes, needed_index=0))
-        self.disk_bytes += file_bytes
-        self._limit = size
+        self.segments.add(self._next_number, size if preallocated else content_bytes)
         self._next_number += 1
 
     def _affordable_bytes(self) -> int:
@@ -238,7 +250,7 @@ class Writer:
         return min(usual, max(self._disk.free_bytes() // FREE_SHARE_DIVISOR, usual // SHRUNK_DIVISOR))
 
     def _allocate(self, size: int) -> tuple[File, bool]:
-        """Creates the next segment's file, and returns whether it is preallocated."""
+        """Creates the next segment's file. Returns it, and whether the file system could preallocate it."""
         name, action = unfinished_name(self._next_number), f"making {segment_name(self._next_number)}"
         try:
             with ExitStack() as on_failure:
@@ -253,44 +265,26 @@ class Writer:
             raise failure from error
         return file, preallocated
 
-    def _fill(self, file: File, groups: Sequence[Group], *, anew: bool, preallocated_bytes: int) -> None:
-        """Writes the header and the first frames. They need no spaced bodies, because they can't be torn
-        once the file has its name."""
+    def _next_header(self, frame_count: int, *, anew: bool, preallocated_bytes: int) -> SegmentHeader:
         encryption = None if self._key is None else Encryption(key_id(self._key), self._draw_salt(SALT_BYTES))
-        header = SegmentHeader(
+        return SegmentHeader(
             journal_id=self._journal_id,
             number=self._next_number,
             first_sequence=self._next_sequence,
-            settled_sequence=self._next_sequence + len(groups) - 1,
+            settled_sequence=self._next_sequence + frame_count - 1,
             anew=anew,
             preallocated_bytes=preallocated_bytes,
             encryption=encryption,
         )
-        self._seed = header.seed
-        self._cipher = None if self._key is None else BodyCipher(self._key, header)
-        file.write(0, encode_header(header))
-        self._offset = header.bytes
+
+    def _write_first_frames(self, segment: _OpenSegment, groups: Sequence[Group]) -> None:
+        """These need no spaced bodies, because they can't be torn once the file has its name."""
         for group in groups:
-            frame = encode_frame(self._seed, self._next_sequence, group.record_count, self._body(group))
-            file.write(self._offset, frame)
-            self._offset += len(frame)
+            frame = segment.encode(group, self._next_sequence, may_space=False)
+            assert frame is not None, "the segment was sized for these frames"
+            segment.file.write(segment.offset, frame)
+            segment.move_past(frame)
             self._next_sequence += 1
-
-    def _next_frame(self, group: Group) -> bytes | None:
-        """Returns None if the frame does not fit in the current segment."""
-        content = self._seed, self._next_sequence, group.record_count, self._body(group)
-        frame = encode_frame_at(self._offset, *content) if self.spaces_frames else encode_frame(*content)
-        return frame if self._offset + len(frame) <= self._limit else None
-
-    def _frame_is_on_disk(self, frame: bytes) -> None:
-        self._offset += len(frame)
-        self._next_sequence += 1
-
-    def _body(self, group: Group) -> Sequence[bytes]:
-        """Returns the next frame's body as it is stored on disk."""
-        if self._cipher is None:
-            return group.parts
-        return [self._cipher.encrypt(self._next_sequence, group.record_count, group.parts)]
 
     def _frame_bytes(self, group: Group) -> int:
         """Returns the frame's size in a new segment."""
@@ -306,14 +300,17 @@ class Writer:
         self.sync_seconds_last = self._clock() - started
         self.sync_count += 1
 
-    def _check_usable(self) -> None:
+    def _usable_segment(self) -> _OpenSegment:
         if self._failure is not None:
-            raise JournalFailed(f"the journal failed before and takes nothing more: {self._failure}")
+            raise _failed_before(self._failure)
+        assert self._open is not None
+        return self._open
 
     @contextmanager
     def _fail_on_error(self, action: str, needed_bytes: int = 0) -> Iterator[None]:
         """Turns an OSError into the journal's permanent failure. The arguments are for its message."""
-        self._check_usable()
+        if self._failure is not None:
+            raise _failed_before(self._failure)
         try:
             yield
         except OSError as error:
@@ -323,12 +320,17 @@ class Writer:
         return self._fail(journal_failure(error, self._disk.directory, action, needed_bytes))
 
     def _fail(self, failure: JournalFailed) -> JournalFailed:
+        """Makes the failure permanent, and returns it for the caller to raise."""
         self._failure = failure
         return failure
 
 
 def _whole_sectors(size_bytes: int) -> int:
     return -(-size_bytes // SECTOR_BYTES) * SECTOR_BYTES
+
+
+def _failed_before(failure: JournalFailed) -> JournalFailed:
+    return JournalFailed(f"the journal failed before and takes nothing more: {failure}")
 
 
 def data_removed(subject: str) -> JournalFailed:

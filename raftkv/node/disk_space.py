@@ -30,7 +30,7 @@ from raftkv.snapshot.codec import Manifest
 class _Sizes(NamedTuple):
     """The node's sizes at one moment."""
 
-    appended_bytes: int  # `Wal.appended_bytes`, from which later writes are counted
+    appended_bytes: int  # `MemoryLog.appended_bytes`, from which later writes are counted
     journal_bytes: int  # what the next snapshot would free
     snapshot: Manifest | None
 
@@ -118,13 +118,13 @@ class DiskSpace:
         return self._engine.machine.image_bytes
 
     def _appended_since(self, sizes: _Sizes) -> int:
-        return self._engine.wal.appended_bytes - sizes.appended_bytes
+        return self._engine.wal.memory.appended_bytes - sizes.appended_bytes
 
     def _current_sizes(self) -> _Sizes:
         wal, compaction = self._engine.wal, self._engine.compaction
         # Just after a snapshot, few entries follow it, but the segments before it are still on the disk.
         journal_bytes = max(compaction.journal_bytes, wal.closed_bytes)
-        return _Sizes(wal.appended_bytes, journal_bytes, compaction.manifest)
+        return _Sizes(wal.memory.appended_bytes, journal_bytes, compaction.manifest)
 
     def _reserve_and_read(self, needed_bytes: int) -> Room:
         """Reserves what the next snapshot needs, and returns what would be left after it. Blocks.

@@ -90,7 +90,7 @@ class StoreDuties:
             applied=core.last_applied,
             revision=engine.machine.revision,
             log_time_ms=engine.proposals.log_time_ms if core.leading else 0,
-            urgent_index=engine.wal.tail_start(WAITING_BYTES_MAX),
+            urgent_index=engine.wal.memory.tail_start(WAITING_BYTES_MAX),
         )
         wants_snapshot = backup.advance(
             position,

@@ -240,7 +240,7 @@ class Compaction:
 
     def manifest_to_offer(self) -> bytes | None:
         """Returns the latest snapshot if the log continues it. Otherwise starts a newer one."""
-        if self.manifest is not None and self.manifest.index >= self._wal.readable_index:
+        if self.manifest is not None and self.manifest.index >= self._wal.memory.readable_index:
             return self.manifest_bytes
         if self._is_idle():
             self.start()

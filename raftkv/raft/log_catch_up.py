@@ -45,7 +45,7 @@ class LogCatchUp:
 
     def _prev_term(self, peer: str) -> int | None:
         """Returns the term of the entry before the peer's next one, or None unless that is only on disk."""
-        return self._wal.evicted_term(self._core.next_index[peer] - 1)
+        return self._wal.memory.evicted_term(self._core.next_index[peer] - 1)
 
     def _read(self, peer: str) -> None:
         """Starts reading the peer's next entries, unless its position is a guess or its window is full."""
@@ -72,7 +72,7 @@ class LogCatchUp:
             return
         if isinstance(result, BaseException):
             log.error("journal_read_failed node=%s index=%d error=%s", core.name, index, result)
-            self._wal.forget_evicted()  # so the follower gets a fresh snapshot
+            self._wal.memory.forget_evicted()  # so the follower gets a fresh snapshot
             return
         self._cursors[peer] = result.cursor
         core.replication.send_entries(peer, prev_term, result.entries)

@@ -57,7 +57,7 @@ class LogPoint:
     """The end of an entry. The log can be measured from here even after the entry is evicted."""
 
     index: int
-    offset: int  # see `Wal.offset_after`
+    offset: int  # see `MemoryLog.bytes_through`
 
 
 class LogSize(NamedTuple):
@@ -74,7 +74,7 @@ class LogTrimmer:
     def point_at(self, index: int) -> LogPoint:
         """Returns the end of the entry in memory that is closest to `index`."""
         index = min(max(index, self._core.first_index), self._core.last_index)
-        return LogPoint(index, self._wal.offset_after(index))
+        return LogPoint(index, self._wal.memory.bytes_through(index))
 
     def size_after(self, start: LogPoint) -> LogSize:
         end = self.point_at(self._core.last_index)
@@ -101,7 +101,7 @@ class LogTrimmer:
 
     def evict(self, needed_index: int, backlog_bytes_max: int) -> None:
         """Evicts the released entries. Those from `needed_index` on stay, as far as the backlog allows."""
-        kept_for_others = max(needed_index, self._wal.tail_start(backlog_bytes_max))
+        kept_for_others = max(needed_index, self._wal.memory.tail_start(backlog_bytes_max))
         index = min(self._released_index, kept_for_others)
         if index > self._core.first_index:
             self._wal.evict(index)

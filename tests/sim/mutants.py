@@ -267,7 +267,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "sync-left-out",
         "a group commit is written but not synced",
         (writer.Writer, "_sync", "file.sync()", "pass"),
-        (writer.Writer, "begin_append", "self._file.begin_sync(synced)", "False"),
+        (writer.Writer, "begin_append", "segment.file.begin_sync(synced)", "False"),
     ),
     _mutant(
         "failed-sync-ignored",
@@ -283,12 +283,12 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "truncation-not-journaled",
         "a truncation happens in memory only",
-        (wal.Wal, "truncate", "self._stage(encode_truncate(index))", "self.position += 1"),
+        (wal.Wal, "truncate", "self._staging.add_truncation(index)", "pass"),
     ),
     _mutant(
         "term-not-journaled",
         "a new term without a vote is not written",
-        (wal.Wal, "set_hard_state", "self._stage(encode_hard_state(term, voted_for))", "pass"),
+        (wal.Wal, "set_hard_state", "self._staging.add_hard_state(term, voted_for)", "return"),
     ),
     _mutant(
         "torn-tail-refused",

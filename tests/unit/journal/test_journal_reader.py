@@ -16,7 +16,7 @@ from tests.sim.disk import MemoryDisk
 
 def read_evicted(wal: Wal, bytes_max: int) -> list[tuple[bytes, int, int]]:
     entries, cursor = [], None
-    while (index := wal.readable_index + len(entries) + 1) <= wal[0][1]:
+    while (index := wal.memory.readable_index + len(entries) + 1) <= wal[0][1]:
         read = wal.evicted_reader(index, bytes_max, cursor)()
         assert len(read.entries) == 1 or sum(len(payload) for payload, _, _ in read.entries) <= bytes_max
         entries += read.entries
@@ -50,7 +50,7 @@ def test_the_log_is_read_back_without_the_entries_that_were_truncated(
         base, first = wal.base_index, wal[0][1]
 
         assert read_evicted(wal, rng.choice((1, 500, 1 << 20))) == log[base:first]
-        terms = [wal.evicted_term(index) for index in range(base - 1, first + 1)]
+        terms = [wal.memory.evicted_term(index) for index in range(base - 1, first + 1)]
         assert terms == [None, *(term for _, _, term in log[base - 1 : first - 1]), None]
 
 
