@@ -9,7 +9,7 @@ member that it claims to be, on the disk that the cluster knows. A refusal says 
 
     transport.py      the interface for the node: members, secrets, sending
     outbound.py       keeps a connection to each member, with `dialing.py` and `outbound_connection.py`
-    inbound.py        accepts connections, and receives
+    inbound.py        accepts connections; `receiver.py` delivers their messages
     context.py        the limits, callbacks and checks that both directions share
     handshake.py      proves the secret
     admission.py      decides whom to admit
@@ -19,6 +19,7 @@ member that it claims to be, on the disk that the cluster knows. A refusal says 
     forming.py        the bootstrap of a new cluster
     identity.py       `identity.json`: the node's name, its disk's ID and its cluster
     known_members.py  members that the node's own log does not name yet
+    moves.py          notices that a member runs at another address than the recorded one
 
 **Concepts.**
 

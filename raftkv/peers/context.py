@@ -62,14 +62,18 @@ class Callbacks:
 
 @dataclass(slots=True)
 class PeerContext:
-    """`secrets` are the accepted ones, newest first. `credentials` is None without TLS."""
+    """A transport has one, which each of its connections consults."""
 
-    secrets: tuple[bytes, ...]
+    secrets: tuple[bytes, ...]  # the accepted ones, newest first
     admission_state: Callable[[], AdmissionState]
     callbacks: Callbacks
     limits: Limits
-    credentials: Credentials | None
-    process: str = field(default_factory=draw_id)
+    credentials: Credentials | None  # None without TLS
+    process: str = field(default_factory=draw_id)  # tells this run of the node from any other
+
+    def accept_secrets(self, secrets: tuple[bytes, ...]) -> None:
+        """Applies to later handshakes. It closes no connection."""
+        self.secrets = secrets
 
     def hello(self, peer: str) -> Hello:
         return self.admission_state().hello(target=peer, release=RELEASE, process=self.process)
@@ -79,7 +83,7 @@ class PeerContext:
 
     def address_of(self, hello: Hello) -> str:
         """Returns the Raft address that this node knows for the peer. Only a member that it doesn't know yet
-        is taken at its word."""
+        is taken at its word. If that one names no address, the result is empty."""
         state = self.admission_state()
         membership = state.effective or state.membership
         members = state.initial_members if membership is None else membership.members

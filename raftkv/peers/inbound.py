@@ -1,5 +1,11 @@
 """Inbound peer connections, over which this node receives messages.
 
+An `InboundConnection` runs the handshake, and then feeds a `Receiver`. The `Listener` holds all connections,
+and decides what concerns more than one of them. Each is in one of its three collections:
+
+    unauthenticated ──handshake──> admitted
+           └───────────reject─────────┴──> closing
+
 Invariants:
 - Nothing reaches the node before the handshake is complete, and afterwards only the peer's own frames, in
   order. A violation closes the connection, logs a warning and changes nothing else.
@@ -13,12 +19,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import os
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from time import monotonic
 from typing import cast
 
 from raftkv.errors import ConfigError
@@ -28,56 +32,46 @@ from raftkv.net.throttled_log import ThrottledLog
 from raftkv.net.tls.port import SecurePort, listening_socket
 from raftkv.peers.admission import Hello, Refusal, check_duplicate
 from raftkv.peers.context import SECRET_REVOKED, PeerContext, describe_failure, logger
-from raftkv.peers.forming import decode_control
-from raftkv.peers.frames import (
-    KIND_CONTROL,
-    KIND_PING,
-    KIND_RAFT,
-    KIND_TUNNEL,
-    FrameError,
-    Opener,
-    Sealer,
-    reverse_key,
-)
+from raftkv.peers.frames import FrameError
 from raftkv.peers.handshake import NONCE_BYTES, Acceptor, Established, HandshakeFailed, Refused, Send
-from raftkv.peers.pings import PONG, RECEIPT, RECEIPT_S, STALL_CHECK_S, STALL_TIMEOUTS_MAX
+from raftkv.peers.outbound import Connector
+from raftkv.peers.pings import STALL_TIMEOUTS_MAX
+from raftkv.peers.receiver import Receiver
 from raftkv.peers.sockets import set_socket_options
-from raftkv.peers.tunnel import decode_segment
-from raftkv.raft import messages
 
 _LISTEN_BACKLOG = 1024
 _CLOSE_WAIT_S = 1.0  # A connection that fails to close must not hold up a shutdown.
 _CONNECTIONS_PER_HANDSHAKE = 4  # A TLS port also counts those that are admitted or closing.
 
 
-class Listener:
-    """The raft port and its connections. A connection is in `unauthenticated` at first, and in `admitted`
-    after its handshake, when `on_admitted` is called. A rejection moves it to `_closing` until it is gone.
+@dataclass(frozen=True, slots=True)
+class Admitted:
+    """A connection whose peer has proven `secret`."""
 
-    The other arguments ask about this node's outbound connection to a member. `dialed` returns who is at
-    its other end. `both_run` is `Connector.runs_beside`, and `probe` is `OutboundConnection.probe`.
-    Without such a connection, they return None or False.
-    """
+    connection: InboundConnection
+    receiver: Receiver
+    peer: Hello
+    secret: bytes = field(repr=False)
+
+
+class Listener:
+    """The raft port and its connections. `connectors` is a live view of the outbound side, by peer name."""
 
     def __init__(
         self,
         context: PeerContext,
-        *,
+        connectors: Mapping[str, Connector],
         on_admitted: Callable[[Hello], None],
-        dialed: Callable[[str], Hello | None],
-        both_run: Callable[[Hello], bool],
-        probe: Callable[[str], bool],
     ) -> None:
-        self.probe = probe
-        self.context = context
-        self._dialed = dialed
-        self._both_run = both_run
-        self.throttled_log = ThrottledLog(logger)
-        self.admitted: dict[str, InboundConnection] = {}  # by the peer's name
-        self.unauthenticated: dict[InboundConnection, None] = {}  # oldest first
-        self._closing: dict[InboundConnection, None] = {}  # still sending a refusal or shutting down TLS
+        self._context = context
+        self._connectors = connectors
         self._on_admitted = on_admitted
-        self._server: asyncio.Server | SecurePort | None = None
+        self._throttled_log = ThrottledLog(logger)
+        self._server: asyncio.Server | SecurePort | None = None  # None until `open`
+        self.admitted: dict[str, Admitted] = {}  # by the peer's name
+        # These two serve as ordered sets, oldest first.
+        self.unauthenticated: dict[InboundConnection, None] = {}
+        self._closing: dict[InboundConnection, None] = {}  # still sending a refusal or shutting down TLS
 
     async def open(self, host: str, port: int) -> None:
         """Raises ConfigError if the address cannot be bound."""
@@ -88,19 +82,22 @@ class Listener:
             raise ConfigError(f"--raft {host}:{port}: can't listen there: {reason}") from error
 
     async def _listen(self, host: str, port: int) -> asyncio.Server | SecurePort:
-        credentials, limits = self.context.credentials, self.context.limits
+        credentials, limits = self._context.credentials, self._context.limits
         if credentials is None:
             return await asyncio.get_running_loop().create_server(
-                lambda: InboundConnection(self), both_families(host), port, backlog=_LISTEN_BACKLOG
+                self._new_connection, both_families(host), port, backlog=_LISTEN_BACKLOG
             )
         return SecurePort(
             listening_socket(host, port, _LISTEN_BACKLOG),
             credentials,
-            lambda: InboundConnection(self),
+            self._new_connection,
             handshake_seconds_max=limits.handshake_seconds_max,
             handshakes_max=limits.unauthenticated_connections_max,
             connections_max=_CONNECTIONS_PER_HANDSHAKE * limits.unauthenticated_connections_max,
         )
+
+    def _new_connection(self) -> InboundConnection:
+        return InboundConnection(self, self._context, self._throttled_log)
 
     @property
     def address(self) -> tuple[str, int]:
@@ -113,7 +110,8 @@ class Listener:
     def close(self) -> None:
         assert self._server is not None
         self._server.close()
-        for connection in [*self.admitted.values(), *self.unauthenticated, *self._closing]:
+        admitted = [each.connection for each in self.admitted.values()]
+        for connection in [*admitted, *self.unauthenticated, *self._closing]:
             connection.abort()
 
     async def wait_closed(self) -> None:
@@ -124,122 +122,118 @@ class Listener:
 
     def caller(self, name: str) -> Hello | None:
         """Returns who is at the other end of the inbound connection from a member, if there is one."""
-        connection = self.admitted.get(name)
-        return None if connection is None else connection.peer
+        admitted = self.admitted.get(name)
+        return None if admitted is None else admitted.peer
 
-    def _active_caller(self, name: str) -> Hello | None:
+    def _active(self, name: str) -> Admitted | None:
         """Ignores a silent connection, which some kernels and proxies keep long after its peer has died."""
-        connection = self.admitted.get(name)
-        timeout_s = self.context.limits.peer_timeout_ms / 1000
-        if connection is None or monotonic() - connection.heard_at > timeout_s:
-            return None
-        return connection.peer
+        admitted = self.admitted.get(name)
+        return None if admitted is None or admitted.receiver.is_silent else admitted
 
     def is_sending(self, name: str) -> bool:
         """Returns whether a message of the member is arriving in parts."""
-        return self._active_caller(name) is not None and self.admitted[name].has_partial_message
+        active = self._active(name)
+        return active is not None and active.receiver.has_partial_message
+
+    def probe(self, name: str) -> bool:
+        """Pings the member on the outbound connection, and returns whether it has responded lately."""
+        connector = self._connectors.get(name)
+        return connector is not None and connector.link is not None and connector.link.probe()
 
     def check_peer(self, hello: Hello) -> Refusal | None:
         """Returns None if the peer is a member, and no other process is connected in its name."""
-        connected = self._dialed(hello.name) or self._active_caller(hello.name)
-        return self.context.check_peer(hello) or check_duplicate(hello, connected, self._both_run)
+        refusal = self._context.check_peer(hello)
+        if refusal is not None:
+            return refusal
+        connector = self._connectors.get(hello.name)
+        if connector is not None and connector.link is not None:
+            return check_duplicate(hello, connector.link.peer, both_run=connector.note_rival)
+        active = self._active(hello.name)
+        if active is None:
+            return None
+        # Only an outbound connection could prove that the earlier process is still alive.
+        return check_duplicate(hello, active.peer, both_run=lambda rival: False)
 
     def recheck_peers(self) -> None:
         """Closes the connections of peers that would no longer be admitted."""
-        for connection in list(self.admitted.values()):
-            if connection.peer is not None and self.check_peer(connection.peer) is not None:
-                connection.abort()
+        for admitted in list(self.admitted.values()):
+            if self.check_peer(admitted.peer) is not None:
+                admitted.connection.abort()
 
     def secrets_changed(self) -> None:
-        for connection in list(self.admitted.values()):
-            if connection.secret not in self.context.secrets:
-                connection.reject(SECRET_REVOKED)
+        """Closes the connections whose secret is no longer accepted."""
+        for admitted in list(self.admitted.values()):
+            if admitted.secret not in self._context.secrets:
+                admitted.connection.reject(SECRET_REVOKED)
 
     def add(self, connection: InboundConnection) -> None:
-        if len(self.unauthenticated) >= self.context.limits.unauthenticated_connections_max:
+        """Registers a new connection. If too many are unauthenticated, it takes the place of one."""
+        if len(self.unauthenticated) >= self._context.limits.unauthenticated_connections_max:
             # Evict from the host with the most connections, so that a flood cannot push out a member.
-            ((host, _),) = Counter(connection.host for connection in self.unauthenticated).most_common(1)
-            oldest = next(connection for connection in self.unauthenticated if connection.host == host)
+            ((host, _),) = Counter(each.host for each in self.unauthenticated).most_common(1)
+            oldest = next(each for each in self.unauthenticated if each.host == host)
             oldest.reject("too many connections are waiting for their handshake; this is the oldest")
         self.unauthenticated[connection] = None
 
-    def admit(self, connection: InboundConnection, peer: Hello) -> None:
-        self.unauthenticated.pop(connection, None)
+    def admit(self, admitted: Admitted) -> None:
+        """Makes this the peer's only inbound connection."""
+        peer = admitted.peer
+        self.unauthenticated.pop(admitted.connection, None)
         older = self.admitted.get(peer.name)
-        self.admitted[peer.name] = connection
+        self.admitted[peer.name] = admitted
         if older is not None:
-            older.abort()
+            older.connection.abort()
         self._on_admitted(peer)
 
     def mark_closing(self, connection: InboundConnection) -> None:
-        """Limits the closing connections, because one that ignores the TLS shutdown keeps its slot."""
-        self.remove(connection)
+        """Keeps a rejected connection until it is gone. If there are too many, the oldest is aborted, because
+        a peer that ignores the TLS shutdown would keep its slot."""
         self._closing[connection] = None
-        if len(self._closing) > self.context.limits.unauthenticated_connections_max:
+        if len(self._closing) > self._context.limits.unauthenticated_connections_max:
             next(iter(self._closing)).abort()
 
     def remove(self, connection: InboundConnection) -> None:
         self.unauthenticated.pop(connection, None)
         self._closing.pop(connection, None)
-        if connection.peer is not None and self.admitted.get(connection.peer.name) is connection:
-            del self.admitted[connection.peer.name]
-
-
-@dataclass(frozen=True, slots=True)
-class _Session:
-    """What a successful handshake yields."""
-
-    peer: Hello
-    secret: bytes = field(repr=False)
-    opener: Opener  # for the peer's frames
-    sealer: Sealer  # for pongs and receipts
+        for name, admitted in list(self.admitted.items()):
+            if admitted.connection is connection:
+                del self.admitted[name]
 
 
 class InboundConnection(asyncio.Protocol):
-    """One inbound connection: first the handshake, then the peer's frames."""
+    """One inbound connection. Its state is the object that consumes its bytes: first the handshake's
+    `Acceptor`, then a `Receiver`, and nothing once it is closed, although the socket may still be open."""
 
-    def __init__(self, listener: Listener) -> None:
+    # asyncio supplies these with `connection_made`, before the listener learns of the connection.
+    _transport: asyncio.Transport
+    _address: str  # the remote one, as HOST:PORT
+
+    def __init__(self, listener: Listener, context: PeerContext, log: ThrottledLog) -> None:
         self._listener = listener
-        self._context = context = listener.context
-        self._transport: asyncio.Transport | None = None
-        self._deadline: asyncio.TimerHandle | None = None  # for the handshake
-        self._stall_check: asyncio.TimerHandle | None = None  # Set whenever a message is incomplete.
-        self._address = "?"
-        self._closed = False  # Once set, nothing more is delivered, although the socket may still be open.
-        self._session: _Session | None = None  # None during the handshake
-        # Bytes that arrive after this time get a receipt. None do before the first ping; see `pings.py`.
-        self._receipt_at = math.inf
+        self._context = context
+        self._log = log
+        self._peer_name: str | None = None  # None until the peer has proven the secret
         self._accepted_at = asyncio.get_running_loop().time()  # before the TLS handshake, if there is one
-        self.heard_at = monotonic()  # when bytes last arrived
-        self._handshake = Acceptor(
+        self._deadline: asyncio.TimerHandle | None = None  # for the handshake, from `connection_made` on
+        self._consumer: Acceptor | Receiver | None = Acceptor(
             secrets=context.secrets,
             nonce=os.urandom(NONCE_BYTES),
             introduce=context.hello,
-            check_admission=self._check_peer,
+            check_admission=self._on_hello,
         )
 
-    def _check_peer(self, hello: Hello) -> Refusal | None:
+    def _on_hello(self, hello: Hello) -> Refusal | None:
+        """Notes who has proven the secret, and decides whether to admit that peer."""
+        self._peer_name = hello.name
         refusal = self._context.check_certificate(
             self._transport, hello.name, self._context.address_of(hello)
         )
         return refusal or self._listener.check_peer(hello)
 
     @property
-    def peer(self) -> Hello | None:
-        return None if self._session is None else self._session.peer
-
-    @property
-    def secret(self) -> bytes | None:
-        return None if self._session is None else self._session.secret
-
-    @property
     def host(self) -> str:
         """The remote address without the port."""
         return self._address.rpartition(":")[0]
-
-    @property
-    def has_partial_message(self) -> bool:
-        return self._session is not None and self._session.opener.buffered_bytes > 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports don't subclass it
@@ -258,21 +252,18 @@ class InboundConnection(asyncio.Protocol):
         self._listener.add(self)
 
     def data_received(self, data: bytes) -> None:
-        if self._closed:
-            return
-        self.heard_at = monotonic()
-        if self._session is None:
-            self._continue_handshake(data)
-            return
-        try:
-            self._deliver(self._session, data)
-        except FrameError as error:
-            self.reject(str(error))
+        consumer = self._consumer
+        if isinstance(consumer, Receiver):
+            try:
+                consumer.feed(data)
+            except FrameError as error:
+                self.reject(str(error))
+        elif consumer is not None:
+            self._continue_handshake(consumer, data)
 
-    def _continue_handshake(self, data: bytes) -> None:
-        assert self._transport is not None
+    def _continue_handshake(self, acceptor: Acceptor, data: bytes) -> None:
         try:
-            events = self._handshake.feed(data)
+            events = acceptor.feed(data)
         except HandshakeFailed as error:
             self._transport.write(error.reply)
             self.reject(describe_failure(error, data))
@@ -284,121 +275,56 @@ class InboundConnection(asyncio.Protocol):
                 case Established():
                     self._established(event)
                 case Refused():
-                    self.reject(event.refusal.reason, name=event.peer.name)
+                    self.reject(event.refusal.reason)
 
     def _established(self, event: Established) -> None:
+        if self._consumer is None:  # Writing the handshake's reply has ended the connection.
+            return
         if event.secret not in self._context.secrets:  # revoked during the handshake
-            self.reject(SECRET_REVOKED, name=event.peer.name)
+            self.reject(SECRET_REVOKED)
             return
-        frame_bytes_max = self._context.limits.frame_bytes_max
-        self._session = _Session(
-            event.peer,
-            event.secret,
-            Opener(event.frame_key, event.frame_form, frame_bytes_max=frame_bytes_max),
-            Sealer(reverse_key(event.frame_key)),
-        )
-        if event.peer.protocol >= WITH_PINGS:  # The dialer decides when the connection is dead.
-            assert self._transport is not None
+        if event.peer.protocol >= WITH_PINGS:
+            # The dialer's pings now detect a dead connection, so the kernel need not give up on a slow one.
             set_socket_options(self._transport, STALL_TIMEOUTS_MAX * self._context.limits.peer_timeout_ms)
-        if self._deadline is not None:
-            self._deadline.cancel()
-        self._listener.admit(self, event.peer)
-
-    def _deliver(self, session: _Session, data: bytes) -> None:
-        """Passes each message to its callback. If a callback closes the connection, the rest is discarded."""
-        peer, opener = session.peer, session.opener
-        callbacks = self._context.callbacks
-        for payload in opener.feed(data):
-            if self._closed:
-                return
-            kind, body = payload[0], payload[1:]
-            if kind == KIND_PING:
-                self._respond(PONG)
-                continue
-            # The callbacks run outside of this block, so that their errors are not blamed on the peer.
-            try:
-                if kind == KIND_RAFT:
-                    message = messages.decode(body)
-                elif kind == KIND_TUNNEL:
-                    segment = decode_segment(opener.decrypt(body))
-                elif kind == KIND_CONTROL:
-                    control = decode_control(body)
-                else:
-                    raise ValueError(f"a frame of unknown kind {kind}")
-            except ValueError as error:
-                raise FrameError(str(error)) from error
-            if kind == KIND_RAFT:
-                callbacks.on_message(peer, message)
-            elif kind == KIND_TUNNEL:
-                callbacks.on_segment(peer, segment)
-            else:
-                callbacks.on_control(peer, control)
-        if opener.buffered_bytes and not self._closed:
-            callbacks.on_part(peer)
-            if self._stall_check is None:
-                self._check_stall_later(opener, peer)
-        if self.heard_at >= self._receipt_at and not self._closed:
-            self._respond(RECEIPT)
-
-    def _check_stall_later(self, opener: Opener, peer: Hello) -> None:
-        loop = asyncio.get_running_loop()
-        self._stall_check = loop.call_later(STALL_CHECK_S, self._check_stall, opener, peer)
-
-    def _check_stall(self, opener: Opener, peer: Hello) -> None:
-        """While a message is incomplete, takes a response on the other connection as a sign of life. That
-        bridges the time in which TCP recovers from packet loss; see `pings.py`."""
-        now = monotonic()
-        stalled_s_max = STALL_TIMEOUTS_MAX * self._context.limits.peer_timeout_ms / 1000
-        if self._closed or not opener.buffered_bytes or now > self.heard_at + stalled_s_max:
-            self._stall_check = None
-            return
-        self._check_stall_later(opener, peer)
-        if self._listener.probe(peer.name):
-            self._context.callbacks.on_part(peer)
-            if now >= self._receipt_at:
-                self._respond(RECEIPT)
-
-    def _respond(self, payload: bytes) -> None:
-        """Sends a pong or a receipt. Either shows that bytes arrive, so the next receipt is postponed."""
-        assert self._transport is not None
-        assert self._session is not None
-        self._receipt_at = monotonic() + RECEIPT_S
-        if not self._transport.is_closing():
-            self._transport.write(self._session.sealer.seal(payload) + payload)
+        self._cancel_deadline()
+        self._consumer = Receiver(self._context, self._transport, event, self._listener.probe)
+        self._listener.admit(Admitted(self, self._consumer, event.peer, event.secret))
 
     def pause_writing(self) -> None:
-        """Thousands of pongs are unread, and would pile up without a limit."""
+        """asyncio calls this if the peer does not read its pongs, which would pile up without a limit."""
         self.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._closed = True
-        if self._deadline is not None:
-            self._deadline.cancel()
-        self._listener.remove(self)
+        self._cancel_deadline()
+        self._detach()
 
-    def reject(self, reason: str, *, name: str = "") -> None:
-        """Closes the connection and logs why. Data that is already written, such as a refusal, is still sent.
-
-        `name` is the peer's name, if it has proven the secret.
-        """
-        if self._closed:
+    def reject(self, reason: str) -> None:
+        """Closes the connection and logs why. What is already written, such as a refusal, is still sent."""
+        if self._consumer is None:
             return
-        if self.peer is not None:
-            name = self.peer.name
-        self._listener.throttled_log.note(
-            name or self.host,
+        self._log.note(
+            self._peer_name or self.host,
             'connection_rejected address=%s peer=%s reason="%s"',
             self._address,
-            name or "?",
+            self._peer_name or "?",
             reason,
         )
-        self._closed = True
+        self._detach()
         self._listener.mark_closing(self)
-        assert self._transport is not None
         self._transport.close()
 
     def abort(self) -> None:
-        self._closed = True
-        self._listener.remove(self)
-        assert self._transport is not None
+        """Closes the connection at once, and logs nothing."""
+        self._detach()
         self._transport.abort()
+
+    def _detach(self) -> None:
+        """Ends all delivery, and takes the connection out of the listener."""
+        if isinstance(self._consumer, Receiver):
+            self._consumer.stop()
+        self._consumer = None
+        self._listener.remove(self)
+
+    def _cancel_deadline(self) -> None:
+        if self._deadline is not None:
+            self._deadline.cancel()

@@ -20,7 +20,7 @@ from time import monotonic
 
 from raftkv.net.resolver import Resolver
 from raftkv.peers.admission import Hello
-from raftkv.peers.context import SECRET_REVOKED, PeerContext, logger
+from raftkv.peers.context import SECRET_REVOKED, Limits, PeerContext, logger
 from raftkv.peers.dialing import Dialing, Unreachable
 from raftkv.peers.handshake import Refused
 from raftkv.peers.outbound_connection import OutboundConnection
@@ -34,6 +34,34 @@ RENEW_SECONDS = 2.0
 _QUICK_DIALS = 4
 _DOUBLINGS_MAX = 16  # This only keeps the power finite. `Limits` bounds the delay itself.
 _RIVALS_MAX = 16  # A clone that is restarted in a loop is a new process each time.
+
+
+class _Backoff:
+    """The pause between two attempts. It doubles each time, and has jitter."""
+
+    def __init__(self, limits: Limits, rng: random.Random) -> None:
+        self._limits = limits
+        self._rng = rng
+        self._doublings = 0  # of `reconnect_seconds_min`; negative after `restart`
+        self._skipped = asyncio.Event()
+
+    async def pause(self, spent_s: float) -> None:
+        """Waits for the next attempt. The time that was spent on the last one counts toward that."""
+        limits = self._limits
+        delay_s = min(limits.reconnect_seconds_max, limits.reconnect_seconds_min * 2.0**self._doublings)
+        self._doublings = min(self._doublings + 1, _DOUBLINGS_MAX)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(delay_s * self._rng.uniform(0.5, 1.0) - spent_s):
+                await self._skipped.wait()
+        self._skipped.clear()
+
+    def skip(self) -> None:
+        """Ends the current pause, or else the next one, at once."""
+        self._skipped.set()
+
+    def restart(self) -> None:
+        self._doublings = -_QUICK_DIALS
+        self.skip()
 
 
 class Connector:
@@ -67,16 +95,13 @@ class Connector:
         self._dialing = Dialing(
             context, name, tasks=tasks, resolver=resolver, on_closed_port=self._port_closed
         )
-        self._rng = rng
+        self._backoff = _Backoff(context.limits, rng)
         self._name = name
-        self.address = address  # as the membership records it
-        self.found_at = address  # where the peer last responded
+        self._address = address  # as the membership records it
+        self._found_at = address  # where the peer last responded
         self.link: OutboundConnection | None = None  # None unless authenticated
-        self.peer: Hello | None = None  # It is set exactly while `link` is.
         self.problem = "not connected yet"
-        self._woken = asyncio.Event()
         self._rivals: dict[str, float] = {}  # when each other process first called in the peer's name
-        self._doublings = 0  # of the backoff; negative after a stable connection was lost
         self._secret_index = 0  # of the secret to dial with
         self._renewal: asyncio.Task[None] | None = None  # runs `_renew_link`
         self._renewed: OutboundConnection | None = None  # authenticated, and about to replace `link`
@@ -91,36 +116,37 @@ class Connector:
             reason = found.reason if isinstance(found, Unreachable) else await self._use(found)
             if self._renewed is None:  # Otherwise the connection ended only to be replaced.
                 self._record_problem(reason)
-                await self._back_off(dialing_s)
+                await self._backoff.pause(dialing_s)
 
     async def _find_peer(self) -> OutboundConnection | Unreachable:
         """Returns an authenticated connection, or why there is none to the recorded address."""
         secrets = self._context.secrets
         secret = secrets[self._secret_index % len(secrets)]
-        outcome = await self._open(self.address, secret)
+        outcome = await self._open(self._address, secret)
         if isinstance(outcome, OutboundConnection):
             return outcome
         if isinstance(outcome, Refused) and outcome.peer.name == self._name:
-            return Unreachable(self._refused(outcome))
+            return self._report_refusal(outcome)
         # Nobody responds at the recorded address, or another node does.
         for address in dict.fromkeys(self._other_addresses()):
-            if address != self.address:
+            if address != self._address:
                 link = await self._open(address, secret)
                 if isinstance(link, OutboundConnection):
                     return link
         if isinstance(outcome, Refused):
-            return Unreachable(self._refused(outcome))
+            return self._report_refusal(outcome)
         self._secret_index += 1  # perhaps the peer knows only the next one
         return outcome
 
     async def _open(self, address: str, secret: bytes) -> OutboundConnection | Refused | Unreachable:
+        """Dials one address, and remembers it if the peer is there."""
         outcome = await self._dialing.open(address, secret)
         if isinstance(outcome, OutboundConnection):
-            self.found_at = address
+            self._found_at = address
         return outcome
 
     def _port_closed(self, address: str) -> None:
-        if address == self.found_at:  # Any other address is only a guess, and says nothing about the peer.
+        if address == self._found_at:  # Any other address is only a guess, and says nothing about the peer.
             self._on_closed_port()
 
     async def _use(self, link: OutboundConnection) -> str:
@@ -129,15 +155,14 @@ class Connector:
         connected_at = loop.time()
         try:
             link.ping()  # Without it, a large first message would get no receipts.
-            self._connected(link, link.ready.result().peer)
+            self._connected(link)
             reason = await link.watch(self._is_sending)
         finally:
             link.end("closed")
             self._disconnected()
         # Only a stable connection is dialed again at once, or two nodes with one name would thrash.
         if loop.time() - connected_at > self._context.limits.reconnect_seconds_max:
-            self._doublings = -_QUICK_DIALS
-            self.wake()
+            self._backoff.restart()
         return reason
 
     def secrets_changed(self) -> None:
@@ -158,7 +183,7 @@ class Connector:
         timeout.
         """
         while self._uses_old_secret():
-            link = await self._open(self.found_at, self._context.secrets[0])
+            link = await self._open(self._found_at, self._context.secrets[0])
             if isinstance(link, OutboundConnection):
                 self._secret_index = 0
                 self._renewed = link
@@ -171,72 +196,73 @@ class Connector:
     def _uses_old_secret(self) -> bool:
         return self.link is not None and self.link.secret != self._context.secrets[0]
 
-    def _connected(self, link: OutboundConnection, peer: Hello) -> None:
+    def _connected(self, link: OutboundConnection) -> None:
+        """Puts the connection to use and tells the node, unless it has become unusable meanwhile."""
         if link.lost.done():
             return
         if link.secret not in self._context.secrets:  # revoked during the handshake
             link.end(SECRET_REVOKED)
             return
-        self.link, self.peer = link, peer
+        self.link, peer = link, link.peer
         self._renew_if_outdated()
         self.problem = ""
-        logger.info("peer_connected peer=%s address=%s release=%s", self._name, self.found_at, peer.release)
+        logger.info("peer_connected peer=%s address=%s release=%s", self._name, self._found_at, peer.release)
         self._on_linked()
         self._context.callbacks.on_connected(peer)
 
     def _disconnected(self) -> None:
         if self.link is not None:
-            self.link = self.peer = None
+            self.link = None
             self._context.callbacks.on_disconnected(self._name)
 
-    def _refused(self, outcome: Refused) -> str:
-        """Tells the node if it is the one that was refused, and returns the text for `problem`."""
+    def _report_refusal(self, outcome: Refused) -> Unreachable:
+        """Tells the node if it is the one that was refused, and describes the refusal."""
         reason = outcome.refusal.reason
         if outcome.by_peer:
             self._context.callbacks.on_refused(self._name, outcome)
-            return f"{self._name} refuses this node: {reason}"
-        return f"this node refuses {self._name}: {reason}"
+            return Unreachable(f"{self._name} refuses this node: {reason}")
+        return Unreachable(f"this node refuses {self._name}: {reason}")
 
     def _record_problem(self, problem: str) -> None:
         """Logs a problem when it changes, not at each attempt."""
         if problem != self.problem:
             self.problem = problem
             logger.warning(
-                'peer_unreachable peer=%s address=%s reason="%s"', self._name, self.address, problem
+                'peer_unreachable peer=%s address=%s reason="%s"', self._name, self._address, problem
             )
 
-    async def _back_off(self, waited_s: float) -> None:
-        """Waits with exponential backoff and jitter, or until `wake` is called."""
-        limits = self._context.limits
-        delay_s = min(limits.reconnect_seconds_max, limits.reconnect_seconds_min * 2.0**self._doublings)
-        self._doublings = min(self._doublings + 1, _DOUBLINGS_MAX)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(delay_s * self._rng.uniform(0.5, 1.0) - waited_s):
-                await self._woken.wait()
-        self._woken.clear()
+    def adopt_address(self, address: str) -> bool:
+        """Takes the address that the membership now records, if that is the old one, or the one at which the
+        peer is connected. Returns False for any other, which needs a new connector."""
+        if self.link is not None and address == self._found_at:
+            self._address = address
+        return address == self._address
 
-    def runs_beside(self, rival: Hello) -> bool:
-        """Returns whether the connected process has responded since `rival` first called in its name. As
-        `rival` is calling again, the two then run at the same time."""
+    def note_rival(self, rival: Hello) -> bool:
+        """Notes that another process calls in the peer's name, and returns whether both are proven to run.
+
+        That is so if the connected process has responded between the rival's first call and this one.
+        """
         if self.link is None:
             return False
         if rival.process not in self._rivals:
             if len(self._rivals) >= _RIVALS_MAX:
                 self._rivals.clear()
             self._rivals[rival.process] = monotonic()
-            self.link.challenge()
+            if not self.link.has_pings:  # Then only a new handshake can show that the peer is alive.
+                self.link.end("another process has called in its name, so it is dialed again")
         return self.link.pings.alive_after > self._rivals[rival.process]
 
     def recheck_peer(self) -> None:
         """Closes the connection if the peer would no longer be admitted."""
-        if self.link is not None and self.peer is not None:
-            refusal = self._context.check_peer(self.peer)
+        if self.link is not None:
+            refusal = self._context.check_peer(self.link.peer)
             if refusal is not None:
                 self.link.end(f"this node refuses {self._name}: {refusal.reason}")
 
     def wake(self) -> None:
         """Ends the backoff, so that the next attempt starts now."""
-        self._woken.set()
+        self._backoff.skip()
 
     def stop(self) -> None:
         for task in (self._task, self._renewal):

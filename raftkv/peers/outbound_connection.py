@@ -15,6 +15,7 @@ from typing import cast
 
 from raftkv.levels import WITH_PINGS
 from raftkv.net.tls.port import reason_of
+from raftkv.peers.admission import Hello
 from raftkv.peers.context import PeerContext, describe_failure
 from raftkv.peers.frames import FrameError, Opener, Sealer, reverse_key
 from raftkv.peers.handshake import NONCE_BYTES, Dialer, Established, HandshakeFailed, Refused, Send
@@ -40,17 +41,22 @@ class OutboundConnection(asyncio.Protocol):
         secret: bytes,
         on_response: Callable[[OutboundConnection], None],
     ) -> None:
-        self.has_responded = False
-        self.pings = Pings(monotonic())
-        self._on_response = on_response
-        self._pongs: Opener | None = None  # None during the handshake, and if the peer knows no pings
         self._context = context
         self._name = name
         self._address = address
+        self._on_response = on_response
         self.secret = secret
+        self.has_responded = False  # whether any byte has arrived
+        self.pings = Pings(monotonic())
+
+        # These are None until the socket is connected.
         self.transport: asyncio.Transport | None = None
-        self._tcp_transport: asyncio.Transport | None = None  # the TCP transport under TLS, if there is TLS
-        self.sealer: Sealer | None = None  # None until the handshake has succeeded
+        self._tcp_transport: asyncio.Transport | None = None  # the one under TLS; it stays None without TLS
+
+        # These are None until the handshake has succeeded.
+        self.sealer: Sealer | None = None
+        self._pongs: Opener | None = None  # It stays None if the peer's release has no pings.
+
         loop = asyncio.get_running_loop()
         self.ready: asyncio.Future[Established | Refused] = loop.create_future()
         self.lost: asyncio.Future[str] = loop.create_future()
@@ -60,6 +66,15 @@ class OutboundConnection(asyncio.Protocol):
             hello=context.hello(name),
             check_admission=context.check_peer,
         )
+
+    @property
+    def peer(self) -> Hello:
+        """Who is at the other end. It is known once the connection is `ready`."""
+        return self.ready.result().peer
+
+    @property
+    def has_pings(self) -> bool:
+        return self._pongs is not None
 
     def tls_started(self, transport: asyncio.Transport, *, tcp_transport: asyncio.Transport) -> None:
         """Takes over a secured connection. Both transports buffer bytes, so both count as backlog."""
@@ -79,16 +94,18 @@ class OutboundConnection(asyncio.Protocol):
         self.transport.set_write_buffer_limits(high=self._context.limits.backlog_bytes_max)
         self.transport.write(self._handshake.greeting)
 
-    def send(self, payload: bytes | bytearray, *, encrypted: bytes = b"") -> bool:
-        """Sends one frame: `payload` as it is, and then the encryption of `encrypted`. Returns False if
-        the frame was dropped, which happens only on a connection that has ended or is not established."""
+    def send_encrypted(self, kind: bytes, body: bytes) -> bool:
+        """Like `send`, for a frame whose body may hold a client's credentials."""
+        return self.sealer is not None and self.send(kind + self.sealer.encrypt(body))
+
+    def send(self, payload: bytes | bytearray) -> bool:
+        """Sends one frame. Returns False if the connection is not established, or has ended, perhaps just
+        now because of its backlog."""
         if self.sealer is None or self.transport is None or self.lost.done():
             return False
         if self.backlog_bytes() > self._context.limits.backlog_bytes_max:
             self.end("the peer reads its messages too slowly: disconnected because of its backlog")
             return False
-        if encrypted:
-            payload = payload + self.sealer.encrypt(encrypted)
         header = self.sealer.seal(payload)
         if len(payload) <= _JOIN_BYTES_MAX:
             self.transport.write(header + payload)
@@ -138,7 +155,7 @@ class OutboundConnection(asyncio.Protocol):
 
         `is_sending` returns whether a large message of the peer is arriving, which may delay its pongs.
         """
-        while self._pongs is not None and not self.lost.done():
+        while self.has_pings and not self.lost.done():
             await asyncio.wait((self.lost,), timeout=self._context.limits.ping_seconds)
             is_excused = self.pings.may_be_crowded_out and is_sending()
             if self.pings.is_silent and not is_excused:
@@ -148,23 +165,18 @@ class OutboundConnection(asyncio.Protocol):
         return await self.lost
 
     def ping(self) -> None:
-        if self._pongs is not None:
+        if self.has_pings:
             self.pings.sent(monotonic())
             self._write_ping()
 
     def probe(self) -> bool:
         """Sends an extra ping, and returns whether the peer has responded to the latest ones."""
-        if self._pongs is None:
+        if not self.has_pings:
             return False
         now = monotonic()
         self.pings.probed(now)
         self._write_ping()
         return self.pings.is_prompt(now)
-
-    def challenge(self) -> None:
-        """Makes the peer show that it is alive. Without pings, only a new handshake can do that."""
-        if self._pongs is None:
-            self.end("another process has called in its name, so it is dialed again")
 
     def round_trip_s(self) -> float | None:
         """Without a pong there is only the kernel's figure, which ends at the first proxy."""

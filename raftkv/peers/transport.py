@@ -87,14 +87,8 @@ class Transport:
         self._context = PeerContext(
             accepted_secrets, admission_state, callbacks, limits or Limits(), credentials
         )
-        self._listener = Listener(
-            self._context,
-            on_admitted=self._on_admitted,
-            dialed=self._dialed,
-            both_run=self._both_run,
-            probe=self._probe,
-        )
-        self._connectors: dict[str, Connector] = {}
+        self._connectors: dict[str, Connector] = {}  # one for each member but this node, by name
+        self._listener = Listener(self._context, self._connectors, self._on_admitted)
         self._rng = random.Random()
         self._resolver = Resolver()
         self._tasks = asyncio.TaskGroup()
@@ -134,9 +128,7 @@ class Transport:
         own_name = self._context.admission_state().identity.name
         addresses = {member.name: member.peer for member in members if member.name != own_name}
         for name, connector in list(self._connectors.items()):
-            if connector.link is not None and addresses.get(name) == connector.found_at:
-                connector.address = connector.found_at  # Its move has been recorded.
-            elif addresses.get(name) != connector.address:
+            if name not in addresses or not connector.adopt_address(addresses[name]):
                 del self._connectors[name]
                 connector.stop()
         for name, address in addresses.items():
@@ -160,18 +152,6 @@ class Transport:
     def _link(self, name: str) -> OutboundConnection | None:
         connector = self._connectors.get(name)
         return None if connector is None else connector.link
-
-    def _dialed(self, name: str) -> Hello | None:
-        connector = self._connectors.get(name)
-        return None if connector is None else connector.peer
-
-    def _probe(self, name: str) -> bool:
-        link = self._link(name)
-        return link is not None and link.probe()
-
-    def _both_run(self, rival: Hello) -> bool:
-        connector = self._connectors.get(rival.name)
-        return connector is not None and connector.runs_beside(rival)
 
     def _other_addresses(self, name: str) -> list[str]:
         """Returns the address that the member announces, and the one that this node was started with."""
@@ -205,7 +185,7 @@ class Transport:
             self._use_configured_secrets()
 
     def _use_configured_secrets(self) -> None:
-        self._context.secrets = self._configured_secrets
+        self._context.accept_secrets(self._configured_secrets)
         self._listener.secrets_changed()
         for connector in self._connectors.values():
             connector.secrets_changed()
@@ -229,19 +209,17 @@ class Transport:
         """
         if message is not self._encoded_message:  # the engine sends one object to several peers in a row
             self._encoded_message, self._encoded = message, messages.encode_behind(_RAFT_PREFIX, message)
-        return self._send(peer, self._encoded)
+            assert len(self._encoded) <= self._context.limits.frame_bytes_max
+        connector = self._connectors.get(peer)  # This is `_link`, without a call for each message.
+        return connector is not None and connector.link is not None and connector.link.send(self._encoded)
 
     def send_control(self, peer: str, control: Control) -> bool:
-        return self._send(peer, _CONTROL_PREFIX + encode_control(control))
+        link = self._link(peer)
+        return link is not None and link.send(_CONTROL_PREFIX + encode_control(control))
 
     def send_segment(self, peer: str, segment: Segment) -> bool:
         link = self._link(peer)
-        return link is not None and link.send(_TUNNEL_PREFIX, encrypted=encode_segment(segment))
-
-    def _send(self, peer: str, payload: bytes | bytearray) -> bool:
-        assert len(payload) <= self._context.limits.frame_bytes_max
-        connector = self._connectors.get(peer)
-        return connector is not None and connector.link is not None and connector.link.send(payload)
+        return link is not None and link.send_encrypted(_TUNNEL_PREFIX, encode_segment(segment))
 
     def connected(self, peer: str) -> bool:
         return self._link(peer) is not None

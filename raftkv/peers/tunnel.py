@@ -1,4 +1,4 @@
-"""Carries byte streams between members over their Raft connections. Level 6.
+"""Carries byte streams between members over their Raft connections, from protocol level 6 on.
 
 A follower relays a request that needs the leader through such a stream (`api/relay/`), so members need only
 each other's Raft port. At both ends a stream is an asyncio transport. The leader serves it like a client's
@@ -59,6 +59,8 @@ def decode_segment(data: bytes) -> Segment:
 
 # Returns the protocol for a stream that a peer opens, or None to refuse the stream.
 Accept = Callable[[], asyncio.Protocol | None]
+# Is called once: with None if a stream has opened, or with the reason why it never will.
+OnOpened = Callable[[ConnectionError | None], None]
 
 
 class Tunnel:
@@ -71,16 +73,16 @@ class Tunnel:
         *,
         accept: Accept,
     ) -> None:
-        self.send = send
-        self.round_trip_s = round_trip_s
+        self._send = send
+        self._round_trip_s = round_trip_s
         self._accept = accept
         self.streams: dict[tuple[str, int], Stream] = {}  # by peer and ID
 
     async def open(self, peer: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Connects `protocol` to the peer. Raises ConnectionError. The caller sets a timeout."""
         accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        stream = Stream(
-            self, peer, secrets.randbits(STREAM_ID_BITS), protocol, on_opened=callback_for(accepted)
+        stream = self._add_stream(
+            peer, secrets.randbits(STREAM_ID_BITS), protocol, on_opened=callback_for(accepted)
         )
         stream.send(credit=WINDOW_BYTES, opens=True)
         try:
@@ -97,14 +99,28 @@ class Tunnel:
         if stream is not None:
             stream.receive(segment)
         elif not segment.closes:
-            self.send(peer, Segment(segment.stream, closes=True))
+            self._send(peer, Segment(segment.stream, closes=True))
 
     def _accept_stream(self, peer: str, stream_id: int) -> Stream | None:
         protocol = self._accept()
         if protocol is None:
             return None
-        stream = Stream(self, peer, stream_id, protocol)
+        stream = self._add_stream(peer, stream_id, protocol, on_opened=lambda error: None)
         stream.send(credit=WINDOW_BYTES)
+        return stream
+
+    def _add_stream(
+        self, peer: str, stream_id: int, protocol: asyncio.Protocol, on_opened: OnOpened
+    ) -> Stream:
+        stream = self.streams[peer, stream_id] = Stream(
+            peer,
+            stream_id,
+            protocol,
+            send=partial(self._send, peer),
+            round_trip_s=partial(self._round_trip_s, peer),
+            on_opened=on_opened,
+            on_ended=partial(self.streams.pop, (peer, stream_id)),
+        )
         return stream
 
     def reset(self, peer: str) -> None:
@@ -152,33 +168,36 @@ class Stream(asyncio.Transport):
 
     def __init__(
         self,
-        tunnel: Tunnel,
         peer: str,
         stream_id: int,
         protocol: asyncio.Protocol,
-        on_opened: Callable[[ConnectionError | None], None] = lambda error: None,
+        *,
+        send: Callable[[Segment], bool],
+        round_trip_s: Callable[[], float],
+        on_opened: OnOpened,
+        on_ended: Callable[[], object],
     ) -> None:
         super().__init__({"peername": (peer, 0)})
         self.peer = peer
-        self._on_opened = on_opened  # called once, when the stream leaves OPENING
-        self._tunnel = tunnel
+        self._on_opened = on_opened
+        self._on_ended = on_ended
+        self._send_segment = send
         self._id = stream_id
         self._protocol = protocol
         self._loop = asyncio.get_running_loop()
         self._credit = 0  # how many more bytes the peer accepts
-        self._read_window = _ReadWindow(partial(tunnel.round_trip_s, peer), monotonic())
-        self._unsent = bytearray()
-        self._unread = bytearray()
+        self._read_window = _ReadWindow(round_trip_s, monotonic())
+        self._unsent = bytearray()  # written by the protocol, and waiting for credit
+        self._unread = bytearray()  # received, and not yet passed to the protocol
         self._phase = _OPENING
         # As in TCP, each direction pauses and closes by itself, so these four are independent.
         self._is_reading = True  # false while the protocol has paused reading
         self._is_writing = True  # false while the protocol has been told to pause writing
         self._is_closing = False  # Writes are ignored, and the stream ends once everything is sent.
         self._peer_closed = False  # The stream ends once everything is read.
-        tunnel.streams[peer, stream_id] = self
 
     def send(self, data: bytes = b"", *, credit: int = 0, opens: bool = False) -> None:
-        if not self._tunnel.send(self.peer, Segment(self._id, data, credit, opens)):
+        if not self._send_segment(Segment(self._id, data, credit, opens)):
             self.abort()
 
     def receive(self, segment: Segment) -> None:
@@ -197,8 +216,11 @@ class Stream(asyncio.Transport):
         self._loop.call_soon(self._deliver)
 
     def _deliver(self) -> None:
-        # A closing end discards what it gets. Without credit, the peer might never get to read either.
-        if self._unread and (self._is_reading or self._is_closing) and self._phase is not _ENDED:
+        """Passes on what was received, and then sends what new credit allows."""
+        # A closing end discards what it gets, but still grants credit. Otherwise a peer that finishes writing
+        # before it reads would wait forever.
+        takes_data = self._is_reading or self._is_closing
+        if self._unread and takes_data and self._phase is not _ENDED:
             data, self._unread = bytes(self._unread), bytearray()
             self._grant(self._read_window.credit_for(len(data), monotonic()))
             if not self._is_closing:
@@ -264,8 +286,8 @@ class Stream(asyncio.Transport):
         was_open = self._phase is _OPEN
         self._phase = _ENDED
         self._is_closing = True
-        del self._tunnel.streams[self.peer, self._id]
-        self._tunnel.send(self.peer, Segment(self._id, closes=True))
+        self._on_ended()
+        self._send_segment(Segment(self._id, closes=True))
         if was_open:
             self._loop.call_soon(self._protocol.connection_lost, None)
         else:

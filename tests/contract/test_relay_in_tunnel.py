@@ -29,7 +29,7 @@ async def nodes():
             asyncio.get_running_loop().call_soon(tunnel.receive, sender, segment)
             return True
 
-        node.consensus.tunnel.send = send
+        node.consensus.tunnel._send = send
     yield leader, follower
     await until(lambda: not (leader.consensus.tunnel.streams or follower.consensus.tunnel.streams))
     await follower.close()

@@ -34,8 +34,8 @@ async def test_a_peer_is_gone_once_its_port_is_closed_but_not_after_a_reset() ->
             run_as_member(n1, recorded)
             run_as_member(n2, recorded)
             await connected(n1, n2)
-            for connection in list(n2.transport._listener.admitted.values()):
-                connection.abort()
+            for admitted in list(n2.transport._listener.admitted.values()):
+                admitted.connection.abort()
             await until(lambda: n1.links == ["+n2", "-n2", "+n2"])
             assert not n1.gone
         await until(lambda: n1.gone == {"n2"})
@@ -101,8 +101,8 @@ async def test_a_restarted_member_is_no_clone_although_its_old_connections_stay_
         run_as_member(old, recorded)
         await connected(n1, old)
         old.transport._listener._server.close()
-        for connection in old.transport._listener.admitted.values():
-            connection._transport.pause_reading()
+        for admitted in old.transport._listener.admitted.values():
+            admitted.connection._transport.pause_reading()
         old.transport._connectors["n1"].stop()
         run_as_member(new, recorded, n1.member, new.member)
         await until(lambda: new.transport.connected("n1"))

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.errors import ConfigError
-from raftkv.peers import inbound
+from raftkv.peers import receiver
 from raftkv.peers.admission import AdmissionState
 from raftkv.peers.frames import HEADER_BYTES, Sealer
 from raftkv.peers.outbound_connection import OutboundConnection
@@ -89,14 +89,14 @@ async def test_each_ping_gets_a_pong_and_other_bytes_get_an_occasional_receipt(m
             return [(await peer.reader.readexactly(HEADER_BYTES + 1))[-1:] for _ in range(count)]
 
     now = 100.0
-    monkeypatch.setattr(inbound, "monotonic", lambda: now)
+    monkeypatch.setattr(receiver, "monotonic", lambda: now)
     async with Node("n1") as n1, Node("n2") as n2:
         introduce(n1, n2, dial=False)
         with closing(await BarePeer.call(n1)) as peer:
             await peer.shake_hands("n2", n1)
             for _ in range(2):
                 assert await responses(peer.frame(PING) + peer.frame(PING), 2) == [PONG, PONG]
-            now += inbound.RECEIPT_S
+            now += receiver.RECEIPT_S
             assert await responses(peer.frame(PING)[:5], 1) == [RECEIPT]
 
 
@@ -130,7 +130,7 @@ async def test_a_stalled_message_counts_as_arriving_while_its_sender_responds(
     monkeypatch, responds: bool, stalled_s: int, is_alive: bool
 ) -> None:
     now = 100.0
-    monkeypatch.setattr(inbound, "monotonic", lambda: now)
+    monkeypatch.setattr(receiver, "monotonic", lambda: now)
     async with Node("n1") as n1, Node("n2") as n2:
         introduce(n1, n2, dial=False)
         listener = n1.transport._listener
@@ -141,8 +141,8 @@ async def test_a_stalled_message_counts_as_arriving_while_its_sender_responds(
             await until(lambda: n1.parts)
             n1.parts.clear()
             now += stalled_s
-            check = listener.admitted["n2"]._stall_check
-            await until(lambda: listener.admitted["n2"]._stall_check is not check)
+            check = listener.admitted["n2"].receiver._stall_check
+            await until(lambda: listener.admitted["n2"].receiver._stall_check is not check)
             assert bool(n1.parts) == is_alive
 
 
@@ -187,7 +187,7 @@ async def test_the_sender_of_a_stalled_message_is_probed_between_two_pings() -> 
     async with Node("n1", limits=limits) as n1, Node("n2", limits=limits) as n2:
         introduce(n1, n2)
         await connected(n1, n2)
-        pings, began_at = n2.transport._connectors["n1"].link.pings, inbound.monotonic()
+        pings, began_at = n2.transport._connectors["n1"].link.pings, receiver.monotonic()
         begin_a_large_message(n1, "n2")
 
         await until(lambda: pings.alive_after > began_at)

@@ -252,8 +252,8 @@ def test_a_rejected_node_receives_the_reason_and_keeps_retrying(loop: str) -> No
             peer, refusal = n2.refusals[0]
             assert (peer, refusal.code) == ("n1", "empty_disk")
             assert refusal.reason in n2.transport.problem("n1")
-            before = n2.transport._connectors["n1"]._doublings
-            await until(lambda: n2.transport._connectors["n1"]._doublings >= before + 3)
+            before = n2.transport._connectors["n1"]._backoff._doublings
+            await until(lambda: n2.transport._connectors["n1"]._backoff._doublings >= before + 3)
             assert set(n2.refusals) == {("n1", refusal)}
 
             n1.admission_state = AdmissionState(Identity("n1", instance_of("n1"), ""), None, members)
@@ -319,7 +319,7 @@ def test_a_connection_closed_by_a_callback_delivers_nothing_more(loop: str) -> N
     async def main() -> None:
         async with Node("n1") as n1, Node("n2") as n2:
             introduce(n1, n2, dial=False)
-            n1.on_message = lambda peer, message: n1.transport._listener.admitted[peer].abort()
+            n1.on_message = lambda peer, message: n1.transport._listener.admitted[peer].connection.abort()
             peer = await (await BarePeer.call(n1)).shake_hands("n2", n1)
             peer.writer.write(b"".join(peer.frame(b"\x01" + _echo(i)) for i in range(5)))
             await peer.closed_by_the_port()
@@ -354,7 +354,7 @@ def test_a_peer_that_does_not_read_is_disconnected_at_the_backlog_limit(loop: st
             introduce(n1, n2)
             await connected(n1, n2)
             part = SnapshotPart("s", 1, 0, b"x" * 500_000)
-            accepted = n2.transport._listener.admitted["n1"]._transport
+            accepted = n2.transport._listener.admitted["n1"].connection._transport
             assert accepted is not None
             accepted.pause_reading()
             backlog = 0
@@ -373,7 +373,7 @@ def test_bytes_in_the_reverse_direction_close_the_connection(loop: str) -> None:
         async with Node("n1", limits=FAST_RECONNECT) as n1, Node("n2", limits=FAST_RECONNECT) as n2:
             introduce(n1, n2)
             await connected(n1, n2)
-            accepted = n2.transport._listener.admitted["n1"]._transport
+            accepted = n2.transport._listener.admitted["n1"].connection._transport
             assert accepted is not None
             accepted.write(b"x")
             await until(lambda: n1.links[:2] == ["+n2", "-n2"])

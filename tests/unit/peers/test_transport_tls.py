@@ -88,8 +88,7 @@ def test_the_backlog_of_a_slow_peer_is_counted_over_tls(loop: str, certificates:
             introduce(n1, n2)
             await connected(n1, n2)
             (received,) = n2.transport._listener.admitted.values()
-            assert received._transport is not None
-            received._transport.pause_reading()
+            received.connection._transport.pause_reading()
             part = SnapshotPart("s", 1, 0, b"x" * (1 << 20))
             sent = 0
             while n1.transport.send("n2", part):

@@ -188,7 +188,7 @@ def test_a_token_does_not_cross_the_raft_port_in_plain_text() -> None:
 async def test_only_distance_widens_the_window(round_trip_s, bytes_per_s, window_bytes, monkeypatch) -> None:
     now, members = 0.0, Members()
     monkeypatch.setattr("raftkv.peers.tunnel.monotonic", lambda: now)
-    members.tunnels["b"].round_trip_s = lambda peer: round_trip_s
+    members.tunnels["b"]._round_trip_s = lambda peer: round_trip_s
     writer, reader = await members.open()
     writer.transport.write(bytes(4 * WINDOW_BYTES_MAX))
     for _ in range(7):
