@@ -3,6 +3,7 @@
     {"format": 1, "name": "n1", "instance": <32 hex digits>, "founding": null | {cluster, members, instances},
      "sha256": <of the JSON of all other fields, as `_digest` writes them>, "joined": <a membership>}
 
+The *instance* is a random ID of this disk, and `founding` is the cluster's first membership.
 `joined` is present on a node that was added to an existing cluster. It is the membership that added it.
 
 Invariants:
@@ -14,13 +15,15 @@ Invariants:
   `reconcile` repairs a crash between the two. So a `founding` without any data means that the journal was
   lost. A joining node records `joined` here first, because the founding entry does not name it.
 
+A restore fills the directories of several members, and none of them may start before all are complete. So
+each has the marker file `restore-unfinished` from `begin_restore` until `end_restore`.
+
 These functions block on the disk. Call them before the event loop starts, or in an executor thread.
 """
 
 from __future__ import annotations
 
 import hashlib
-import os
 import secrets
 import shutil
 from collections.abc import Callable, Sequence
@@ -33,7 +36,7 @@ import msgspec
 from raftkv.errors import READMIT, ConfigError, Fatal
 from raftkv.model import Identity, Membership
 from raftkv.system.etcd_directory import refuse_etcd_directory
-from raftkv.system.sync import sync_fully
+from raftkv.system.sync import replace_file, sync_directory
 
 FILE = "identity.json"
 UNFINISHED = "restore-unfinished"  # marks a directory whose restore is incomplete
@@ -68,6 +71,13 @@ class _Format(msgspec.Struct, frozen=True):
     format: int
 
 
+class _Unfinished(msgspec.Struct, frozen=True):
+    """The contents of the `restore-unfinished` marker."""
+
+    directories: list[str]  # those that are restored together
+    claimant: str  # a random ID, with which this disk claims its member in the backup store
+
+
 def draw_id() -> str:
     """Returns 32 unpredictable hex digits, to identify an instance, a cluster or a bootstrap round."""
     return secrets.token_hex(16)
@@ -90,74 +100,6 @@ def load_or_create(directory: Path, name: str, *, draw: Callable[[], str] = draw
         _write(directory, stored)
     except OSError as error:
         raise Fatal(f"can't read or write the identity in the data directory {directory}: {error}") from error
-    return stored
-
-
-class _Unfinished(msgspec.Struct, frozen=True):
-    """The contents of the `restore-unfinished` marker.
-
-    `directories` are restored together. With the random ID `claimant`, this disk claims its member
-    (`restore_plan.py`).
-    """
-
-    directories: list[str]
-    claimant: str
-
-
-def begin_restore(directory: Path, all_directories: Sequence[Path]) -> str:
-    """Marks `directory` as being restored together with the others, and returns its claimant.
-
-    The markers are removed only once all directories are complete and durable, so one missing marker proves
-    that all are complete. The files of an earlier unfinished restore are removed, but its claimant is kept.
-    """
-    directory.mkdir(parents=True, exist_ok=True)
-    marker = _read_unfinished(directory)
-    names = [str(path.absolute()) for path in all_directories]
-    unfinished = _Unfinished(names, marker.claimant if marker is not None else draw_id())
-    _replace(directory / UNFINISHED, msgspec.json.encode(unfinished) + b"\n")
-    (directory / FILE).unlink(missing_ok=True)
-    for name in DATA_DIRECTORIES:
-        if (directory / name).exists():
-            shutil.rmtree(directory / name)
-    sync_directory(directory)
-    return unfinished.claimant
-
-
-def unfinished_claimant(directory: Path) -> str | None:
-    """Returns the claimant of the unfinished restore in `directory`, or None if there is none."""
-    marker = _read_unfinished(directory)
-    return None if marker is None else marker.claimant
-
-
-def _read_unfinished(directory: Path) -> _Unfinished | None:
-    """Returns None if there is no marker, or if a crash left it empty."""
-    try:
-        return msgspec.json.decode((directory / UNFINISHED).read_bytes(), type=_Unfinished)
-    except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError):
-        return None
-
-
-def end_restore(directory: Path) -> None:
-    (directory / UNFINISHED).unlink()
-    sync_directory(directory)
-
-
-def _finish_or_refuse(directory: Path) -> None:
-    """Removes the marker if another directory of the same restore has lost its own; see `begin_restore`."""
-    marker = _read_unfinished(directory)
-    others = [] if marker is None else [Path(path) for path in marker.directories]
-    if not any((path / FILE).exists() and not (path / UNFINISHED).exists() for path in others):
-        raise Fatal(
-            f"{directory} holds a restore that did not finish: remove the directory, and those of the "
-            "other members, and restore again"
-        )
-    end_restore(directory)
-
-
-def adopt(directory: Path, name: str, founding: Membership) -> Stored:
-    """Gives a restored directory the identity that `founding` has for `name`. Raises OSError."""
-    stored = Stored(Identity(name, dict(founding.instances)[name], founding.cluster), founding)
-    _write(directory, stored)
     return stored
 
 
@@ -226,6 +168,63 @@ def _belongs_to(stored: Stored, membership: Membership) -> bool:
     return was_founding or was_joining
 
 
+def begin_restore(directory: Path, all_directories: Sequence[Path]) -> str:
+    """Marks `directory` as being restored together with the others, and returns its claimant.
+
+    The markers are removed only once all directories are complete and durable, so one missing marker proves
+    that all are complete. The files of an earlier unfinished restore are removed, but its claimant is kept.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
+    marker = _read_unfinished(directory)
+    names = [str(path.absolute()) for path in all_directories]
+    unfinished = _Unfinished(names, marker.claimant if marker is not None else draw_id())
+    replace_file(directory / UNFINISHED, msgspec.json.encode(unfinished) + b"\n")
+    (directory / FILE).unlink(missing_ok=True)
+    for name in DATA_DIRECTORIES:
+        if (directory / name).exists():
+            shutil.rmtree(directory / name)
+    sync_directory(directory)
+    return unfinished.claimant
+
+
+def unfinished_claimant(directory: Path) -> str | None:
+    """Returns the claimant of the unfinished restore in `directory`, or None if there is none."""
+    marker = _read_unfinished(directory)
+    return None if marker is None else marker.claimant
+
+
+def _read_unfinished(directory: Path) -> _Unfinished | None:
+    """Returns None if there is no marker, or if a crash left it empty."""
+    try:
+        return msgspec.json.decode((directory / UNFINISHED).read_bytes(), type=_Unfinished)
+    except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError):
+        return None
+
+
+def end_restore(directory: Path) -> None:
+    (directory / UNFINISHED).unlink()
+    sync_directory(directory)
+
+
+def _finish_or_refuse(directory: Path) -> None:
+    """Removes the marker if another directory of the same restore has lost its own; see `begin_restore`."""
+    marker = _read_unfinished(directory)
+    others = [] if marker is None else [Path(path) for path in marker.directories]
+    if not any((path / FILE).exists() and not (path / UNFINISHED).exists() for path in others):
+        raise Fatal(
+            f"{directory} holds a restore that did not finish: remove the directory, and those of the "
+            "other members, and restore again"
+        )
+    end_restore(directory)
+
+
+def adopt(directory: Path, name: str, founding: Membership) -> Stored:
+    """Gives a restored directory the identity that `founding` has for `name`. Raises OSError."""
+    stored = Stored(Identity(name, dict(founding.instances)[name], founding.cluster), founding)
+    _write(directory, stored)
+    return stored
+
+
 def _load(path: Path, name: str) -> Stored:
     content = path.read_bytes()
     try:
@@ -282,27 +281,7 @@ def _write(directory: Path, stored: Stored) -> None:
     joined = msgspec.UNSET if stored.joined is None else stored.joined
     file = _File(FORMAT, identity.name, identity.instance, stored.founding, joined=joined)
     content = msgspec.json.encode(msgspec.structs.replace(file, sha256=_digest(file)))
-    _replace(directory / FILE, msgspec.json.format(content, indent=2) + b"\n")
-
-
-def _replace(path: Path, content: bytes) -> None:
-    """Replaces the file atomically and durably."""
-    temporary = path.with_name(path.name + ".tmp")
-    with open(temporary, "wb") as handle:
-        handle.write(content)
-        handle.flush()
-        sync_fully(handle.fileno())
-    os.rename(temporary, path)
-    sync_directory(path.parent)
-    sync_directory(path.parent.parent)  # the data directory itself may be new
-
-
-def sync_directory(directory: Path) -> None:
-    handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        sync_fully(handle)
-    finally:
-        os.close(handle)
+    replace_file(directory / FILE, msgspec.json.format(content, indent=2) + b"\n")
 
 
 def _digest(file: _File) -> str:

@@ -8,8 +8,8 @@ import logging
 from raftkv.client import ClientError, NotFound
 from raftkv.config.load import Config
 from raftkv.errors import DiskLost, NotAMember
-from raftkv.peers.identity import sync_directory
 from raftkv.server.wiring import security_of
+from raftkv.system.sync import sync_directory
 
 log = logging.getLogger("raftkv.server")
 

@@ -10,6 +10,7 @@ trap from the layers above, all of which may import it.
     etcd_directory.py recognizes etcd's data directory
     futures.py        bridges between callbacks, threads and coroutines
     supervisor.py     runs background jobs, and retries those that fail
+    sync.py           makes files and their names durable
     text_files.py     reads text files in any common encoding
     threads.py        threads that also work at exit and under gevent
     watched_files.py  reloads files when they change

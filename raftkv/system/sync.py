@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+from pathlib import Path
 
 
 def sync_fully(descriptor: int) -> None:
@@ -19,3 +20,23 @@ def sync_fully(descriptor: int) -> None:
         else:
             return
     os.fsync(descriptor)
+
+
+def replace_file(path: Path, content: bytes) -> None:
+    """Replaces the file atomically and durably."""
+    temporary = path.with_name(path.name + ".tmp")
+    with open(temporary, "wb") as handle:
+        handle.write(content)
+        handle.flush()
+        sync_fully(handle.fileno())
+    os.rename(temporary, path)
+    sync_directory(path.parent)
+    sync_directory(path.parent.parent)  # the directory itself may be new
+
+
+def sync_directory(directory: Path) -> None:
+    handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        sync_fully(handle)
+    finally:
+        os.close(handle)
