@@ -19,6 +19,7 @@ from raftkv.raft import protocol
 
 REASON_CHARACTERS_MAX = 4096
 DUPLICATE = "duplicate"  # the code of a refusal; see `check_duplicate`
+UNRECORDED_DISK = ""  # the instance of a member that was added, until the leader has recorded its disk
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 _Instance = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
@@ -167,6 +168,11 @@ def admit(
     return _admit_formed(hello, own_name, membership)
 
 
+def accepts_disk(membership: Membership, name: str, instance: str) -> bool:
+    """Whether `name` is a member, either with this disk or with one that is yet to be recorded."""
+    return membership.instance(name) in (instance, UNRECORDED_DISK)
+
+
 def _admit_protocol(hello: Hello, own_name: str, membership: Membership | None) -> Refusal | None:
     peer, oldest, newest = hello.name, hello.protocol_min, hello.protocol
     if membership is not None and newest < membership.level:
@@ -190,8 +196,8 @@ def _admit_unformed(
 ) -> Refusal | None:
     """The rules of a node that belongs to no cluster yet."""
     own_name = own.name
-    if hello.membership is not None and hello.membership.instance(own_name) in ("", own.instance):
-        return None  # The peer's cluster has this node, on this disk or on one that is yet to be recorded.
+    if hello.membership is not None and accepts_disk(hello.membership, own_name, own.instance):
+        return None  # The peer's cluster has this node as a member.
     if not hello.cluster and (joining or hello.joining):
         joiner = own_name if joining else hello.name
         return Refusal(
@@ -229,9 +235,9 @@ def _admit_formed(hello: Hello, own_name: str, membership: Membership) -> Refusa
             f"cluster {membership.cluster} has no member {peer} (it has {_listed(membership.members)}): "
             f"add {peer} to the cluster first (raftkv member add {peer} …), or correct its name",
         )
+    if accepts_disk(membership, peer, hello.instance):
+        return None
     known = membership.instance(peer)
-    if known in ("", hello.instance):
-        return None  # "": the leader will record this disk as the added member's
     if not hello.cluster:
         return Refusal(
             "empty_disk",

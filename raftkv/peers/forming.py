@@ -36,8 +36,7 @@ over under the same instance. If it restarts after it, it has formed.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from enum import Enum, auto
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import msgspec
@@ -126,21 +125,41 @@ class Formed:
 Action = SendControl | Persist | Formed
 
 
-class _State(Enum):
-    """A node only moves down this list."""
-
-    EMPTY = auto()  # It knows of no cluster, and so may help to found one.
-    PERSISTING = auto()  # It is writing the founding membership, which no peer may learn yet.
-    FORMED = auto()  # That membership is on its disk.
-
-
 class _ReceivedProbe(NamedTuple):
     instance: str  # the coordinator's
     round: str
 
 
+@dataclass(slots=True)
+class _Empty:
+    """The node knows of no cluster, and so may help to found one."""
+
+    # On the coordinator: the round that was sent on each current connection, and who has responded to it.
+    rounds: dict[str, str] = field(default_factory=dict)
+    ready: set[str] = field(default_factory=set)
+    # On the others: the latest probe. It is kept, because the connection for the response may come later.
+    probe: _ReceivedProbe | None = None
+
+
+@dataclass(slots=True)
+class _Persisting:
+    """The node is writing the founding membership, which no peer may learn yet."""
+
+    founding: Membership
+    current: Membership  # the newest one known to be committed
+
+
+@dataclass(slots=True)
+class _Durable:
+    """The node has formed: the founding membership is on its disk."""
+
+    founding: Membership
+    current: Membership  # the newest one known to be committed
+
+
 class Forming:
-    """The bootstrap state machine. Each event returns the actions to take, in order.
+    """The bootstrap state machine: `_Empty`, then `_Persisting`, then `_Durable`, and never back. Each event
+    returns the actions to take, in order.
 
     It lives as long as the node, because a formed node still informs members that start late. `founding` is
     the membership that was on disk at startup, if any. `draw` returns 32 unpredictable hex digits.
@@ -162,186 +181,182 @@ class Forming:
         if founding is None:
             _check_members(identity.name, self._names)
         self._draw = draw
-        self._state = _State.EMPTY if founding is None else _State.FORMED
-        # These two are None exactly while the node is EMPTY.
-        self._founding = founding  # the first one of the cluster
-        self._current = founding  # the newest membership known to be committed
+        self._state: _Empty | _Persisting | _Durable = (
+            _Empty() if founding is None else _Durable(founding, current=founding)
+        )
         self._connected: dict[str, Hello] = {}  # the peers with an outbound connection
         self._formed_peers: set[str] = set()  # the peers that are known to have a cluster on disk
-        self._rounds: dict[str, str] = {}  # on the coordinator: the round sent to each connected peer
-        self._ready: dict[str, str] = {}  # on the coordinator: the instance of each peer that is ready
-        self._pending_probe: _ReceivedProbe | None = None  # on the others: the latest one
 
     @property
     def identity(self) -> Identity:
         """The identity that peers may see. It names the cluster only once that is on disk."""
-        membership = self.membership
-        return (
-            self._identity
-            if membership is None
-            else Identity(self._identity.name, self._identity.instance, membership.cluster)
-        )
+        if not isinstance(self._state, _Durable):
+            return self._identity
+        return Identity(self._identity.name, self._identity.instance, self._state.founding.cluster)
 
     @property
     def membership(self) -> Membership | None:
         """The founding membership, once it is on disk."""
-        return self._founding if self._state is _State.FORMED else None
+        return self._state.founding if isinstance(self._state, _Durable) else None
 
     @property
-    def coordinator(self) -> str:
+    def _coordinator(self) -> str:
         return self._names[0]
 
+    @property
+    def _coordinates(self) -> bool:
+        return not self._joining and self._coordinator == self._identity.name
+
     def start(self) -> tuple[Action, ...]:
-        if self._state is _State.FORMED:
-            assert self._founding is not None
-            return (Formed(self._founding),)
-        return self._form_if_complete()
+        """Handles the node's start. A sole member founds its cluster at once."""
+        if isinstance(self._state, _Empty):
+            return self._found_if_all_ready(self._state)
+        return (Formed(self._state.founding),) if isinstance(self._state, _Durable) else ()
 
     def peer_connected(self, peer: Hello) -> tuple[Action, ...]:
         """Handles a new outbound connection, on which the peer introduced itself as `peer`."""
+        state = self._state
         self._connected[peer.name] = peer
-        self._ready.pop(peer.name, None)
+        if isinstance(state, _Empty):
+            state.ready.discard(peer.name)
         if peer.cluster:
             self._formed_peers.add(peer.name)
             return ()
         self._formed_peers.discard(peer.name)
-        if self._state is _State.FORMED:
-            return self._send_found(peer.name)
-        if self._state is _State.PERSISTING or self._joining:
-            return ()
-        if self.coordinator == self._identity.name:
-            self._rounds[peer.name] = self._draw()
-            return (SendControl(peer.name, Probe(self._rounds[peer.name])),)
-        return self._send_ready() if peer.name == self.coordinator else ()
-
-    def membership_committed(self, membership: Membership) -> tuple[Action, ...]:
-        """Handles a newly committed membership, whose new members may already be connected."""
-        self._current = membership
-        if self._state is not _State.FORMED:
-            return ()
-        return tuple(action for name in sorted(self._connected) for action in self._send_found(name))
+        match state:
+            case _Durable():
+                return self._send_found(state, [peer.name])
+            case _Empty() if self._coordinates:
+                state.rounds[peer.name] = self._draw()
+                return (SendControl(peer.name, Probe(state.rounds[peer.name])),)
+            case _Empty() if peer.name == self._coordinator:
+                return self._send_ready(state)
+        return ()
 
     def peer_disconnected(self, name: str) -> None:
         self._connected.pop(name, None)
-        self._rounds.pop(name, None)
-        self._ready.pop(name, None)
+        if isinstance(self._state, _Empty):
+            self._state.rounds.pop(name, None)
+            self._state.ready.discard(name)
+
+    def membership_committed(self, membership: Membership) -> tuple[Action, ...]:
+        """Handles a newly committed membership, whose new members may already be connected."""
+        state = self._state
+        if isinstance(state, _Empty):
+            return ()
+        state.current = membership
+        return self._send_found(state, sorted(self._connected)) if isinstance(state, _Durable) else ()
 
     def receive(self, sender: Hello, control: Control) -> tuple[Action, ...]:
         """Handles a control message. `sender` is the Hello of the connection that it arrived on."""
+        state = self._state
         match control:
-            case Probe():
-                return self._receive_probe(sender, control)
-            case Ready():
-                return self._receive_ready(sender, control)
+            case Probe() if isinstance(state, _Empty):
+                return self._receive_probe(state, sender, control)
+            case Ready() if isinstance(state, _Empty):
+                return self._receive_ready(state, sender, control)
             case Found():
                 return self._receive_found(sender, control)
             case Confirmed():
                 self._formed_peers.add(sender.name)
-                self._ready.pop(sender.name, None)
-                return ()
-
-    def persisted(self) -> tuple[Action, ...]:
-        """Handles the completion of the last Persist."""
-        assert self._founding is not None
-        assert self._state is _State.PERSISTING
-        self._state = _State.FORMED
-        found = [action for name in sorted(self._connected) for action in self._send_found(name)]
-        confirmed = [SendControl(name, Confirmed(self._founding.cluster)) for name in sorted(self._connected)]
-        return (Formed(self._founding), *found, *confirmed)
-
-    def _receive_ready(self, sender: Hello, ready: Ready) -> tuple[Action, ...]:
-        """On the coordinator, counts a Ready only if it responds to the probe on the current connection."""
-        connected = self._connected.get(sender.name)
-        if (
-            connected is None
-            or connected.instance != sender.instance
-            or self._rounds.get(sender.name) != ready.round
-        ):
-            return ()
-        self._ready[sender.name] = sender.instance
-        return self._form_if_complete()
-
-    def _form_if_complete(self) -> tuple[Action, ...]:
-        """On the coordinator, founds the cluster once all members are ready and none has one already."""
-        if self._state is not _State.EMPTY or self.coordinator != self._identity.name or self._joining:
-            return ()
-        instances = {self._identity.name: self._identity.instance, **self._ready}
-        if set(instances) != set(self._names) or self._formed_peers:
-            return ()
-        level = min([protocol.PROTOCOL, *(self._connected[name].protocol for name in self._ready)])
-        self._founding = Membership(
-            self._draw(), self._initial, tuple(sorted(instances.items())), level=level
-        )
-        self._current = self._founding
-        self._state = _State.PERSISTING
-        return (Persist(self._founding),)
-
-    def _receive_probe(self, sender: Hello, probe: Probe) -> tuple[Action, ...]:
-        if sender.name != self.coordinator or self._joining:
-            return ()
-        self._pending_probe = _ReceivedProbe(sender.instance, probe.round)
-        return self._send_ready()
-
-    def _send_ready(self) -> tuple[Action, ...]:
-        """Responds only while this node is empty and is connected to the same instance that probed it."""
-        connected = self._connected.get(self.coordinator)
-        if self._state is not _State.EMPTY or self._pending_probe is None or connected is None:
-            return ()
-        instance, round_id = self._pending_probe
-        return (SendControl(self.coordinator, Ready(round_id)),) if connected.instance == instance else ()
-
-    def _receive_found(self, sender: Hello, found: Found) -> tuple[Action, ...]:
-        """Joins the sender's cluster, provided that it names both this node's disk and the sender's."""
-        membership, current = found.membership, found.current or found.membership
-        own = self._identity
-        if current.instance(own.name) != own.instance or current.instance(sender.name) != sender.instance:
-            return ()
-        if self._state is _State.EMPTY:
-            self._formed_peers.add(sender.name)
-            self._founding, self._current = membership, current
-            self._state = _State.PERSISTING
-            return (Persist(membership, None if current == membership else current),)
-        assert self._founding is not None
-        if self._founding.cluster == membership.cluster:
-            self._formed_peers.add(sender.name)
-            if self._state is _State.FORMED and sender.name in self._connected:
-                return (SendControl(sender.name, Confirmed(membership.cluster)),)
         return ()
 
-    def _send_found(self, name: str) -> tuple[Action, ...]:
-        """Tells a peer about the cluster, if the peer has none and its disk is a member."""
-        assert self._founding is not None
-        assert self._current is not None
-        peer = self._connected[name]
-        if name in self._formed_peers or self._current.instance(name) != peer.instance:
+    def persisted(self) -> tuple[Action, ...]:
+        """Handles the completion of Persist."""
+        assert isinstance(self._state, _Persisting)
+        self._state = state = _Durable(self._state.founding, self._state.current)
+        peers = sorted(self._connected)
+        confirmed = [SendControl(name, Confirmed(state.founding.cluster)) for name in peers]
+        return (Formed(state.founding), *self._send_found(state, peers), *confirmed)
+
+    def _is_connected_to(self, name: str, instance: str) -> bool:
+        return name in self._connected and self._connected[name].instance == instance
+
+    def _receive_probe(self, state: _Empty, sender: Hello, probe: Probe) -> tuple[Action, ...]:
+        if sender.name != self._coordinator or self._joining:
             return ()
-        current = None if self._current == self._founding else self._current
-        return (SendControl(name, Found(self._founding, current)),)
+        state.probe = _ReceivedProbe(sender.instance, probe.round)
+        return self._send_ready(state)
+
+    def _send_ready(self, state: _Empty) -> tuple[Action, ...]:
+        """Responds to the latest probe, but only to the instance of the coordinator that sent it."""
+        if state.probe is None or not self._is_connected_to(self._coordinator, state.probe.instance):
+            return ()
+        return (SendControl(self._coordinator, Ready(state.probe.round)),)
+
+    def _receive_ready(self, state: _Empty, sender: Hello, ready: Ready) -> tuple[Action, ...]:
+        """Counts a Ready only if it responds to the probe on the current connection."""
+        is_current = state.rounds.get(sender.name) == ready.round
+        if not is_current or not self._is_connected_to(sender.name, sender.instance):
+            return ()
+        state.ready.add(sender.name)
+        return self._found_if_all_ready(state)
+
+    def _found_if_all_ready(self, state: _Empty) -> tuple[Action, ...]:
+        """On the coordinator, founds the cluster once all members are ready and none has one already."""
+        own = self._identity
+        all_are_ready = state.ready | {own.name} == set(self._names)
+        if not self._coordinates or not all_are_ready or self._formed_peers:
+            return ()
+        peers = [self._connected[name] for name in state.ready]
+        instances = sorted([(own.name, own.instance), *((peer.name, peer.instance) for peer in peers)])
+        level = min([protocol.PROTOCOL, *(peer.protocol for peer in peers)])
+        founding = Membership(self._draw(), self._initial, tuple(instances), level=level)
+        self._state = _Persisting(founding, current=founding)
+        return (Persist(founding),)
+
+    def _receive_found(self, sender: Hello, found: Found) -> tuple[Action, ...]:
+        """Joins the sender's cluster, provided that it names both this node's disk and the sender's. A node
+        that has formed that cluster already confirms it, so that the sender stops offering it."""
+        founding, current = found.membership, found.current or found.membership
+        own, state = self._identity, self._state
+        if current.instance(own.name) != own.instance or current.instance(sender.name) != sender.instance:
+            return ()
+        if not isinstance(state, _Empty) and state.founding.cluster != founding.cluster:
+            return ()
+        self._formed_peers.add(sender.name)
+        match state:
+            case _Empty():
+                self._state = _Persisting(founding, current)
+                return (Persist(founding, joined=None if current == founding else current),)
+            case _Durable() if sender.name in self._connected:
+                return (SendControl(sender.name, Confirmed(founding.cluster)),)
+        return ()
+
+    def _send_found(self, state: _Durable, peers: list[str]) -> tuple[Action, ...]:
+        """Tells these connected peers about the cluster, if they have none and their disks are members."""
+        found = Found(state.founding, None if state.current == state.founding else state.current)
+        return tuple(
+            SendControl(name, found)
+            for name in peers
+            if name not in self._formed_peers
+            and state.current.instance(name) == self._connected[name].instance
+        )
 
     def waiting_for(self, problem: Callable[[str], str]) -> tuple[str, ...]:
         """Describes each thing that this node is waiting for. Returns () once it has formed.
 
         `problem(peer)` says why the connection to a peer is down (`Transport.problem`).
         """
-        if self._state is _State.FORMED:
+        if isinstance(self._state, _Durable):
             return ()
-        if self._state is _State.PERSISTING:
+        if isinstance(self._state, _Persisting):
             return ("its own disk, to write the membership",)
         if self._joining:
             return (f"a cluster that it is added to (raftkv member add {self._identity.name} …)",)
-        waits = [reason for name in self._names if (reason := self._wait_for(name, problem))]
-        return tuple(waits) or (f"{self.coordinator}, which coordinates, to found the cluster",)
-
-    def _wait_for(self, name: str, problem: Callable[[str], str]) -> str:
-        if name == self._identity.name:
-            return ""
-        if name not in self._connected:
-            return f"{name}: {problem(name) or 'not connected'}"
-        if name in self._formed_peers:
-            return f"{name}: has formed a cluster already, and should send this node its membership"
-        if self.coordinator == self._identity.name and name not in self._ready:
-            return f"{name}: has not connected back to this node yet"
-        return ""
+        waits = []
+        for name in self._names:
+            if name == self._identity.name:
+                continue
+            if name not in self._connected:
+                waits.append(f"{name}: {problem(name) or 'not connected'}")
+            elif name in self._formed_peers:
+                waits.append(
+                    f"{name}: has formed a cluster already, and should send this node its membership"
+                )
+            elif self._coordinates and name not in self._state.ready:
+                waits.append(f"{name}: has not connected back to this node yet")
+        return tuple(waits) or (f"{self._coordinator}, which coordinates, to found the cluster",)
 
 
 def _check_members(name: str, names: tuple[str, ...]) -> None:

@@ -6,20 +6,17 @@ logs have committed, ordered by (term, index). A newer, uncommitted membership i
 too, because a member that was just added may appear nowhere else.
 
 A peer may be wrong, so what it reports can only admit other peers. This node considers itself removed only if
-a majority of the other voters in its own committed membership rejects it. Removing a member takes just as
-many.
+a majority of the other voters in its own committed membership rejects it, which is as many as a removal
+needs.
 
 The node's own log cannot decide this, because the entry that removes it may be followed by one that adds it
-again. It then continues with its disk, like any member that was away. To give up its disk instead, it would
-have to be sure that nobody needs it, and two members that were removed together may never be: each still
-counts on the other.
+again. The node then continues with its disk, like any member that was away. It could not safely give that
+disk up, because a member that was removed together with it may still count on it.
 
 Votes and acknowledgements are always counted by the membership in the log (`raft/core.py`).
 
-The handshakes also show where each member runs, and on which disk. If the membership lacks that, `reconcile`
-tells the leader to record it. But an address can differ for two reasons: the member was restarted elsewhere,
-or an operator has announced its next address, which must not be undone. So a member is **settled** once its
-running process has matched the membership, and is not moved again until it restarts.
+The handshakes also show each member's name, disk and addresses. Where the membership lacks those, `reconcile`
+gives the leader a change to propose.
 """
 
 from __future__ import annotations
@@ -28,14 +25,16 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from raftkv.model import Identity, Member, Membership
-from raftkv.peers.admission import AdmissionState, Hello
+from raftkv.peers.admission import UNRECORDED_DISK, AdmissionState, Hello, accepts_disk
 from raftkv.peers.handshake import Refused
+from raftkv.peers.moves import Moves
 from raftkv.raft import protocol
-from raftkv.raft.membership import Bind, Change, Introduce, Move
+from raftkv.raft.membership import Bind, Change, Introduce
 from raftkv.raft.quorum import majority
 
 # These refusals are permanent: this disk is not the one that the cluster knows under this name.
 IDENTITY_REFUSALS = frozenset({"empty_disk", "other_instance", "other_cluster", "unknown_name"})
+UNKNOWN_PROTOCOL = 0  # It is below every level, so it never raises the cluster's.
 
 
 class Exclusion(NamedTuple):
@@ -46,23 +45,33 @@ class Exclusion(NamedTuple):
 
 
 class KnownMembers:
-    """`initial` holds the configured members, and `name` is this node's. `joined` is the membership that
-    added this node, if any."""
+    """The node reports memberships and connections to it, and asks it whom to admit and to dial.
+
+    `initial` holds the configured members, and `name` is this node's. `joined` is the membership that added
+    this node, if any. With `joining`, the node waits to be added to a cluster instead of founding one.
+    """
 
     def __init__(
         self, initial: tuple[Member, ...], joined: Membership | None, *, joining: bool, name: str = ""
     ) -> None:
-        self._own = next((member for member in initial if member.name == name), None)
-        self.committed = joined  # the newest that is known to be committed; its version never falls
-        self.effective: Membership | None = None  # the newest in this node's own log, committed or not
-        self._departing: dict[str, Member] = {}  # by disk; see `raft/departures.py`
-        self._last_departing: dict[str, str] = {}  # by name, the process that was last told to stop
         self._initial = initial
         self._joining = joining
-        self._inbound: dict[str, Hello] = {}  # the latest Hello from each peer that dialed us
-        self._outbound: dict[str, Hello] = {}  # the Hello of each peer that we are connected to
-        self._settled: set[str] = set()  # see the module docstring
-        self.refusals: dict[str, Refused] = {}  # from the members that we dialed
+
+        # From this node's own log. Each is None until there is such a membership.
+        self.committed = joined  # the newest that is known to be committed; its version never falls
+        self.effective: Membership | None = None  # the newest, committed or not
+
+        # From handshakes, by the peer's name.
+        self._inbound: dict[str, Hello] = {}  # the latest of each peer that dialed us, even if it is gone
+        self._outbound: dict[str, Hello] = {}  # of the connections that are up
+        self.refusals: dict[str, Refused] = {}  # of each peer that we dialed, until it admits us
+
+        # A removed member is *departing* while it finishes its requests, and stays connected for that.
+        self._departing: dict[str, Member] = {}  # by disk
+        self._departed_processes: dict[str, str] = {}  # by name, the process that was last told to stop
+
+        own = next((member for member in initial if member.name == name), None)
+        self._moves = Moves(own, self._inbound, self._outbound)
 
     def learn(self, membership: Membership | None) -> None:
         """Records a membership that this node's own log has committed."""
@@ -70,28 +79,16 @@ class KnownMembers:
         if membership is not None and (known is None or membership.version > known.version):
             self.committed = membership
             if known is not None:
-                self._settle_redirected(known, membership)
-
-    def _settle_redirected(self, before: Membership, after: Membership) -> None:
-        """Notes the members whose address was changed while they run, so that no later leader undoes it."""
-        running = {name: hello.me for name, hello in self._inbound.items()}
-        for old in before.members:
-            new = after.member(old.name)
-            is_redirected = new is not None and new.peer != old.peer
-            runs_at_old_address = old in (self._own, running.get(old.name))
-            if is_redirected and runs_at_old_address:
-                self._settled.add(old.name)
+                self._moves.note_commit(known, membership)
 
     def take_effect(self, membership: Membership, *, departing: Mapping[str, str]) -> None:
-        """Records the newest membership in this node's own log, and the disks of the `departing` members."""
-        self.keep_departing(departing)
-        self.effective = membership
-
-    def keep_departing(self, disks: Mapping[str, str]) -> None:
-        """Keeps the connections to these former members. Call it before their removal is recorded here."""
+        """Records the newest membership in this node's own log. `departing` maps names to disks."""
+        # Their addresses are looked up first, because the new membership lacks them.
         known = {member.name: member for member in self.dialed}
-        self._departing = {disk: known[name] for name, disk in disks.items() if name in known}
-        self._last_departing |= {name: self._outbound[name].process for name in disks.keys() & self._outbound}
+        self._departing = {disk: known[name] for name, disk in departing.items() if name in known}
+        for name in departing.keys() & self._outbound.keys():
+            self._departed_processes[name] = self._outbound[name].process
+        self.effective = membership
 
     def joined(self, membership: Membership | None) -> None:
         """Records the membership by which this node has just become a member."""
@@ -108,7 +105,7 @@ class KnownMembers:
         # Older releases name no process, so any new connection of theirs may follow a restart.
         may_have_restarted = before is None or not hello.process or hello.process != before.process
         if may_have_restarted:
-            self._settled.discard(hello.name)
+            self._moves.note_restart(hello.name)
         return bool(self._reported)
 
     def outbound_connected(self, hello: Hello) -> bool:
@@ -171,7 +168,7 @@ class KnownMembers:
         members = {member.name: member for member in (*self._departing.values(), *self.members)}
         for name, membership in self._reported.items():
             for other in membership.members:
-                if other.name == name:
+                if other.name == name:  # A report overrides only the reporter's own address.
                     members[name] = other
                 elif other.name in self._inbound:
                     members.setdefault(other.name, other)
@@ -194,73 +191,55 @@ class KnownMembers:
         """
         own = identity.name
         others = [] if self.committed is None else [name for name in self.committed.voters if name != own]
-        including_us = [
-            membership
-            for membership in self._reported.values()
-            if membership.instance(own) in ("", identity.instance)
+        readmissions = [
+            each for each in self._reported.values() if accepts_disk(each, own, identity.instance)
         ]
-        refusals = [self.refusals[name] for name in others if name in self.refusals]
-        for code in IDENTITY_REFUSALS:
-            known = [refused.peer.membership for refused in refusals if refused.refusal.code == code]
-            agree = [
-                membership
-                for membership in known
-                if membership is not None
-                and all(membership.version > other.version for other in including_us)
-            ]
-            if len(agree) >= majority(len(others)):
-                return Exclusion(code, agree[0])
+        by_code: dict[str, list[Membership]] = {}  # the memberships of the voters that give each reason
+        for refused in (self.refusals[name] for name in others if name in self.refusals):
+            code, theirs = refused.refusal.code, refused.peer.membership
+            if code not in IDENTITY_REFUSALS or theirs is None:
+                continue
+            is_outdated = any(theirs.version <= readmission.version for readmission in readmissions)
+            if not is_outdated:
+                by_code.setdefault(code, []).append(theirs)
+        for code, memberships in by_code.items():
+            if len(memberships) >= majority(len(others)):
+                return Exclusion(code, memberships[0])
         return None
 
     def common_protocol(self, own: str) -> int:
-        """Returns the highest protocol that all members support, or 0 unless all are connected."""
+        """Returns the highest protocol that all members support. It is unknown unless all are connected."""
         membership = self.effective
         if membership is None:
-            return 0
+            return UNKNOWN_PROTOCOL
         peers = [name for name in membership.names if name != own]
         if not all(name in self._outbound for name in peers):
-            return 0
+            return UNKNOWN_PROTOCOL
         return min((protocol.PROTOCOL, *(self._outbound[name].protocol for name in peers)))
 
     def awaiting_move(self) -> set[str]:
         """Returns the members that still run at the address from which they were redirected."""
         membership = self.effective or self.committed
-        running = {name: hello.me for name, hello in self._inbound.items()}
-        if self._own is not None:
-            running[self._own.name] = self._own
-        awaiting = set()
-        for name in self._settled:
-            recorded = None if membership is None else membership.member(name)
-            actual = running.get(name)
-            if recorded is not None and actual is not None and actual.peer != recorded.peer:
-                awaiting.add(name)
-        return awaiting
+        return set() if membership is None else self._moves.awaited(membership)
 
     def reconcile(self, name: str) -> Change | None:
-        """Returns the change that is needed if `name` has a disk or an address that the membership lacks.
-
-        It also marks the member as settled, if that runs where the committed membership says.
-        """
+        """Compares a member's process with the membership, and returns the change that would record what
+        differs. A process that matches is remembered, and is not moved again (`moves.py`)."""
         membership = self.effective or self.committed
         member = membership.member(name) if membership is not None else None
         if membership is None or member is None:
             return None
         if member.is_placeholder:
             return self._introduction_due(member)
-        instance = membership.instance(name)
-        if instance == "":  # It was added, but its disk is not recorded yet.
+        if membership.instance(name) == UNRECORDED_DISK:
             return self._binding_due(name)
-        announced = self._announced(name, instance)
-        if announced is None:
-            return None
-        if self.committed is not None and self.committed.member(name) == announced:
-            self._settled.add(name)
-        if announced == member or name in self._settled:
-            return None
-        return Move(announced, self._making_way(announced, membership))
+        if self.committed is not None:
+            self._moves.settle_if_recorded(name, latest=membership, committed=self.committed)
+        return self._moves.due(name, membership)
 
     def _introduction_due(self, placeholder: Member) -> Introduce | None:
-        """The node at a placeholder's address rejects a call for that name, but introduces itself."""
+        """A placeholder is a member that was added by its address alone. The node there rejects a call for
+        the placeholder's name, but its refusal carries its real name and client URL."""
         refused = self.refusals.get(placeholder.name)
         found = refused.peer.me if refused is not None and refused.peer.joining else None
         if found is None:
@@ -270,28 +249,6 @@ class KnownMembers:
     def _binding_due(self, name: str) -> Bind | None:
         """Only a live connection counts, because an earlier Hello may name a disk that is gone."""
         hello = self._outbound.get(name)
-        if hello is None or hello.process == self._last_departing.get(name):
+        if hello is None or hello.process == self._departed_processes.get(name):
             return None  # A member that is replaced while it runs is about to stop.
         return Bind(name, hello.instance)
-
-    def _making_way(self, moved: Member, membership: Membership) -> tuple[Member, ...]:
-        """Returns the members that must move too, because their addresses are taken, as in an exchange."""
-        arrivals = [moved]
-        for arrival in arrivals:  # It grows, by each member at most once.
-            for other in membership.members:
-                is_displaced = other.peer == arrival.peer or other.client_url == arrival.client_url
-                if is_displaced and all(other.name != each.name for each in arrivals):
-                    announced = self._announced(other.name, membership.instance(other.name))
-                    if announced is not None:
-                        arrivals.append(announced)
-        return tuple(arrivals[1:])
-
-    def _announced(self, name: str, instance: str | None) -> Member | None:
-        """Returns the addresses that a member was started with. A peer must both call and respond with them,
-        so that a process which has only called, such as a clone, moves nobody."""
-        if self._own is not None and name == self._own.name:
-            return self._own
-        caller, dialed = self._inbound.get(name), self._outbound.get(name)
-        if caller is None or dialed is None or caller.instance != instance or caller.me != dialed.me:
-            return None
-        return caller.me

@@ -414,14 +414,14 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             admission,
             "_admit_formed",
-            'if known in ("", hello.instance):',
+            "if accepts_disk(membership, peer, hello.instance):",
             "if True:",
         ),
         (
             admission,
             "_admit_unformed",
-            'in ("", own.instance)',
-            "is not None",
+            "accepts_disk(hello.membership, own_name, own.instance)",
+            "hello.membership.instance(own_name) is not None",
         ),
         (
             forming.Forming,
@@ -432,7 +432,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             forming.Forming,
             "_send_found",
-            "or self._current.instance(name) != peer.instance",
+            "and state.current.instance(name) == self._connected[name].instance",
             "",
         ),
         (membership_tracker.MembershipTracker, "is_voter", "and self.disks[self._name] == self.instance", ""),
@@ -445,7 +445,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             admission,
             "_admit_formed",
-            'if known in ("", hello.instance):',
+            "if accepts_disk(membership, peer, hello.instance):",
             'if known == hello.instance or (known == "" and not hello.cluster):',
         ),
         members=True,

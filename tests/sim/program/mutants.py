@@ -18,7 +18,8 @@ from raftkv.kv import history
 from raftkv.kv.operations import transaction
 from raftkv.kv.operations.values import moves
 from raftkv.node import disk_space, witness
-from raftkv.peers import inbound, known_members, transport
+from raftkv.peers import inbound, transport
+from raftkv.peers.moves import Moves
 from raftkv.raft import (
     compaction,
     departures,
@@ -379,7 +380,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "leader-keeps-old-address",
         "a leader records the new addresses of all members but itself",
-        (Edit(known_members.KnownMembers, "_announced", "return self._own", "return None"),),
+        (Edit(Moves, "_confirmed", "return self._own", "return None"),),
         exposed_by=plot("move_all"),
     ),
     Mutant(

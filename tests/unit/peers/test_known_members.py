@@ -263,13 +263,13 @@ def test_only_a_node_that_waits_to_join_replaces_a_placeholder(joining: bool) ->
 def test_a_departing_member_stays_connected_but_its_process_is_not_bound_again() -> None:
     members, greeting = known(), hello_of(MEMBERS[1])
     connect(members, greeting)
-    members.keep_departing({"n2": greeting.instance})
+    members.take_effect(members.committed, departing={"n2": greeting.instance})
     members.learn(removed := changed(FOUNDING, Remove("n2"), term=1, index=2))
     assert (members.member("n2"), check_admission(greeting, members.admission_state(OWN))) == (
         MEMBERS[1],
         None,
     )
-    members.keep_departing({})
+    members.take_effect(members.committed, departing={})
     assert members.member("n2") is None
     assert check_admission(greeting, members.admission_state(OWN)).code == "unknown_name"
     members.effective = changed(removed, Add(MEMBERS[1]), term=1, index=3)
