@@ -14,10 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
-from raftkv.journal.record import (
-    LogEntry,
-    Unreadable,
-)
+from raftkv.journal.record import LogEntry, Unreadable
 from raftkv.journal.replay import Overflow, Replay
 from raftkv.journal.scan import FrameFound, Scan, TornTail, cipher_of, damaged
 from raftkv.journal.segment_header import (
@@ -43,8 +40,8 @@ class Recovered:
     entries: list[LogEntry] = field(default_factory=list)
     next_sequence: int = 1  # of the next frame
     next_number: int = 1  # of the next segment
-    segments: int = 0
-    frames: int = 0
+    segments: int = 0  # how many are live
+    frames: int = 0  # how many intact ones those have
     torn: TornTail | None = None
     ours: tuple[str, ...] = ()  # every file of the journal, unfinished and superseded ones included
 
@@ -60,31 +57,23 @@ def recover(
     """Returns the content of the journal whose directory has these `names`.
 
     `read(name, size)` returns a file's first bytes, or all of them for a size of -1. `on_segment` gets the
-    name, header and size of each live segment, and `on_frame` then gets each of its frames.
+    name, header and size of each live segment, and `on_frame` then gets each of its frames. With
+    `overflow`, the oldest entries of a long log go there, and not into the result.
 
     Raises JournalDamaged, which names the file, the offset and what to do. Raises ConfigError if a key is
     missing.
     """
-    ours = sorted((found, name) for name in names if (found := parse_name(name)))
-    chain = _chain([parsed.number for parsed, _ in ours if parsed.finished], read)
-    result = Recovered(
-        journal_id=chain[0].journal_id if chain else None,
-        ours=tuple(name for _, name in ours),
-        next_number=max((parsed.number for parsed, _ in ours), default=0) + 1,
-    )
+    ours = {name: parsed for name in names if (parsed := parse_name(name)) is not None}
+    chain = _chain(sorted(parsed.number for parsed in ours.values() if parsed.finished), read)
+    files = tuple(sorted(ours, key=lambda name: ours[name]))
+    next_number = max((parsed.number for parsed in ours.values()), default=0) + 1
     if not chain:
-        return result
+        return Recovered(journal_id=None, ours=files, next_number=next_number)
     replay = Replay()
     sequence = chain[0].first_sequence
     for header in chain:
         name = segment_name(header.number)
-        if header.first_sequence != sequence:
-            raise damaged(
-                name,
-                header.bytes,
-                f"it begins with frame {header.first_sequence}, but the segment before it ends with "
-                f"frame {sequence - 1}: frames are missing",
-            )
+        _check_continues(header, sequence)
         data = read(name, _WHOLE_FILE)
         if on_segment is not None:
             on_segment(name, header, len(data))
@@ -95,17 +84,33 @@ def recover(
             replay.apply_frame(frame, header)
             if overflow is not None:
                 replay.evict(overflow)
-        sequence = scan.sequence
-        result.frames += sequence - header.first_sequence
-        result.torn = scan.torn
-        del data, scan  # before the next segment is read
+        sequence, torn = scan.sequence, scan.torn  # Only the last segment can be torn.
+        del data, scan  # so that only one segment is in memory at a time
     replay.finish(segment_name(chain[-1].number))
-    result.segments = len(chain)
-    result.next_sequence = sequence
-    result.term, result.voted_for = replay.term, replay.voted_for
-    result.entries = replay.entries
-    result.commit_index = replay.clamped_commit_index()
-    return result
+    return Recovered(
+        journal_id=chain[0].journal_id,
+        term=replay.term,
+        voted_for=replay.voted_for,
+        commit_index=replay.clamped_commit_index(),
+        entries=replay.entries,
+        next_sequence=sequence,
+        next_number=next_number,
+        segments=len(chain),
+        frames=sequence - chain[0].first_sequence,
+        torn=torn,
+        ours=files,
+    )
+
+
+def _check_continues(header: SegmentHeader, sequence: int) -> None:
+    """Frames are numbered across segments, which reveals any that are missing from the end of one."""
+    if header.first_sequence != sequence:
+        raise damaged(
+            segment_name(header.number),
+            header.bytes,
+            f"it begins with frame {header.first_sequence}, but the segment before it ends with "
+            f"frame {sequence - 1}: frames are missing",
+        )
 
 
 def _chain(numbers: Sequence[int], read: Callable[[str, int], bytes]) -> list[SegmentHeader]:
