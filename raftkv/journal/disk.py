@@ -19,6 +19,8 @@ from typing import Protocol
 from raftkv.errors import JournalLocked
 from raftkv.journal.kernel_sync import KernelSync
 
+WHOLE_FILE = -1  # as the size of a read
+
 
 class File(Protocol):
     """One file, open for writing."""
@@ -49,8 +51,8 @@ class Disk(Protocol):
 
     def names(self) -> list[str]: ...
 
-    def read(self, name: str, size: int = -1, offset: int = 0) -> bytes:
-        """Returns up to `size` bytes from `offset` on, or all of them if `size` is -1."""
+    def read(self, name: str, size: int = WHOLE_FILE, offset: int = 0) -> bytes:
+        """Returns up to `size` bytes from `offset` on."""
 
     def create(self, name: str) -> File:
         """Creates an empty file. Raises OSError if it already exists."""
@@ -185,7 +187,7 @@ class OsDisk:
     def names(self) -> list[str]:
         return sorted(os.listdir(self._path))
 
-    def read(self, name: str, size: int = -1, offset: int = 0) -> bytes:
+    def read(self, name: str, size: int = WHOLE_FILE, offset: int = 0) -> bytes:
         with (self._path / name).open("rb") as file:
             file.seek(offset)
             return file.read(size)

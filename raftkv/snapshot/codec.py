@@ -17,8 +17,9 @@ Where a chunk ends depends only on the records near its end (`chunk_ends`). So t
 wherever they have equal records, even if records before them were added or deleted. `backup/` sends such a
 chunk only once. A reader accepts any chunk boundaries.
 
-Sections are in the order of their numbers. In format 6, the items leave out the records that the history has.
-`older_formats.py` lists the others.
+Sections are in the order of their numbers. A recently written record belongs to two of them: the items and
+the history. Format 6 stores such a *shared* record only in the history. `older_formats.py` lists the other
+formats.
 
 The manifest has the sha256 of each stored chunk, and one of all raw bytes in order. Nodes at the same index
 produce the same raw bytes if their `cutting` and `format` agree, so they can compare this hash.
@@ -54,7 +55,7 @@ from raftkv.snapshot.older_formats import FIRST_FORMAT
 FORMAT_WITH_SHARED_RECORDS: Final = 6
 FORMATS: Final = range(FIRST_FORMAT, FORMAT_WITH_SHARED_RECORDS + 1)
 CHUNK_RAW_BYTES: Final = 1 << 20  # the average size of a chunk
-CUTTING: Final = 2  # see `Manifest.cutting`
+CUTTING: Final = 2  # the version of the rule for chunk and page boundaries that `chunk_ends` implements
 CHUNK_AVERAGES_MAX: Final = 4  # a chunk is closed at this multiple of the average
 PAGE_RECORDS: Final = 250  # the most records in a page; encoding that many takes about 0.1 ms
 PAGE_BYTES: Final = 1 << 20  # a page is closed when its keys and records have reached this
@@ -75,9 +76,9 @@ _FILE = re.compile(rf"({SNAPSHOT_ID.pattern})\.(?:[0-9]{{5,}}\.chunk|manifest)(?
 
 class Chunk(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str
-    bytes: int
-    raw_bytes: int
-    sha256: str
+    bytes: int  # as stored
+    raw_bytes: int  # before compression
+    sha256: str  # of the stored bytes
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,7 +103,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     chunks: tuple[Chunk, ...]
     format: int = FIRST_FORMAT
     state_hash: str = ""  # in hex; see `kv.state_hash`. Empty if the writer did not know it
-    cutting: int = 1  # the version of the rule for chunk and page boundaries; 2 is `chunk_ends`
+    cutting: int = 1  # the writer's `CUTTING`
     # The part of `data_bytes` that only the history holds. Older formats lack the field, and must not gain it
     # when they are encoded again, because the backup knows a manifest by its hash.
     shared_bytes: int | msgspec.UnsetType = msgspec.UNSET
@@ -254,11 +255,11 @@ def chunk_ends(page: Page, average_bytes: int) -> list[int]:
     A chunk ends after a record if the 32-bit hash of its key is below a threshold. The threshold grows with
     the record's size, so chunks have `average_bytes` on average, whatever the records' sizes. The
     multiplication spreads the hashes of keys that differ in only a few digits."""
-    share = (1 << 32) // average_bytes
+    threshold_per_byte = (1 << 32) // average_bytes
     return [
         number
         for number, (key, record) in enumerate(zip(page.keys, page.records, strict=True), 1)
-        if (crc32(key) * _SPREAD & 0xFFFFFFFF) < (len(key) + len(record)) * share
+        if (crc32(key) * _SPREAD & 0xFFFFFFFF) < (len(key) + len(record)) * threshold_per_byte
     ]
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import ReleaseTooOld, SnapshotDamaged, SnapshotMissing, SnapshotTooNew
-from raftkv.journal.disk import Disk, OsDisk, Volume
+from raftkv.journal.disk import WHOLE_FILE, Disk, OsDisk, Volume
 from raftkv.journal.reserve import DiskWithReserve
 from raftkv.snapshot import codec
 from raftkv.snapshot.codec import Manifest, chunk_name, manifest_name
@@ -54,7 +54,7 @@ class DirectoryStore:
         keys: DiskKeys = NOT_ENCRYPTED,
         make_room: Callable[[int], bool] = lambda size_bytes: False,
     ) -> None:
-        """`make_room` is called when the disk is full: see `Reserve`."""
+        """On a full disk, `make_room` gets the number of missing bytes, and returns whether it freed them."""
         self._disk = EncryptedDisk(DiskWithReserve(disk, make_room), keys)
         self._clock = clock
         self._offer: _Offer | None = None  # from the last call of `receive`
@@ -85,15 +85,15 @@ class DirectoryStore:
         process has synced. Other files of the snapshot are written again: they may be truncated, or exist
         only in the page cache after a failed sync."""
         names = self._disk.names()
-        durable = self._resume_offer(manifest.id, names).durable
+        offer = self._resume_offer(manifest.id, names)
         name = manifest_name(manifest.id)
         if name in names:  # its last commit failed at the end, or it could not be loaded
             self.delete(manifest.id)
-            durable.clear()
+            offer.durable.clear()
         elif name + UNFINISHED in names:
             self._disk.unlink(name + UNFINISHED)
-        _remove_chunks(self._disk, manifest.id, keep=durable)
-        return DirectoryReceiver(self._disk, manifest, durable)
+        _remove_chunks(self._disk, manifest.id, keep=offer.durable)
+        return DirectoryReceiver(self._disk, manifest, offer.durable)
 
     def _resume_offer(self, snapshot: str, file_names: Container[str]) -> _Offer:
         """Continues the offer of this snapshot, or begins one. That aborts an unfinished offer of another."""
@@ -187,10 +187,12 @@ class DirectoryStore:
         return manifest
 
     def read_chunk(self, snapshot: str, number: int, offset: int = 0, size: int | None = None) -> bytes:
-        data = self._read(snapshot, chunk_name(snapshot, number), -1 if size is None else offset + size)
-        return data[offset:] if offset else data
+        data = self._read(
+            snapshot, chunk_name(snapshot, number), WHOLE_FILE if size is None else offset + size
+        )
+        return data[offset:]
 
-    def _read(self, snapshot: str, name: str, size: int = -1) -> bytes:
+    def _read(self, snapshot: str, name: str, size: int = WHOLE_FILE) -> bytes:
         if codec.is_snapshot_id(snapshot):  # The id may come from a request, and must not name another path.
             with contextlib.suppress(FileNotFoundError):
                 return self._disk.read(name, size)
@@ -203,7 +205,7 @@ class DirectoryPublication:
     def __init__(self, disk: Disk, snapshot: str) -> None:
         self._disk = disk
         self._snapshot = snapshot
-        self._committed = False
+        self.is_committed = False
 
     def write_chunk(self, number: int, data: bytes) -> None:
         self._write(chunk_name(self._snapshot, number), data)
@@ -214,10 +216,10 @@ class DirectoryPublication:
         self._disk.sync_directory()
         self._disk.rename(name + UNFINISHED, name)
         self._disk.sync_directory()
-        self._committed = True
+        self.is_committed = True
 
     def abort(self) -> None:
-        if self._committed:
+        if self.is_committed:
             return
         # If the sync after the rename failed, the manifest may be visible. Delete it first, as in any
         # deletion.
@@ -244,7 +246,6 @@ class DirectoryReceiver:
     def __init__(self, disk: Disk, manifest: Manifest, durable: set[int]) -> None:
         self._manifest = manifest
         self._durable = durable
-        self._committed = False
         self._publication = DirectoryPublication(disk, manifest.id)
 
     def missing(self) -> Sequence[int]:
@@ -264,12 +265,11 @@ class DirectoryReceiver:
         """Makes the snapshot visible, atomically and durably. Raises SnapshotDamaged if it is incomplete."""
         if missing := self.missing():
             raise SnapshotDamaged(f"snapshot {self._manifest.id} is missing its chunks {missing}")
-        if not self._committed:
+        if not self._publication.is_committed:
             self._publication.commit(self._manifest)
-            self._committed = True
 
     def abort(self) -> None:
-        if not self._committed:
+        if not self._publication.is_committed:
             self._durable.clear()
             self._publication.abort()
 

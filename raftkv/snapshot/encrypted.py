@@ -22,7 +22,7 @@ from raftkv.encryption import (
     pieces_in,
 )
 from raftkv.errors import SnapshotDamaged
-from raftkv.journal.disk import Disk, File
+from raftkv.journal.disk import WHOLE_FILE, Disk, File
 
 UNFINISHED = ".tmp"  # the suffix of a file that is being written
 _FORMAT_AT = len(MAGIC)  # in a file's header
@@ -70,10 +70,9 @@ class EncryptedDisk:
     def names(self) -> list[str]:
         return self._disk.names()
 
-    def read(self, name: str, size: int = -1, offset: int = 0) -> bytes:
-        """Returns decrypted bytes, up to the end if `size` is negative. Raises SnapshotDamaged, or
-        ConfigError if a key is missing."""
-        if size < 0:
+    def read(self, name: str, size: int = WHOLE_FILE, offset: int = 0) -> bytes:
+        """Returns decrypted bytes. Raises SnapshotDamaged, or ConfigError if a key is missing."""
+        if size == WHOLE_FILE:
             return self._decrypted(name, self._disk.read(name), pieces=None)[offset:]
         end = offset + size
         pieces = pieces_in(end)  # A file is encrypted in pieces, and only a whole one can be authenticated.

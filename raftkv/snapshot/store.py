@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
 from operator import add
 from typing import NamedTuple, Protocol
@@ -47,8 +47,11 @@ _ID_COLLISIONS_MAX = 1_000  # more snapshots of one index within a second mean a
 
 
 class HistoryDisagrees(Exception):
-    """The history lacks records that the items left out, so the snapshot was not committed. No command leads
-    to such a state, but it must not end all snapshots: `Layout.REPEATED` can still hold it."""
+    """The snapshot was not committed, because it would have lost records.
+
+    With `Layout.SHARED`, the items leave out the records that the history has too, and here the history
+    lacked some. Only a bug leads to such a state, but `Layout.REPEATED` can still hold it.
+    """
 
 
 class Publication(Protocol):
@@ -111,6 +114,7 @@ def _write(
     layout: Layout,
     progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> Manifest:
+    """Falls back from `layout` to `Layout.REPEATED`, which never raises HistoryDisagrees."""
     with contextlib.closing(machine.image(layout)) as image:
         index, records = machine.applied_index, 0
         writer = SnapshotWriter(
@@ -176,42 +180,23 @@ class SnapshotWriter:
         self._state = image.state
         self._sharing = image.sharing
         self._begun: _Begun | None = None  # set at the first write, because the constructor must not block
-
-        # The page that is being filled.
-        self._section = Section.ITEMS
-        self._keys: list[bytes] = []
-        self._records: list[bytes] = []
-        self._page_bytes = 0
-
-        # The encoded pages of the chunk that is being filled.
-        self._pages: list[bytes] = []
-        self._pages_bytes = 0
+        self._cutter = _Cutter()
 
         # What the manifest will say.
         self._chunks: list[Chunk] = []  # those that are durable
         self._counts = dict.fromkeys(Section, 0)  # of records
-        self._data_bytes = 0  # the keys and records in the closed pages of items
         self._digest = hashlib.sha256()  # of the raw bytes of `_chunks`
 
     def write(self, page: Page) -> None:
-        """Adds the image's next page, and writes any chunk that is full. Each chunk begins a new page, so
-        that equal records give equal chunks."""
+        """Adds the image's next page, and writes any chunk that is full."""
         self._counts[page.section] += len(page)
-        if page.section is not self._section:
-            self._close_page()
-            self._section = page.section
-        begin = 0
-        for end in chunk_ends(page, CHUNK_RAW_BYTES):
-            self._fill_pages(page.keys[begin:end], page.records[begin:end])
-            self._close_page()
-            self._close_chunk()
-            begin = end
-        self._fill_pages(page.keys[begin:], page.records[begin:])
+        for raw in self._cutter.add(page):
+            self._write_chunk(raw)
 
     def commit(self) -> Manifest:
         """Writes the rest and the manifest. The snapshot is then durable and visible."""
-        self._close_page()
-        self._close_chunk()
+        for raw in self._cutter.end_chunk():
+            self._write_chunk(raw)
         begun = self._ensure_begun()
         manifest = self._manifest(begun)
         if self._sharing is not None:
@@ -220,43 +205,13 @@ class SnapshotWriter:
         return manifest
 
     def abort(self) -> None:
-        """Idempotent."""
-        self._keys, self._records, self._pages = [], [], []
+        """Removes what was written, and frees what was not. Idempotent."""
+        self._cutter = _Cutter()
         if self._begun is not None:
             self._begun.publication.abort()
 
-    def _fill_pages(self, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
-        """Adds records to the open page. It is closed when it reaches `PAGE_RECORDS` or `PAGE_BYTES`."""
-        while keys:
-            room = PAGE_RECORDS - len(self._keys)
-            sizes = map(add, map(len, keys[:room]), map(len, records[:room]))
-            filled = list(accumulate(sizes, initial=self._page_bytes))  # at n, the size with n more records
-            end = min(bisect_left(filled, PAGE_BYTES), room, len(keys))
-            self._page_bytes = filled[end]
-            self._keys += keys[:end]
-            self._records += records[:end]
-            keys, records = keys[end:], records[end:]
-            if len(self._keys) == PAGE_RECORDS or self._page_bytes >= PAGE_BYTES:
-                self._close_page()
-                if self._pages_bytes >= CHUNK_AVERAGES_MAX * CHUNK_RAW_BYTES:
-                    self._close_chunk()
-
-    def _close_page(self) -> None:
-        if not self._keys:
-            return
-        if self._section is Section.ITEMS:
-            self._data_bytes += self._page_bytes
-        encoded = encode_page(Page(self._section, self._keys, self._records))
-        self._pages.append(encoded)
-        self._pages_bytes += len(encoded)
-        self._keys, self._records, self._page_bytes = [], [], 0
-
-    def _close_chunk(self) -> None:
-        if not self._pages:
-            return
+    def _write_chunk(self, raw: bytes) -> None:
         begun = self._ensure_begun()
-        raw = b"".join(self._pages)
-        self._pages, self._pages_bytes = [], 0
         self._digest.update(raw)
         data = compress(raw)
         number = len(self._chunks)
@@ -298,7 +253,7 @@ class SnapshotWriter:
             sequence=self._state.sequence,
             membership=self._membership,
             keys=counts[Section.ITEMS],
-            data_bytes=self._data_bytes,
+            data_bytes=self._cutter.item_bytes,
             idempotency_records=counts[Section.PLAIN] + counts[Section.OUTCOMES],
             bytes=sum(chunk.bytes for chunk in self._chunks),
             raw_bytes=sum(chunk.raw_bytes for chunk in self._chunks),
@@ -308,6 +263,72 @@ class SnapshotWriter:
             state_hash=self._state.hash.hex(),
             cutting=CUTTING,
         )
+
+
+class _Cutter:
+    """Regroups records into the pages and chunks of `codec.py`. Each chunk begins a new page, so that equal
+    records give equal chunks. Its methods yield the raw bytes of each chunk that they complete."""
+
+    def __init__(self) -> None:
+        self.item_bytes = 0  # of the keys and records in the closed pages of items
+
+        # The page that is being filled.
+        self._section = Section.ITEMS
+        self._keys: list[bytes] = []
+        self._records: list[bytes] = []
+        self._page_bytes = 0
+
+        # The encoded pages of the chunk that is being filled.
+        self._pages: list[bytes] = []
+        self._pages_bytes = 0
+
+    def add(self, page: Page) -> Iterator[bytes]:
+        if page.section is not self._section:
+            self._close_page()
+            self._section = page.section
+        begin = 0
+        for end in chunk_ends(page, CHUNK_RAW_BYTES):
+            yield from self._fill_pages(page.keys[begin:end], page.records[begin:end])
+            yield from self.end_chunk()
+            begin = end
+        yield from self._fill_pages(page.keys[begin:], page.records[begin:])
+
+    def end_chunk(self) -> Iterator[bytes]:
+        """Yields nothing if the chunk is empty."""
+        self._close_page()
+        if self._pages:
+            raw = b"".join(self._pages)
+            self._pages, self._pages_bytes = [], 0
+            yield raw
+
+    def _fill_pages(self, keys: Sequence[bytes], records: Sequence[bytes]) -> Iterator[bytes]:
+        """Adds records to the open page. It is closed when it reaches `PAGE_RECORDS` or `PAGE_BYTES`.
+
+        A snapshot has millions of records, so they are measured and moved in bulk, and not one by one.
+        """
+        while keys:
+            room = PAGE_RECORDS - len(self._keys)
+            sizes = map(add, map(len, keys[:room]), map(len, records[:room]))
+            filled = list(accumulate(sizes, initial=self._page_bytes))  # at n, the size with n more records
+            end = min(bisect_left(filled, PAGE_BYTES), room, len(keys))
+            self._page_bytes = filled[end]
+            self._keys += keys[:end]
+            self._records += records[:end]
+            keys, records = keys[end:], records[end:]
+            if len(self._keys) == PAGE_RECORDS or self._page_bytes >= PAGE_BYTES:
+                self._close_page()
+                if self._pages_bytes >= CHUNK_AVERAGES_MAX * CHUNK_RAW_BYTES:
+                    yield from self.end_chunk()
+
+    def _close_page(self) -> None:
+        if not self._keys:
+            return
+        if self._section is Section.ITEMS:
+            self.item_bytes += self._page_bytes
+        encoded = encode_page(Page(self._section, self._keys, self._records))
+        self._pages.append(encoded)
+        self._pages_bytes += len(encoded)
+        self._keys, self._records, self._page_bytes = [], [], 0
 
 
 def _with_sharing(manifest: Manifest, sharing: Sharing) -> Manifest:
