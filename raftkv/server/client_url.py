@@ -76,6 +76,7 @@ def _check_response(response: str, member: Member, cluster_id: str) -> None:
         raise ProbeFailed(f"a proxy or another program responded with {status!r}", Failure.TRANSIENT)
     if served_by[1] != member.name:
         raise ProbeFailed(f"it leads to {served_by[1]}; each member needs a URL of its own")
+    # This is in the second response, while the status line is that of the first.
     cluster = re.search(r'"name":"cluster","ok":true,"detail":"(\w*)"', response)
     if cluster is None:  # The stand-in of `preflight.py` has responded, which knows no cluster.
         return

@@ -78,7 +78,7 @@ class NodeServer:
         on_listening: Callable[[NodeServer], None],
         on_ready: Callable[[NodeServer], None],
         on_waiting: Callable[[str], None] = lambda reason: None,
-        on_fatal: Callable[[Fatal], None] | None = None,
+        on_fatal: Callable[[Fatal], None] = lambda error: None,
     ) -> None:
         """Reads the certificates and keys. Raises ConfigError."""
         self.config = config
@@ -107,7 +107,7 @@ class NodeServer:
         self._ending = asyncio.Event()  # set by `stop`, and by a fatal error
         self._failure: Fatal | None = None  # the first fatal error, which `run` raises
         self._removal: Fatal | None = None  # It becomes the failure after an orderly shutdown.
-        self._on_reload: list[Callable[[], None]] = []
+        self._on_reload: list[Callable[[], None]] = []  # one for each started part that reads files
 
     @property
     def port(self) -> int:
@@ -140,7 +140,7 @@ class NodeServer:
         """Starts each part, and puts its cleanup on the stack. So the parts stop in the reverse order, also
         if a later one fails to start."""
         config, raft = self.config, self.raft
-        self._watch_files(self.security, stack)
+        self._watch_files(stack)
         stack.push_async_callback(raft.stop)
         await raft.start()
         self._follow_secrets(raft.set_secrets)
@@ -153,11 +153,11 @@ class NodeServer:
         stack.push_async_callback(raft.supervisor.stop)  # Some jobs use the API, so they end before it.
         raft.supervisor.repeat("check_capacity", capacity.run)
         self._start_jobs(service, api, audit)
-        api_host, _ = config.api
+        (api_host, _), (raft_host, raft_port) = config.api, config.raft
         log.info(
             "node_listens api=%s raft=%s data=%s",
             f"{api_host}:{api.port}",
-            "{}:{}".format(*config.raft),
+            f"{raft_host}:{raft_port}",
             config.data_dir,
         )
         self._on_listening(self)
@@ -166,15 +166,15 @@ class NodeServer:
 
     def _start_jobs(self, service: KVService, api: ApiServer, audit: Audit) -> None:
         config, raft = self.config, self.raft
-        manage_values(service, raft)
-        if config.route == "forward" and len(config.members) > 1:  # `preflight.py` has the same condition.
+        _start_moving_values(service, raft)
+        if config.route == "forward" and len(config.members) > 1:
             raft.supervisor.repeat("check_client_url", OwnUrl(raft, config.member, self.security.api).check)
         if config.bootstrap_token is not None:
-            bootstrap = partial(first_token, config.bootstrap_token, service, api, audit)
+            bootstrap = partial(_create_first_token, config.bootstrap_token, service, api, audit)
             raft.supervisor.repeat("create_first_token", bootstrap)
 
     def _surroundings(self) -> Condition:
-        return Condition() if self._service is None else surroundings(self._service, self.security)
+        return Condition() if self._service is None else _condition_of(self._service, self.security)
 
     def _room_reported(self) -> None:
         if self._capacity is not None:
@@ -184,9 +184,11 @@ class NodeServer:
         if self.security.off:
             log.warning("security_off what=%s see=docs/security.md", ",".join(self.security.off))
 
-    def _watch_files(self, security: Security, stack: AsyncExitStack) -> None:
+    def _watch_files(self, stack: AsyncExitStack) -> None:
+        """Reloads certificates and secrets when they change, and keeps new secrets out of the log."""
+        security = self.security
         for keys in security.keys:
-            keys.on_change.append(hide_in_log)
+            keys.subscribe(hide_in_log)
         if security.watched:
             watcher = Watcher(security.watched)
             watcher.start()
@@ -197,7 +199,7 @@ class NodeServer:
         """Passes on each change of the secret file, including any since the settings were read."""
         for keys in self.security.keys:
             set_secrets(keys.current)
-            keys.on_change.append(set_secrets)
+            keys.subscribe(set_secrets)
 
     def _open_audit(self, stack: AsyncExitStack) -> Audit:
         config, file = self.config, None
@@ -235,6 +237,7 @@ class NodeServer:
         return api
 
     async def _report_ready(self, service: KVService) -> None:
+        """A cluster that requires tokens can serve nobody before it has one, so this waits for that too."""
         await self.raft.wait_ready(self._on_waiting)
         while service.lacks_token:  # noqa: ASYNC110 (the state machine has no event for new tokens)
             await asyncio.sleep(FIRST_TOKEN_POLL_S)
@@ -249,8 +252,7 @@ class NodeServer:
         if self._failure is not None:
             return
         self._failure = error
-        if self._on_fatal is not None:
-            self._on_fatal(error)
+        self._on_fatal(error)
         self.raft.halt()
         if self._api is not None:
             self._api.abort()
@@ -271,20 +273,21 @@ class NodeServer:
             log.warning("connections_cut after_s=%s", API_CLOSE_S)
 
 
-def surroundings(service: KVService, security: Security) -> Condition:
+def _condition_of(service: KVService, security: Security) -> Condition:
     """Returns what the service and the certificates contribute to the node's fitness."""
+    capacity, state_bytes = service.capacity, service.machine.bytes
     return Condition(
         stopping=service.retiring,
-        lacks_room=list(service.capacity.own_shortages(service.machine.bytes).values()),
-        low_room_bytes=service.capacity.disks.low_room_bytes,
-        successor_room_bytes_min=service.capacity.successor_room_bytes_min(service.machine.bytes),
-        room_bytes=None if service.capacity.reading.room is None else service.capacity.disks.room_bytes,
+        lacks_room=list(capacity.own_shortages(state_bytes).values()),
+        low_room_bytes=capacity.disks.low_room_bytes,
+        successor_room_bytes_min=capacity.successor_room_bytes_min(state_bytes),
+        room_bytes=None if capacity.reading.room is None else capacity.disks.room_bytes,
         expired_api_certificates=() if security.api is None else security.api.expired_files(),
         expired_peer_certificates=() if security.peer is None else security.peer.expired_files(),
     )
 
 
-def manage_values(service: KVService, raft: RaftNode) -> None:
+def _start_moving_values(service: KVService, raft: RaftNode) -> None:
     """Moves values into the store and collects its garbage, whenever this node leads."""
 
     def restorable() -> Restorable:
@@ -294,7 +297,7 @@ def manage_values(service: KVService, raft: RaftNode) -> None:
     service.stored_values.start(raft.supervisor, restorable=restorable, log_time_ms=raft.log_time_ms)
 
 
-async def first_token(text: str, service: KVService, api: ApiServer, audit: Audit) -> None:
+async def _create_first_token(text: str, service: KVService, api: ApiServer, audit: Audit) -> None:
     """Creates the bootstrap token if the cluster has no token yet."""
     timeout_s = float(api.limits.timeout_seconds)
 

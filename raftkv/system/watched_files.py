@@ -18,15 +18,15 @@ from raftkv.errors import ConfigError
 log = logging.getLogger("raftkv.files")
 
 POLL_SECONDS = 1.0  # between checks of the files
+_STOP_WAIT_S = 1.0  # A read that hangs must not hold up a shutdown.
 
 
 class Watched(Protocol):
     """What a `Watcher` keeps up to date."""
 
     def poll(self, *, at_once: bool = False) -> Any:
-        """Returns the new content, a ConfigError, or None if nothing changed. It runs on a thread, so it must
-        not modify shared state.
-        """
+        """Returns the new content, a ConfigError, or None if nothing changed. With `at_once`, it reads the
+        files in any case. It runs on a thread, so it must not modify anything that the event loop uses."""
 
     def take(self, outcome: Any) -> None:
         """Applies the result of `poll`. Runs on the event loop."""
@@ -49,18 +49,18 @@ class Changes:
     atomically, so a change must be stable across two checks, unless `at_once` is set.
     """
 
-    def __init__(self, paths: Sequence[Path], *, read: bool = True) -> None:
-        """Set `read` if the caller reads the files next. Otherwise they start out as changed."""
+    def __init__(self, paths: Sequence[Path], *, is_current: bool = True) -> None:
+        """With `is_current`, the caller reads the files next. Otherwise they start out as changed."""
         self._paths = paths
         self._seen = self._stamps()  # as of the last check
-        self._read: object = self._seen if read else None  # the stamps as of the last read, if any
+        self._read = self._seen if is_current else None  # as of the last read, if that is known
 
-    def due(self, *, at_once: bool) -> bool:
+    def consume(self, *, at_once: bool) -> bool:
         """Returns whether the files should be read now, and if so marks them as read."""
         stamps = self._stamps()
-        settled = stamps == self._seen
+        is_stable_change = stamps == self._seen and stamps != self._read
         self._seen = stamps
-        if not at_once and (stamps == self._read or not settled):
+        if not (at_once or is_stable_change):
             return False
         self._read = stamps
         return True
@@ -84,17 +84,22 @@ class Keys:
     def __init__(
         self, use: str, path: Path, current: tuple[bytes, ...], read: Callable[[Path], tuple[bytes, ...]]
     ) -> None:
-        """`current` holds the keys read at startup. `read` may raise ConfigError."""
+        """`use` names the keys in the log, and `current` holds those that were read at startup. `read`
+        may raise ConfigError."""
         self.use = use
         self.current = current
         self.problem = ""  # why the latest reload failed
-        self.on_change: list[Callable[[tuple[bytes, ...]], None]] = []
+        self._subscribers: list[Callable[[tuple[bytes, ...]], None]] = []
         self._path = path
         self._read = read
-        self._changes = Changes([path], read=False)  # it may have changed since it was read
+        self._changes = Changes([path], is_current=False)  # it may have changed since it was read
+
+    def subscribe(self, on_change: Callable[[tuple[bytes, ...]], None]) -> None:
+        """Calls `on_change` with the new keys after each later change, on the event loop."""
+        self._subscribers.append(on_change)
 
     def poll(self, *, at_once: bool = False) -> tuple[bytes, ...] | ConfigError | None:
-        if not self._changes.due(at_once=at_once):
+        if not self._changes.consume(at_once=at_once):
             return None
         try:
             return self._read(self._path)
@@ -110,20 +115,21 @@ class Keys:
         if outcome != self.current:
             self.current = outcome
             log.info("keys_reloaded use=%s keys=%d", self.use, len(outcome))
-            for changed in self.on_change:
+            for changed in self._subscribers:
                 changed(outcome)
 
     def warn_if_due(self, now_s: float) -> None:
-        pass
+        """Keys don't expire."""
 
 
 class Watcher:
-    """Checks the files once a second, and at once when `poll_now` is called (on SIGHUP)."""
+    """Checks the files once a second, and at once when `poll_now` is called (on SIGHUP). Create it on
+    the event loop that applies the changes."""
 
     def __init__(self, watched: Sequence[Watched], *, poll_seconds: float = POLL_SECONDS) -> None:
         self._watched = tuple(watched)
         self._poll_seconds = poll_seconds
-        self._loop: asyncio.AbstractEventLoop
+        self._loop = asyncio.get_running_loop()
         self._wake = threading.Event()
         self._force = False  # whether the next check reads the files even if they look unchanged
         self._stopping = False
@@ -131,7 +137,6 @@ class Watcher:
         self._thread = threading.Thread(target=self._run, name="raftkv-files", daemon=True)
 
     def start(self) -> None:
-        self._loop = asyncio.get_running_loop()
         self._warn()
         self._thread.start()
 
@@ -142,7 +147,7 @@ class Watcher:
     def stop(self) -> None:
         self._stopping = True
         self._wake.set()
-        self._thread.join(timeout=1.0)
+        self._thread.join(timeout=_STOP_WAIT_S)
 
     def _run(self) -> None:
         while not self._stopping:

@@ -26,6 +26,14 @@ WARNING_INTERVAL_SECONDS = 86_400.0
 Use = Literal["api", "peer"]
 
 
+class _NotYetValid(ConfigError):
+    def __init__(self, certificate: Certificate) -> None:
+        self.usable_from = certificate.not_before
+        super().__init__(
+            f"{certificate.file}: the certificate is not valid before {time_text(self.usable_from)}"
+        )
+
+
 class Credentials:
     """The contexts of one port, from the last valid state of its files."""
 
@@ -39,7 +47,8 @@ class Credentials:
         self.files = files
         self._changes = Changes(files.paths)
         self._loaded = files.load()
-        # This lasts until a restart, so that all members can change to certificates with names one by one.
+        # Whether a peer's certificate may name its host instead of the member, as this node's own did at
+        # startup. A reload keeps that, so that members can change to certificates with names one by one.
         self.accepts_hosts = self._loaded.by_host
         self._usable_from: datetime | None = None  # when a not-yet-valid certificate becomes valid
         self._warned_at = float("-inf")
@@ -72,22 +81,27 @@ class Credentials:
         """Why other nodes would reject this certificate, or "" if they would accept it."""
         return self._loaded.expected_rejection
 
+    def count_refusal(self) -> None:
+        self.refused += 1
+
     def poll(self, *, at_once: bool = False) -> Loaded | ConfigError | None:
         """Reloads the files if they have changed, and otherwise returns None. A certificate that is not yet
         valid is retried once it is, since the CA's clock may be ahead."""
         has_become_valid = self._usable_from is not None and datetime.now(UTC) >= self._usable_from
-        if not self._changes.due(at_once=at_once or has_become_valid):
+        if not self._changes.consume(at_once=at_once or has_become_valid):
             return None
         self._usable_from = None
         try:
             loaded = self.files.load()
         except ConfigError as error:
             return error
-        return self._regression(loaded) or loaded
+        flaw = self._new_flaw(loaded)
+        if isinstance(flaw, _NotYetValid):
+            self._usable_from = flaw.usable_from
+        return loaded if flaw is None else flaw
 
-    def _regression(self, loaded: Loaded) -> ConfigError | None:
-        """Returns a flaw of the new files that those in use don't have. If time will cure it, this also sets
-        `_usable_from`."""
+    def _new_flaw(self, loaded: Loaded) -> ConfigError | None:
+        """Returns a flaw of the new files that those in use don't have."""
         if loaded.expected_rejection and not self._loaded.expected_rejection:
             return ConfigError(loaded.expected_rejection)
         now = datetime.now(UTC)
@@ -97,9 +111,7 @@ class Credentials:
             )
         for new, old in zip(loaded.own, self._loaded.own, strict=True):
             if new.not_before > now >= old.not_before:
-                self._usable_from = new.not_before
-                begins_at = time_text(new.not_before)
-                return ConfigError(f"{new.file}: the certificate is not valid before {begins_at}")
+                return _NotYetValid(new)
             if new.seconds_left(now) <= 0 < old.seconds_left(now):
                 return ConfigError(f"{new.file}: the certificate expired at {time_text(new.not_after)}")
         return None

@@ -252,7 +252,7 @@ class SecurePort:
             self._loop.call_soon(self._grant_turns)
 
     def _refused(self, address: str, reason: str) -> None:
-        self._credentials.refused += 1
+        self._credentials.count_refusal()
         self._throttled_log.note(
             _host(address),
             'tls_refused use=%s address=%s reason="%s"',

@@ -21,7 +21,7 @@ def test_new_keys_are_loaded_and_invalid_ones_are_ignored(
     path.write_bytes(OLD)
     keys = Keys("secret", path, (OLD,), lambda path: read_secrets(path, {})[0])
     updates: list[tuple[bytes, ...]] = []
-    keys.on_change.append(updates.append)
+    keys.subscribe(updates.append)
 
     def poll_twice() -> None:
         """A change takes effect on the second poll."""
