@@ -336,14 +336,11 @@ def list_(
     client: SyncClient,
 ) -> None:
     """List keys in order. With -o json, one item per line."""
-    items = client.list(
-        prefix_option if prefix_option is not None else prefix,
-        start=start,
-        end=end,
-        limit=limit,
-        keys_only=keys_only,
-        stale=stale,
-    )
+    if prefix_option is not None:
+        if prefix and prefix != prefix_option:  # An error would break scripts that pass both.
+            click.echo(f"raftkv: warning: {prefix!r} is ignored, because --prefix is given", err=True)
+        prefix = prefix_option
+    items = client.list(prefix, start=start, end=end, limit=limit, keys_only=keys_only, stale=stale)
     if output == "json":
         for item in items:
             print_json(_item_json(item))
