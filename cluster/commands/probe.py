@@ -50,15 +50,20 @@ def probe(check: str, address: str | None, timeout_s: float) -> None:
         host, port = parse_address(address) if address is not None else local_address(os.environ)
     except ValueError as error:
         raise click.UsageError(f"{error}; expected HOST:PORT") from None
-    connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
     try:
         tls = local_tls_context(os.environ) if address is None else None
-        if tls is not None:
-            connection = http.client.HTTPSConnection(host, port, timeout=timeout_s, context=tls)
+    except ConfigError as error:
+        click.echo(f"raftkv: the node was not probed: {error}", err=True)
+        sys.exit(1)
+    if tls is None:
+        connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
+    else:
+        connection = http.client.HTTPSConnection(host, port, timeout=timeout_s, context=tls)
+    try:
         connection.request("GET", f"/{check}")
         response = connection.getresponse()
         text = response.read(BODY_BYTES_MAX).decode(errors="replace").strip()
-    except (OSError, ConfigError, http.client.HTTPException) as error:
+    except (OSError, http.client.HTTPException) as error:
         click.echo(f"raftkv: no response from {host}:{port}: {error}", err=True)
         sys.exit(1)
     finally:

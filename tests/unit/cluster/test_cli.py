@@ -665,3 +665,14 @@ def test_list_warns_if_the_prefix_option_overrides_the_argument(argument: str, w
     assert (both.exit_code, both.stdout) == (0, alone.stdout)
     assert fake.requests[0].target == fake.requests[1].target
     assert both.stderr == ("raftkv: warning: 'a/' is ignored, because --prefix is given\n" if warns else "")
+
+
+def test_probe_does_not_blame_the_node_for_an_unusable_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTKV_TLS_CERT", str(tmp_path / "missing.pem"))
+    with node(Reply(200, b"ok")) as fake:
+        monkeypatch.setenv("RAFTKV_API", fake.url.removeprefix("http://"))
+        result = run("probe", "livez")
+    assert result.exit_code == 1
+    assert result.stderr.startswith("raftkv: the node was not probed: RAFTKV_TLS_CERT")
