@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from cluster.commands.duration import Duration
 from cluster.commands.exit_codes import (
@@ -132,6 +133,11 @@ def connection_options(command: _Command) -> _Command:
         default=DEFAULT_HOSTS,
         help="Nodes to connect to. [default: http://127.0.0.1:8400, :8410 and :8420; https with --ca-file]",
     )(command)
+
+
+def timeout_was_given() -> bool:
+    """Whether the user has passed `--timeout` to the running command."""
+    return click.get_current_context().get_parameter_source("timeout_s") is not ParameterSource.DEFAULT
 
 
 def endpoints_option(*, help: str, default: str | None = None) -> Callable[[_Command], _Command]:

@@ -7,30 +7,34 @@ import sys
 
 import click
 
-from cluster.commands.connection import advise, client_settings, connection_options
+from cluster.commands.connection import advise, client_settings, connection_options, timeout_was_given
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.output import output_option, print_json, print_table
 from cluster.diagnosis.health import EXIT_CODES, Health, assess_health, document
-from cluster.diagnosis.survey import Node, survey
+from cluster.diagnosis.survey import NODE_SECONDS, Node, survey
 from raftkv.client import Client
 
 # The timeout for the status request, and again for the read. It is long so that a slow node on a busy machine
 # isn't reported as down.
-NODE_SECONDS = 5.0
+HEALTH_SECONDS = 5.0
 
 _COLUMNS = ("name", "url", "role", "ready", "term", "applied", "alarms")
 
 
-def survey_cluster(
-    endpoints: tuple[str, ...], timeout_s: float, *, node_timeout_s: float = NODE_SECONDS, ready: bool = False
+def survey_cluster(endpoints: tuple[str, ...], timeout_s: float) -> list[Node]:
+    """Requests the status of all nodes that the endpoints know of.
+
+    A frozen node holds up the whole report, so each gets only NODE_SECONDS unless the user passes --timeout.
+    """
+    node_timeout_s = timeout_s if timeout_was_given() else NODE_SECONDS
+    return asyncio.run(_survey(endpoints, timeout_s, node_timeout_s=node_timeout_s, ready=False))
+
+
+async def _survey(
+    endpoints: tuple[str, ...], timeout_s: float, *, node_timeout_s: float, ready: bool
 ) -> list[Node]:
-    """Surveys all nodes that the endpoints know of. With `ready`, tries a linearizable read on each."""
-
-    async def run_survey() -> list[Node]:
-        async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
-            return await survey(client, timeout_s=min(timeout_s, node_timeout_s), ready=ready)
-
-    return asyncio.run(run_survey())
+    async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
+        return await survey(client, timeout_s=node_timeout_s, ready=ready)
 
 
 def report_health(health: Health) -> None:
@@ -67,7 +71,8 @@ def health(as_json: bool, quiet: bool, output: str, endpoints: tuple[str, ...], 
 
     It tries a linearizable read on every node, which needs a majority.
     """
-    nodes = survey_cluster(endpoints, timeout_s, ready=True)
+    node_timeout_s = min(timeout_s, HEALTH_SECONDS)
+    nodes = asyncio.run(_survey(endpoints, timeout_s, node_timeout_s=node_timeout_s, ready=True))
     result = assess_health(nodes)
     if not quiet:
         _print_report(result, nodes, as_json=as_json or output == "json")

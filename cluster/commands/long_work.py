@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from typing import Final
 
 import click
-from click.core import ParameterSource
 
 from cluster.backups.progress import ProgressBar
+from cluster.commands.connection import timeout_was_given
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 
 # A node reports no progress while it reads a snapshot back, and one of an earlier release never does.
@@ -24,7 +24,7 @@ class _Stalled(click.ClickException):
 @contextmanager
 def showing_progress(step: str) -> Iterator[Callable[[float], None] | None]:
     """Yields a client's `on_progress`, or None if the user has limited the whole work with `--timeout`."""
-    if click.get_current_context().get_parameter_source("timeout_s") is not ParameterSource.DEFAULT:
+    if timeout_was_given():
         yield None
         return
     last_share, changed_at = 0.0, time.monotonic()

@@ -21,7 +21,6 @@ from cluster.commands.health import report_health, survey_cluster
 from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.reconcile import reconcile
 from cluster.diagnosis.health import assess_health, best_informed
-from cluster.diagnosis.survey import NODE_SECONDS
 from raftkv.client import SyncClient
 from raftkv.errors import RaftkvError
 from raftkv.model import Member, Membership
@@ -59,7 +58,7 @@ Exit code 5 if there is no quorum, or no node can be reached.""",
 @connection_options
 def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     """Show each member's role, addresses, lag and reachability, as the leader sees them."""
-    nodes = survey_cluster(endpoints, timeout_s, node_timeout_s=NODE_SECONDS)
+    nodes = survey_cluster(endpoints, timeout_s)
     health, best = assess_health(nodes), best_informed(nodes)
     members = [] if best is None else best.status["peers"]
     if output == "json":

@@ -16,7 +16,7 @@ from cluster.commands.connection import connection_options
 from cluster.commands.health import report_health, survey_cluster
 from cluster.commands.output import output_option, print_json, print_table, size
 from cluster.diagnosis.health import assess_health
-from cluster.diagnosis.survey import NODE_SECONDS, Node
+from cluster.diagnosis.survey import Node
 
 _FIELDS = ("name", "role", "leader", "term", "commit_index", "applied_index", "revision", "keys", "bytes")
 _COLUMNS = ("endpoint", "name", "role", "leader", "term", "commit", "applied", "revision", "keys", "bytes")
@@ -48,7 +48,7 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
 
     The state of the cluster, its problems, its alarms, the nodes' builds and their round trips go to stderr.
     """
-    nodes = survey_cluster(endpoints, timeout_s, node_timeout_s=NODE_SECONDS)
+    nodes = survey_cluster(endpoints, timeout_s)
     if output == "json":
         statuses = [{"endpoint": node.url, **(node.status or {"error": node.error})} for node in nodes]
         print_json({"nodes": statuses})

@@ -23,6 +23,7 @@ from click.testing import CliRunner, Result
 from cluster.cli import cli
 from cluster.commands import connection
 from cluster.commands.output import preview
+from raftkv.client import Client
 from raftkv.model import Member
 from raftkv.wire.problems import TABLE
 from tests.unit.fake_node import Drop, FakeNode, Reply, Request, Word, problem, written
@@ -676,3 +677,21 @@ def test_probe_does_not_blame_the_node_for_an_unusable_certificate(
         result = run("probe", "livez")
     assert result.exit_code == 1
     assert result.stderr.startswith("raftkv: the node was not probed: RAFTKV_TLS_CERT")
+
+
+@pytest.mark.parametrize("command", ["status", "member list"])
+@pytest.mark.parametrize(("options", "expected_s"), [("", 2), ("--timeout 1", 1), ("--timeout 15", 15)])
+def test_a_node_gets_as_long_for_its_status_as_the_user_asks(
+    command: str, options: str, expected_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts = []
+    request_status = Client.status
+
+    async def status(client: Client, url: str, *, timeout_s: float) -> object:
+        timeouts.append(timeout_s)
+        return await request_status(client, url, timeout_s=timeout_s)
+
+    monkeypatch.setattr(Client, "status", status)
+    with node(Reply(404, b"")) as fake:
+        run(*command.split(), *options.split(), "--endpoints", fake.url)
+    assert timeouts == [expected_s]
