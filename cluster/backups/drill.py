@@ -21,10 +21,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster.backups.comparison import from_client_item, items_of, same_content
-from cluster.backups.restore import local_members, restore_from
+from cluster.backups.restore import NewCluster, restore_from
 from cluster.backups.values import Destination, has_values
 from cluster.local import LocalCluster, NodeFailed, find_base_port
 from cluster.local.data_directory import own_store
+from cluster.local.layout import Layout
 from raftkv.backup.recovery import Recovered, Target
 from raftkv.backup.replay import apply_entry
 from raftkv.client import SyncClient
@@ -61,25 +62,29 @@ def drill(
     keys: Sequence[bytes],
     report: Callable[[str], None],
 ) -> list[Check]:
-    """With `keys`, the scratch directories are encrypted too. Raises RaftkvError or NodeFailed."""
+    """Restores the backup into `directory`, runs nodes there, and returns the checks, passed or not.
+
+    `keys` decrypt the store, and encrypt the scratch directories. Raises RaftkvError or NodeFailed.
+    """
     started_at = time.monotonic()
-    disk_keys = DiskKeys(tuple(keys), encrypts=bool(keys))
-    base_port = find_base_port(nodes)
-    values = Destination(own_store(directory).as_uri())
-    # This one starts nothing. The nodes' arguments depend on the backup, but the restore needs their
-    # addresses.
-    with LocalCluster(directory, nodes=nodes, base_port=base_port) as cluster:
-        directories = {name: cluster.node_dir(name) for name in cluster.names}
-        members = local_members(cluster)
-    # The mark for short revisions would make the files differ from the source.
-    recovered, restored = restore_from(
-        url, target, directories, members, keys=disk_keys, values=values, revisions="long", report=report
+    layout = Layout(directory, nodes=nodes, base_port=find_base_port(nodes))
+    new = NewCluster(
+        members=layout.members(),
+        directories=layout.node_dirs(),
+        store=Destination(own_store(directory).as_uri()),
+        keys=DiskKeys(tuple(keys), encrypts=bool(keys)),
+        revisions="long",  # Allowing short ones changes the state, which would then differ from the backup.
     )
+    recovered, restored = restore_from(url, target, new, report)
     restored_at = time.monotonic()
     arguments = ["--encrypt-data-dir"] if keys else []
-    arguments += ["--snapshots", values.url] if has_values(recovered.machine) else []
+    arguments += ["--snapshots", new.store.url] if has_values(recovered.machine) else []
     with LocalCluster(
-        directory, nodes=nodes, base_port=base_port, extra_args=arguments, env=_scratch_environment(keys)
+        directory,
+        nodes=nodes,
+        base_port=layout.base_port,
+        extra_args=arguments,
+        env=_scratch_environment(keys),
     ) as cluster:
         cluster.start_all()
         cluster.wait_ready(timeout_s=READY_SECONDS_MAX)
@@ -88,7 +93,7 @@ def drill(
         compared_at = time.monotonic()
         cluster.stop_all()
     checks = [*_check_files(recovered, restored)]
-    expected = _replay_new_entries(recovered.machine, directories.values(), disk_keys)
+    expected = _replay_new_entries(recovered.machine, new.directories.values(), new.keys)
     for name, observation in observations.items():
         checks += _check_node(name, observation, expected[observation.index])
     report(
@@ -133,7 +138,7 @@ class _Summary(NamedTuple):
 class _Observation:
     index: int  # of the last log entry that the node had applied
     summary: _Summary  # after that entry
-    differs: str  # the first mismatch between its keys and the backup's, or ""
+    difference: str | None  # the first one between its keys and the backup's
 
 
 def _observe(cluster: LocalCluster, name: str, machine: Machine) -> _Observation:
@@ -141,9 +146,9 @@ def _observe(cluster: LocalCluster, name: str, machine: Machine) -> _Observation
     if status is None:
         raise NodeFailed(f"{name} does not report its status")
     with SyncClient((cluster.api_url(name),), timeout_s=CLIENT_SECONDS_MAX) as client:
-        differs = _first_difference(machine, client)
+        difference = _first_difference(machine, client)
     summary = _Summary(status["keys"], status["agreement"]["hash"])
-    return _Observation(status["applied_index"], summary, differs)
+    return _Observation(status["applied_index"], summary, difference)
 
 
 def _replay_new_entries(
@@ -164,11 +169,11 @@ def _replay_new_entries(
 def _check_node(name: str, observed: _Observation, expected: _Summary) -> Iterator[Check]:
     yield Check(f"{name}: keys", expected.keys, observed.summary.keys)
     yield Check(f"{name}: state hash", expected.state_hash, observed.summary.state_hash)
-    yield Check(f"{name}: every key, value and revision", "equal", observed.differs or "equal")
+    yield Check(f"{name}: every key, value and revision", "equal", observed.difference or "equal")
 
 
-def _first_difference(machine: Machine, client: SyncClient) -> str:
-    """Describes the first difference among the keys without a lease, or returns ""."""
+def _first_difference(machine: Machine, client: SyncClient) -> str | None:
+    """Describes the first difference among the keys without a lease, if there is one."""
     exported = (item for item in map(from_client_item, client.export()) if not item.lease)
     with closing(machine.view(b"", None)) as view:
         expected = (item for item in items_of(view) if not item.lease)
@@ -178,7 +183,7 @@ def _first_difference(machine: Machine, client: SyncClient) -> str:
             same_metadata = _without_value(expected_item) == _without_value(actual_item)
             if not same_metadata or not same_content(expected_item, actual_item):
                 return f"differs under {expected_item.key!r}"
-    return ""
+    return None
 
 
 def _without_value(item: Item) -> Item:

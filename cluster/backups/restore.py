@@ -17,10 +17,10 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -28,7 +28,6 @@ from cluster.backups.etcd_snapshot import read_snapshot, snapshot_path
 from cluster.backups.progress import ProgressBar
 from cluster.backups.survivors import count_survivors
 from cluster.backups.values import Destination, copy_to_cluster, has_values
-from cluster.local import LocalCluster
 from raftkv.backup import restore_plan
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.bucket_url import open_bucket
@@ -38,7 +37,7 @@ from raftkv.backup.store import BackupStore
 from raftkv.backup.wrappers import LazyBucket
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, Fatal, StoreUnavailable
-from raftkv.model import Member, Membership
+from raftkv.model import Member
 from raftkv.node.restore import (
     Restored,
     Revisions,
@@ -49,8 +48,6 @@ from raftkv.node.restore import (
 )
 from raftkv.peers.identity import draw_id, unfinished_claimant
 from raftkv.snapshot.codec import time_of
-
-CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
 
 
 @contextmanager
@@ -63,134 +60,161 @@ def open_store(url: str, keys: Sequence[bytes]) -> Iterator[BackupStore]:
         store.bucket.close()
 
 
-def local_members(cluster: LocalCluster) -> tuple[Member, ...]:
-    return tuple(Member(name, cluster.raft_address(name), cluster.api_url(name)) for name in cluster.names)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NewCluster:
+    """The cluster that a restore creates."""
+
+    members: Sequence[Member]
+    directories: dict[str, Path]  # of the members that this machine restores, by name
+    store: Destination  # receives the values that the backup only refers to
+    shared_id: str | None = None  # `--new-cluster-id`; without it, the id is random
+    keys: DiskKeys = NOT_ENCRYPTED  # for both stores, and for the directories
+    revisions: Revisions = "auto"
 
 
 def restore_from(
-    url: str,
-    target: Target,
-    directories: dict[str, Path],
-    members: Sequence[Member],
-    *,
-    keys: DiskKeys = NOT_ENCRYPTED,
-    new_cluster: str = "",
-    values: Destination | None = None,
-    revisions: Revisions = "auto",
-    report: Callable[[str], None],
+    url: str, target: Target, new: NewCluster, report: Callable[[str], None]
 ) -> tuple[Recovered, Restored]:
-    """Restores `target` from `url` into `directories`, for some or all of `members`. Raises RaftkvError.
+    """Restores the state `target` of the store or file at `url`. Raises RaftkvError.
 
-    - `keys` decrypt the store, and determine how the directories are encrypted.
-    - `new_cluster` is the id that the user chose, or "" for a random one. With a chosen id, other machines
-      may restore other members. A store then holds a shared plan, and records which members have been
-      restored (`restore_plan`).
-    - `values` names the new cluster's store, by default the one at `url`.
-    - `report` is told what was read and how long that took. A terminal also shows a progress bar.
+    `report` is told what was read and how long that took. A terminal also shows a progress bar.
     """
-    for directory in directories.values():  # fail before spending minutes on reading
-        refuse_unless_empty(directory, alone=len(directories) == 1)
-    if not directories:
+    if not new.directories:
         raise Fatal("no member to restore")
+    for directory in new.directories.values():  # fail before spending minutes on reading
+        refuse_unless_empty(directory, alone=len(new.directories) == 1)
     path = snapshot_path(url)
-    if path is not None:
-        with ProgressBar(report) as bar:
-            recovered = read_snapshot(path, target, bar.report)
-            choose_revisions(recovered, bar.report, revisions)
-            cluster = _id_for_state(new_cluster, recovered) if new_cluster else ""
-            return recovered, _write(recovered, directories, members, bar, cluster=cluster, disk_keys=keys)
-    values = values or Destination(url)
-    new_store = LazyBucket(values.url, partial(open_bucket, values.url, os.environ, keys.keys))
-    with open_store(url, keys.keys) as remote, ProgressBar(report) as bar, closing(new_store):
-        other_store = None if values.url == url else new_store
-        records = restore_plan.Records(remote.bucket, other_store, bar.report)
-        if new_cluster:
-            for name, directory in directories.items():
-                claimant = unfinished_claimant(directory)
-                restore_plan.refuse_if_claimed(records, new_cluster, name, claimant)
-            recovered = _read_as_planned(
-                remote, new_store, records, target, membership_of(new_cluster, members), bar
-            )
-        else:
-            recovered = _read(remote, target, bar)
-        choose_revisions(recovered, bar.report, revisions)
-
-        def claim(name: str, claimant: str) -> None:
-            if new_cluster:
-                restore_plan.claim_member(records, new_cluster, name, claimant, directories[name])
-
-        cluster = prepare_store(recovered, url, values, keys.keys, bar, new_cluster)
-        return recovered, _write(
-            recovered, directories, members, bar, cluster=cluster, disk_keys=keys, claim=claim
-        )
+    with ProgressBar(report) as bar:
+        job = _Restore(url, target, new, bar)
+        if path is not None:
+            return job.from_file(path)
+        with open_store(url, new.keys.keys) as source:
+            if new.shared_id:
+                return job.with_other_machines(source, new.shared_id)
+            return job.alone(source)
 
 
-def prepare_store(
-    recovered: Recovered,
-    source_url: str,
-    values: Destination,
-    keys: Sequence[bytes],
-    bar: ProgressBar,
-    new_cluster: str = "",
-) -> str:
-    """Returns the new cluster's id once its store has the values, if there are any. Raises RaftkvError."""
-    cluster = new_cluster or draw_id()
-    shared = bool(new_cluster)  # Other machines may be restoring members with the same id.
-    if has_values(recovered.machine):
-        with open_store(source_url, keys) as source, open_store(values.url, keys) as target:
-            if shared and not target.has_copied_values(cluster):
-                _refuse_used_id(target, cluster)
+@dataclass(frozen=True, slots=True)
+class _Restore:
+    """The three ways to carry out one restore. Each returns what it has read, and what it has written."""
+
+    url: str
+    target: Target
+    new: NewCluster
+    bar: ProgressBar
+
+    def from_file(self, path: Path) -> tuple[Recovered, Restored]:
+        """An etcd snapshot contains all of its values, so no store is involved."""
+        recovered = read_snapshot(path, self.target, self.bar.report)
+        choose_revisions(recovered, self.bar.report, self.new.revisions)
+        cluster = _id_for_state(self.new.shared_id, recovered) if self.new.shared_id else draw_id()
+        return recovered, self._write(recovered, cluster)
+
+    def alone(self, source: BackupStore) -> tuple[Recovered, Restored]:
+        """Nobody else knows the random id, so there is nothing to agree on."""
+        recovered = _read(source, self.target, self.bar)
+        choose_revisions(recovered, self.bar.report, self.new.revisions)
+        cluster = draw_id()
+        self._copy_values(recovered, source, cluster)
+        return recovered, self._write(recovered, cluster)
+
+    def with_other_machines(self, source: BackupStore, cluster: str) -> tuple[Recovered, Restored]:
+        """The plan and the claims are kept in `source`, or in the new store if `source` can't be written."""
+        new = self.new
+        open_new_store = partial(open_bucket, new.store.url, os.environ, new.keys.keys)
+        with closing(LazyBucket(new.store.url, open_new_store)) as new_store:
+            fallback = None if new.store.url == self.url else new_store
+            records = restore_plan.Records(source.bucket, fallback, self.bar.report)
+            for name, directory in new.directories.items():
+                restore_plan.refuse_if_claimed(records, cluster, name, unfinished_claimant(directory))
+
+            def claim(name: str, claimant: str) -> None:
+                restore_plan.claim_member(records, cluster, name, claimant, new.directories[name])
+
+            recovered = self._read_as_planned(source, new_store, records, cluster)
+            choose_revisions(recovered, self.bar.report, new.revisions)
+            self._copy_values(recovered, source, cluster)
+            return recovered, self._write(recovered, cluster, claim)
+
+    def _read_as_planned(
+        self, source: BackupStore, new_store: Bucket, records: restore_plan.Records, cluster: str
+    ) -> Recovered:
+        """Reads the state that all members must start from. The first machine to store a plan chooses it."""
+        membership = membership_of(cluster, self.new.members)
+        plan = restore_plan.read_plan(records, membership, self.target)
+        if plan is None:
+            _refuse_used_id(source, cluster)
+            with suppress(StoreUnavailable):  # The new store need not exist yet.
+                _refuse_used_id(BackupStore(new_store), cluster)
+            recovered = _read(source, self.target, self.bar)
+            plan = restore_plan.make_plan(records, membership, self.target, recovered)
+            if plan.target == recovered.target:  # Otherwise another machine has stored its plan meanwhile.
+                return recovered
+        self.bar.report("another machine is also restoring this cluster: reading the state that it found")
+        recovered = _read(source, plan.target, self.bar)
+        restore_plan.check_matches_plan(plan, recovered)
+        return recovered
+
+    def _copy_values(self, recovered: Recovered, source: BackupStore, cluster: str) -> None:
+        if not has_values(recovered.machine):
+            return
+        shared = bool(self.new.shared_id)
+        with open_store(self.new.store.url, self.new.keys.keys) as store:
+            # Once another machine has copied the values, backups with this id are the new cluster's own.
+            if shared and not store.has_copied_values(cluster):
+                _refuse_used_id(store, cluster)
             copy_to_cluster(
-                recovered, source, target, cluster, bar, skip_lost=values.skip_lost, shared=shared
+                recovered,
+                cluster,
+                self.bar,
+                source=source,
+                target=store,
+                skip_lost=self.new.store.skip_lost,
+                shared=shared,
             )
-    return cluster
+
+    def _write(
+        self, recovered: Recovered, cluster: str, claim: Callable[[str, str], None] = lambda *_: None
+    ) -> Restored:
+        """Calls `claim` for each directory once all are complete, but before a node can start from one."""
+        new, started_at = self.new, time.monotonic()
+        restored = restore(
+            recovered,
+            new.directories,
+            new.members,
+            cluster=cluster,
+            disk_keys=new.keys,
+            claim=claim,
+            progress=self.bar.show,
+        )
+        self.bar.report(
+            f"written in {time.monotonic() - started_at:.1f} s: cluster {cluster} (was "
+            f"{recovered.cluster}), {len(new.directories)} of {len(new.members)} members"
+        )
+        return restored
 
 
-def _id_for_state(new_cluster: str, recovered: Recovered) -> str:
+def _id_for_state(shared_id: str, recovered: Recovered) -> str:
     """Derives the cluster's id from the chosen one and from the state.
 
     A snapshot file can't hold a restore plan, so nothing ensures that all machines restore the same file.
     With this id, members that were restored from different files reject each other.
     """
-    return hashlib.sha256(new_cluster.encode() + recovered.machine.state_hash).hexdigest()[:32]
+    return hashlib.sha256(shared_id.encode() + recovered.machine.state_hash).hexdigest()[:32]
 
 
-def _read_as_planned(
-    remote: BackupStore,
-    new_store: Bucket,
-    records: restore_plan.Records,
-    requested: Target,
-    membership: Membership,
-    bar: ProgressBar,
-) -> Recovered:
-    """Reads the state that all members must start from. The first machine to store a plan chooses it."""
-    plan = restore_plan.read_plan(records, membership, requested)
-    if plan is None:
-        _refuse_used_id(remote, membership.cluster)
-        with suppress(StoreUnavailable):  # It need not exist yet.
-            _refuse_used_id(BackupStore(new_store), membership.cluster)
-        recovered = _read(remote, requested, bar)
-        plan = restore_plan.make_plan(records, membership, requested, recovered)
-        if plan.target == recovered.target:  # Otherwise another machine has stored its plan meanwhile.
-            return recovered
-    bar.report("another machine is also restoring this cluster: reading the state that it found")
-    recovered = _read(remote, plan.target, bar)
-    restore_plan.check_matches_plan(plan, recovered)
-    return recovered
-
-
-def _refuse_used_id(remote: BackupStore, cluster: str) -> None:
+def _refuse_used_id(store: BackupStore, cluster: str) -> None:
     """Two clusters with the same id would issue the same revisions and mix their backups."""
-    if cluster in remote.clusters():
+    if cluster in store.clusters():
         raise BadRequest(
-            f"{remote.url} has backups of a cluster {cluster} already: a restore creates a new cluster, so "
+            f"{store.url} has backups of a cluster {cluster} already: a restore creates a new cluster, so "
             "give --new-cluster-id a new id, such as one from `openssl rand -hex 16`"
         )
 
 
-def _read(remote: BackupStore, target: Target, bar: ProgressBar) -> Recovered:
+def _read(store: BackupStore, target: Target, bar: ProgressBar) -> Recovered:
     started_at = time.monotonic()
-    recovered = recover(remote, target, bar.report, bar.show)
+    recovered = recover(store, target, bar.report, bar.show)
     machine = recovered.machine
     if recovered.entries:
         bar.report(
@@ -208,24 +232,3 @@ def _read(remote: BackupStore, target: Target, bar: ProgressBar) -> Recovered:
         f"{machine.state_hash.hex() or 'unknown'}"
     )
     return recovered
-
-
-def _write(
-    recovered: Recovered,
-    directories: dict[str, Path],
-    members: Sequence[Member],
-    bar: ProgressBar,
-    *,
-    cluster: str,
-    disk_keys: DiskKeys,
-    claim: Callable[[str, str], None] = lambda name, claimant: None,
-) -> Restored:
-    started_at = time.monotonic()
-    restored = restore(
-        recovered, directories, members, cluster=cluster, disk_keys=disk_keys, claim=claim, progress=bar.show
-    )
-    bar.report(
-        f"written in {time.monotonic() - started_at:.1f} s: cluster {restored.membership.cluster} (was "
-        f"{recovered.cluster}), {len(restored.directories)} of {len(members)} members"
-    )
-    return restored

@@ -6,7 +6,6 @@ Each cluster deletes the objects that it no longer needs, so a restored cluster 
 
 from __future__ import annotations
 
-import shlex
 import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -38,11 +37,6 @@ def has_values(machine: Machine) -> bool:
     return any(stored.state == "live" for stored in machine.objects.scan())
 
 
-def snapshots_argument(machine: Machine, values: Destination) -> str:
-    """Returns the argument that the restored nodes need to find their values, or ""."""
-    return f" --snapshots {shlex.quote(values.url)}" if has_values(machine) else ""
-
-
 def state_with_values(reader: Reader, manifest: Manifest) -> Machine | None:
     """Loads the snapshot only if it may refer to values in the store."""
     if manifest.membership.level < WITH_STORED_VALUES or not read_section(reader, manifest, Section.OBJECTS):
@@ -53,11 +47,11 @@ def state_with_values(reader: Reader, manifest: Manifest) -> Machine | None:
 
 def copy_to_cluster(
     recovered: Recovered,
-    source: BackupStore,
-    target: BackupStore,
     cluster: str,
     bar: ProgressBar,
     *,
+    source: BackupStore,
+    target: BackupStore,
     skip_lost: bool,
     shared: bool,
 ) -> None:

@@ -13,10 +13,11 @@ from pathlib import Path
 import click
 
 from cluster.backups.progress import ProgressBar
-from cluster.backups.restore import open_store, prepare_store
+from cluster.backups.restore import open_store
 from cluster.backups.survivors import count_survivors
-from cluster.backups.values import Destination, has_values, snapshots_argument
+from cluster.backups.values import Destination, copy_to_cluster, has_values
 from cluster.commands.member_list import member_option
+from cluster.commands.restore import print_serve_commands
 from cluster.commands.store import (
     backup_key_option,
     disk_keys,
@@ -29,6 +30,7 @@ from raftkv.errors import BadRequest
 from raftkv.model import Member
 from raftkv.node.restore import choose_revisions, refuse_unless_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
+from raftkv.peers.identity import draw_id
 from raftkv.values.objects import Objects
 
 _WARNING = """\
@@ -105,15 +107,12 @@ def recover(
         for directory in directories.values():
             refuse_unless_empty(directory)
         keys = disk_keys()
-        best = _most_up_to_date([read_salvaged(source, keys) for source in sources])
+        best = _choose_disk([read_salvaged(source, keys) for source in sources])
         machine = best.recovered.machine
         values = Destination(snapshots, skip_lost)
-        if has_values(machine) and not snapshots:
-            raise BadRequest("this cluster keeps values in its store: name that store with --snapshots URL")
-        with ProgressBar(click.echo) as bar:
-            cluster = prepare_store(
-                best.recovered, _store_with_values(best, snapshots, keys.keys), values, keys.keys, bar
-            )
+        cluster = draw_id()
+        if has_values(machine):
+            _copy_values(best, cluster, values, keys.keys)
         choose_revisions(best.recovered, click.echo, "short" if short_revisions else "auto")
         restored = restore(best.recovered, directories, members, cluster=cluster, disk_keys=keys)
     click.echo(_WARNING)
@@ -124,10 +123,28 @@ def recover(
         f"{survivors.keys} keys; known there to be committed: index {best.committed}"
     )
     click.echo(f"made: cluster {restored.membership.cluster} of {', '.join(directories)}")
-    store_argument = snapshots_argument(machine, values)
-    for name, directory in directories.items():
-        click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory}{store_argument} …")
+    print_serve_commands(directories, machine, values)
     click.echo("Keep the old data directories until you have checked the new cluster.")
+
+
+def _copy_values(disk: Salvaged, cluster: str, values: Destination, keys: Sequence[bytes]) -> None:
+    """Gives the new `cluster` its own copy of the values that the disk only refers to."""
+    if not values.url:
+        raise BadRequest("this cluster keeps values in its store: name that store with --snapshots URL")
+    with (
+        open_store(_store_with_values(disk, values.url, keys), keys) as source,
+        open_store(values.url, keys) as target,
+        ProgressBar(click.echo) as bar,
+    ):
+        copy_to_cluster(
+            disk.recovered,
+            cluster,
+            bar,
+            source=source,
+            target=target,
+            skip_lost=values.skip_lost,
+            shared=False,
+        )
 
 
 def _store_with_values(disk: Salvaged, url: str, keys: Sequence[bytes]) -> str:
@@ -136,7 +153,7 @@ def _store_with_values(disk: Salvaged, url: str, keys: Sequence[bytes]) -> str:
     That is `url`, the new cluster's store, if it is the old cluster's too or has a copy, as a mirror does.
     Otherwise it is the store that the disk names.
     """
-    if not (disk.store_url and has_values(disk.recovered.machine)):
+    if not disk.store_url:
         return url
     with open_store(url, keys) as store:
         is_the_clusters = store.url == disk.store_url
@@ -146,8 +163,8 @@ def _store_with_values(disk: Salvaged, url: str, keys: Sequence[bytes]) -> str:
     return disk.store_url
 
 
-def _most_up_to_date(disks: list[Salvaged]) -> Salvaged:
-    """Returns the disk with the most up-to-date log. Raises BadRequest for a mix of clusters."""
+def _choose_disk(disks: list[Salvaged]) -> Salvaged:
+    """Lists the disks, and returns the one with the newest log. Raises BadRequest for a mix of clusters."""
     clusters = {disk.recovered.cluster for disk in disks if disk.recovered.cluster}
     if len(clusters) > 1:
         raise BadRequest(f"these belong to different clusters: {', '.join(sorted(clusters))}")

@@ -10,13 +10,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+import re
+import shlex
 from pathlib import Path
 
 import click
 
-from cluster.backups.restore import CLUSTER_ID, local_members, restore_from
-from cluster.backups.values import Destination, snapshots_argument
+from cluster.backups.restore import NewCluster, restore_from
+from cluster.backups.values import Destination, has_values
 from cluster.commands.member_list import member_option
 from cluster.commands.store import (
     disk_keys,
@@ -27,19 +28,18 @@ from cluster.commands.store import (
     store_option,
     target_options,
 )
-from cluster.local import LocalCluster
-from cluster.local.data_directory import NODES_MAX, claimed, own_store, shape_of
+from cluster.local.data_directory import NODES_MAX, locked, own_store, settle_shape
 from raftkv.backup.recovery import Target
 from raftkv.config.load import load
+from raftkv.kv.machine import Machine
 from raftkv.model import Member
 from raftkv.node.restore import Revisions
 
-# Restores the members' directories, and returns the extra arguments that their nodes need.
-_Write = Callable[[dict[str, Path], tuple[Member, ...]], str]
+CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
 
 
 def _use_config(ctx: click.Context, option: click.Parameter, path: Path | None) -> None:
-    """Makes a node's settings the defaults of the other options."""
+    """Makes a node's settings the defaults of the other options, and exports those for its store."""
     if path is None:
         return
     from raftkv.server.wiring import store_environment
@@ -159,27 +159,31 @@ def restore(
     default_store = url if members else own_store(data_dir).as_uri()
     values = Destination(snapshots or default_store, skip_lost)
 
-    def write(directories: dict[str, Path], new_members: tuple[Member, ...]) -> str:
-        recovered, _ = restore_from(
-            url,
-            target,
-            directories,
-            new_members,
+    def restore_into(directories: dict[str, Path], all_members: tuple[Member, ...]) -> Machine:
+        new = NewCluster(
+            members=all_members,
+            directories=directories,
+            store=values,
+            shared_id=new_cluster_id or None,
             keys=disk_keys(),
-            new_cluster=new_cluster_id,
-            values=values,
             revisions=revisions,
-            report=click.echo,
         )
-        if not members and not snapshots:  # `raftkv up` finds its own store.
-            return ""
-        return snapshots_argument(recovered.machine, values)
+        recovered, _ = restore_from(url, target, new, click.echo)
+        return recovered.machine
 
     with exit_on_refusal():
         if members:
-            _restore_members(write, data_dir, members, only)
+            directories = _directories(data_dir, members, only)
+            machine = restore_into(directories, members)
+            print_serve_commands(directories, machine, values)
+            click.echo("Start the members with the same --member list and a secret file as before.")
         else:
-            _restore_local(write, data_dir, nodes, base_port)
+            with locked(data_dir):
+                layout = settle_shape(data_dir, nodes=nodes, base_port=base_port).layout(data_dir)
+                machine = restore_into(layout.node_dirs(), layout.members())
+            # `raftkv up` finds the store in its own directory without being told.
+            store_argument = _snapshots_argument(machine, values) if snapshots else ""
+            click.echo(f"Start it with: raftkv up --data-dir {data_dir}{store_argument}")
 
 
 def _revisions(*, short: bool, long: bool) -> Revisions:
@@ -190,23 +194,23 @@ def _revisions(*, short: bool, long: bool) -> Revisions:
     return "long" if long else "auto"
 
 
-def _restore_members(write: _Write, data_dir: Path, members: tuple[Member, ...], only: str | None) -> None:
-    directories = {member.name: data_dir / member.name for member in members}
-    if only is not None:
-        if only not in directories:
-            raise click.UsageError(f"--only {only} is not one of {', '.join(directories)}")
-        directories = {only: data_dir}
-    store_argument = write(directories, members)
+def _directories(data_dir: Path, members: tuple[Member, ...], only: str | None) -> dict[str, Path]:
+    """Returns the data directory of each member that this machine restores."""
+    names = [member.name for member in members]
+    if only is None:
+        return {name: data_dir / name for name in names}
+    if only not in names:
+        raise click.UsageError(f"--only {only} is not one of {', '.join(names)}")
+    return {only: data_dir}
+
+
+def print_serve_commands(directories: dict[str, Path], machine: Machine, values: Destination) -> None:
+    """Shows how to start the members whose directories now hold the state of `machine`."""
+    store_argument = _snapshots_argument(machine, values)
     for name, directory in directories.items():
         click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory}{store_argument} …")
-    click.echo("Start the members with the same --member list and a secret file as before.")
 
 
-def _restore_local(write: _Write, data_dir: Path, nodes: int | None, base_port: int | None) -> None:
-    with claimed(data_dir):
-        shape = shape_of(data_dir, nodes, base_port)
-        with LocalCluster(data_dir, nodes=shape.nodes, base_port=shape.base_port, tls=shape.tls) as local:
-            directories = {name: local.node_dir(name) for name in local.names}
-            members = local_members(local)
-        store_argument = write(directories, members)
-    click.echo(f"Start it with: raftkv up --data-dir {data_dir}{store_argument}")
+def _snapshots_argument(machine: Machine, values: Destination) -> str:
+    """Returns the argument that the restored nodes need to find their values, or ""."""
+    return f" --snapshots {shlex.quote(values.url)}" if has_values(machine) else ""

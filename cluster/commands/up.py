@@ -14,12 +14,13 @@ import click
 from cluster.local import LocalCluster
 from cluster.local.data_directory import (
     NODES_MAX,
-    claimed,
     has_members,
+    locked,
     own_store,
     refuse_taken_ports,
-    shape_of,
+    settle_shape,
 )
+from cluster.local.layout import Layout
 from cluster.local.supervisor import Supervisor, report
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
@@ -119,22 +120,17 @@ def up(
         serve_arguments = ("--values-in-store", *serve_arguments)
     if backup_key_file is not None:
         serve_arguments = ("--backup-key-file", str(backup_key_file), *serve_arguments)
-    with claimed(data_dir):
-        shape = shape_of(data_dir, nodes, base_port, tls, auth)
+    with locked(data_dir):
+        shape = settle_shape(data_dir, nodes=nodes, base_port=base_port, tls=tls, auth=auth)
         refuse_taken_ports(shape.base_port, shape.nodes)
-        store = own_store(data_dir)
+        store = snapshots or own_store(data_dir).as_uri()
         if restore_from is not None:
-            with LocalCluster(data_dir, nodes=shape.nodes, base_port=shape.base_port, tls=shape.tls) as local:
-                _restore(
-                    local,
-                    restore_from,
-                    old_cluster=cluster,
-                    key_file=backup_key_file,
-                    store=snapshots or store.as_uri(),
-                )
+            layout = shape.layout(data_dir)
+            _restore(layout, restore_from, old_cluster=cluster, key_file=backup_key_file, store=store)
         # Values that an earlier run has put into its store must stay readable without the flag.
-        if snapshots is not None or values_in_store or (store / "objects").is_dir():
-            serve_arguments = ("--snapshots", snapshots or store.as_uri(), *serve_arguments)
+        has_stored_values = (own_store(data_dir) / "objects").is_dir()
+        if snapshots is not None or values_in_store or has_stored_values:
+            serve_arguments = ("--snapshots", store, *serve_arguments)
         with LocalCluster(
             data_dir,
             nodes=shape.nodes,
@@ -157,21 +153,22 @@ def _renew_certificates(directory: Path) -> None:
         report(f"new certificates for {', '.join(renewed)}: the old ones have expired or expire soon")
 
 
-def _restore(cluster: LocalCluster, url: str, *, old_cluster: str, key_file: Path | None, store: str) -> None:
+def _restore(layout: Layout, url: str, *, old_cluster: str, key_file: Path | None, store: str) -> None:
     """Fills the nodes' directories from the backup at `url`. Values in that store are copied to `store`."""
     # Imported here, because most runs restore nothing.
-    from cluster.backups.restore import local_members, restore_from
+    from cluster.backups.restore import NewCluster, restore_from
     from cluster.backups.values import Destination
     from cluster.commands.store import exit_on_refusal
     from raftkv.backup.recovery import Target
     from raftkv.config.secrets import read_backup_keys
     from raftkv.encryption import DiskKeys
 
-    directories = {name: cluster.node_dir(name) for name in cluster.names}
     with exit_on_refusal():
         keys, _ = read_backup_keys(key_file, os.environ)  # the nodes log the warnings
-        members = local_members(cluster)
-        target = Target(cluster=old_cluster)
-        restore_from(
-            url, target, directories, members, keys=DiskKeys(keys), values=Destination(store), report=report
+        new = NewCluster(
+            members=layout.members(),
+            directories=layout.node_dirs(),
+            store=Destination(store),
+            keys=DiskKeys(keys),
         )
+        restore_from(url, Target(cluster=old_cluster), new, report)

@@ -1,5 +1,7 @@
 """A local cluster of real `raftkv serve` processes.
 
+layout.py           the nodes' names, addresses and files
+credentials.py      their secret, token and certificates
 nodes.py            starts, stops, kills, pauses and queries the nodes
 launcher.py         starts processes that die with their parent
 probe.py            a GET that never raises

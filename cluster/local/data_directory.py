@@ -1,4 +1,8 @@
-"""The lock and the saved settings in a local cluster's data directory."""
+"""The lock and the saved settings in a local cluster's data directory.
+
+Members record each other's addresses when the cluster forms. So the settings that decide those addresses are
+saved in DATA_DIR/up.json, and a later `raftkv up` starts the same cluster without any flags.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +16,14 @@ from typing import NamedTuple
 
 import click
 
+from cluster.local.layout import Layout
 from cluster.local.ports import port_is_free, port_owner, ports_of
 
 NODES_MAX = 9
 
 
 @contextlib.contextmanager
-def claimed(data_dir: Path) -> Iterator[None]:
+def locked(data_dir: Path) -> Iterator[None]:
     """Locks DATA_DIR/up.lock, which contains the holder's pid."""
     try:
         data_dir.mkdir(parents=True, exist_ok=True)
@@ -48,21 +53,25 @@ class Shape(NamedTuple):
     tls: bool
     auth: bool
 
+    def layout(self, data_dir: Path) -> Layout:
+        return Layout(data_dir, nodes=self.nodes, base_port=self.base_port, tls=self.tls)
 
-def shape_of(
+
+def settle_shape(
     data_dir: Path,
+    *,
     nodes: int | None,
     base_port: int | None,
     tls: bool | None = None,
     auth: bool | None = None,
 ) -> Shape:
-    """Returns the settings to run with. An argument is None if the user did not give its flag.
+    """Saves and returns the settings to run with. An argument is None if the user did not give its flag.
 
     Until the directory has members, the arguments override the saved settings, and are saved in turn. After
     that, the members have recorded their addresses, so an argument that differs raises UsageError.
     """
     record = data_dir / "up.json"
-    saved = _recorded(record) or Shape(nodes=3, base_port=8400, tls=False, auth=False)
+    saved = _read_shape(record) or Shape(nodes=3, base_port=8400, tls=False, auth=False)
     if not has_members(data_dir):
         shape = Shape(
             nodes or saved.nodes,
@@ -94,7 +103,7 @@ def has_members(data_dir: Path) -> bool:
     return any(data_dir.glob("*/identity.json"))
 
 
-def _recorded(record: Path) -> Shape | None:
+def _read_shape(record: Path) -> Shape | None:
     try:
         known = json.loads(record.read_text())
         nodes, base_port = int(known["nodes"]), int(known["base_port"])

@@ -1,24 +1,16 @@
 """Manages local `raftkv serve` processes for `raftkv up`, the tests and the fault campaigns.
 
-Each node is a plain child process with a directory of its own:
+Each node is a child process in a session of its own. So Ctrl-C in a terminal reaches only the parent, which
+can then stop the nodes in order. On Linux, the kernel kills them if the parent dies for any reason.
 
-    DATA_DIR/secret              the cluster's secret, created on first use, mode 0600
-    DATA_DIR/<name>/             the node's data directory: journal/, snapshots/, identity.json …
-    DATA_DIR/<name>/node.log     its stdout and stderr, appended across restarts
-    DATA_DIR/admin-token         with `auth`: the first administrator's token, created on first use, mode 0600
-    DATA_DIR/tls/                with `tls`: ca.pem and the nodes' certificates, created on first use
-
-Node i (from 0) listens for clients on `base_port + 10 i`, and for peers on the next port. Each child has its
-own session, so Ctrl-C in a terminal reaches only the parent, which stops them in order. The kernel kills them
-if the parent dies for any reason.
+Nothing here restarts a node, and nothing is remembered about its role: each query asks the node itself. A
+node that doesn't respond is a normal result of a query. Only the waits for readiness raise NodeFailed.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
-import secrets
 import signal
 import ssl
 import subprocess
@@ -28,13 +20,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from cluster.local.credentials import Credentials
 from cluster.local.launcher import Launcher
-from cluster.local.ports import PORTS_PER_NODE
+from cluster.local.layout import Layout
 from cluster.local.probe import Reply, get
-from cluster.private_files import write_private
-from raftkv.access.secret import new_token
-from raftkv.net.tls.contexts import client_context
-from raftkv.system.text_files import read_text, strip_comments
 
 POLL_SECONDS = 0.05
 STOP_TIMEOUT_SECONDS = 30.0  # until SIGKILL; a node exits within 10 s of SIGTERM unless the machine is busy
@@ -46,15 +35,14 @@ class NodeFailed(Exception):
     """A node's process ended unexpectedly, or was not ready in time."""
 
 
-class LocalCluster:
-    """Starts, stops, kills, pauses and queries the nodes. Threads may not act on the same node concurrently.
+class LocalCluster(Layout):
+    """A layout with a process for each node that was started. Closing it kills those that still run.
 
-    Creating one starts nothing. Closing it kills whatever still runs.
+    Threads may act on different nodes concurrently, but not on the same one.
 
-    - `hosts` overrides a node's address, by default 127.0.0.1.
     - `command_prefix` is prepended to a node's command line, and must exec it (`ip netns exec …`).
     - `extra_args` and `env` go to every `raftkv serve`.
-    - `tls` applies to both client and peer connections, and `auth` makes the nodes require tokens.
+    - `auth` makes the nodes require tokens.
     - `founders` is the number of nodes that bootstrap the cluster, by default all. The others join once they
       are started and added.
     """
@@ -73,21 +61,18 @@ class LocalCluster:
         founders: int | None = None,
         auth: bool = False,
     ) -> None:
-        self.data_dir = Path(data_dir).absolute()
-        self.base_port = base_port
-        self.names: tuple[str, ...] = tuple(f"n{number + 1}" for number in range(nodes))
-        self.founders = self.names[: nodes if founders is None else founders]
-        self.joining = set(self.names[len(self.founders) :])  # nodes that are started with --join
-        self._hosts = dict(hosts or {})
+        super().__init__(data_dir, nodes=nodes, base_port=base_port, hosts=hosts, tls=tls)
+        self.auth = auth
+        self.founders = self.names[:founders]
+        # The nodes that start with --join. A founder that has lost its disk belongs here too.
+        self.joining = set(self.names) - set(self.founders)
         self._command_prefix = dict(command_prefix or {})
         self._extra_args = tuple(extra_args)
-        self.tls = tls
-        self.auth = auth
-        self._context: ssl.SSLContext | None = None  # for `client_tls`, created on first use
+        self._credentials = Credentials(self)
         # The image sets RAFTKV_OPS_LISTEN for a single node, so here the ports would collide.
         self._launcher = Launcher({**os.environ, "RAFTKV_OPS_LISTEN": "", **(env or {})})
         self._processes: dict[str, subprocess.Popen[bytes]] = {}  # the latest of each node, alive or not
-        self._paused: set[str] = set()  # These are not queried, since that would only time out.
+        self._paused: set[str] = set()  # the nodes that got SIGSTOP, and no SIGCONT since
 
     def __enter__(self) -> LocalCluster:
         return self
@@ -95,56 +80,15 @@ class LocalCluster:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def host(self, name: str) -> str:
-        return self._hosts.get(name, "127.0.0.1")
-
-    def api_port(self, name: str) -> int:
-        return self.base_port + PORTS_PER_NODE * self.names.index(name)
-
-    def api_url(self, name: str) -> str:
-        return f"http{'s' if self.tls else ''}://{self.host(name)}:{self.api_port(name)}"
-
-    def api_urls(self) -> list[str]:
-        return [self.api_url(name) for name in self.names]
-
-    def raft_address(self, name: str) -> str:
-        return f"{self.host(name)}:{self.api_port(name) + 1}"
-
-    def node_dir(self, name: str) -> Path:
-        return self.data_dir / name
-
-    def log_path(self, name: str) -> Path:
-        return self.node_dir(name) / "node.log"
-
-    @property
-    def tls_dir(self) -> Path:
-        return self.data_dir / "tls"
-
     @property
     def client_tls(self) -> ssl.SSLContext | None:
         """The TLS context for clients of these nodes, or None if they use plain HTTP."""
-        if self.tls and self._context is None:
-            self._make_certificates()
-            self._context = client_context(
-                self.tls_dir / "ca.pem", self.tls_dir / "client.pem", self.tls_dir / "client.key"
-            )
-        return self._context
-
-    @property
-    def token_path(self) -> Path:
-        """The first administrator's token, if the nodes require tokens."""
-        return self.data_dir / "admin-token"
+        return self._credentials.client_context() if self.tls else None
 
     @property
     def token(self) -> str | None:
         """The administrator's token, or None if the nodes require none or its file is missing."""
-        if not self.auth or not self.token_path.exists():
-            return None
-        return strip_comments(read_text(self.token_path))
-
-    @property
-    def secret_path(self) -> Path:
-        return self.data_dir / "secret"
+        return self._credentials.read_token() if self.auth else None
 
     def pid(self, name: str) -> int | None:
         """Returns None if the node is not running."""
@@ -201,12 +145,13 @@ class LocalCluster:
     def start(self, name: str) -> None:
         """Starts the process without waiting for it to be ready."""
         assert not self.alive(name), f"{name} runs already"
-        self._prepare_files(name)
+        self.node_dir(name).mkdir(parents=True, exist_ok=True)
+        self._credentials.create_missing(with_token=self.auth)
         self._processes[name] = self._launcher.start(self.command(name), self.log_path(name))
         self._paused.discard(name)
 
     def start_all(self) -> None:
-        """Starts the founders."""
+        """Starts the founders that don't run. The other nodes must be added as members first."""
         for name in self.founders:
             if not self.alive(name):
                 self.start(name)
@@ -222,6 +167,7 @@ class LocalCluster:
         self.resume(name)
 
     def wait_stopped(self, name: str, timeout_s: float = STOP_TIMEOUT_SECONDS) -> int | None:
+        """Returns the exit code, or None if the node never ran. Kills a node that outlasts `timeout_s`."""
         process = self._processes.get(name)
         if process is None:
             return None
@@ -256,7 +202,7 @@ class LocalCluster:
         return sorted(self.names, key=lambda name: name == leader)
 
     def kill_all(self) -> None:
-        """Sends every SIGKILL before it waits for the first process."""
+        """Sends every SIGKILL before it waits, so that no node has time to react to the death of another."""
         for name in self.names:
             self._signal(name, signal.SIGKILL)
         for name in self.names:
@@ -269,7 +215,7 @@ class LocalCluster:
 
     def status(self, name: str) -> dict[str, Any] | None:
         """Returns the node's /v1/status, or None if it does not respond."""
-        if not self.alive(name) or name in self._paused:
+        if not self._can_respond(name):
             return None
         code, body = self.get(name, "/v1/status")
         try:
@@ -286,16 +232,10 @@ class LocalCluster:
         return {name: self.status(name) for name in self.names}
 
     def leader(self) -> str | None:
-        """Returns the node that claims to be leader, and of several the one with the highest term."""
-        responses = [(name, status) for name, status in self.statuses().items() if status is not None]
-        leading = [
-            (status.get("term", 0), name) for name, status in responses if status.get("role") == "leader"
-        ]
-        _, leader = max(leading, default=(0, None))
-        return leader
+        return leader_among(self.statuses())
 
     def ready(self, name: str) -> bool:
-        return self.alive(name) and name not in self._paused and self.get(name, "/readyz").status == 200
+        return self._can_respond(name) and self.get(name, "/readyz").status == 200
 
     def wait_ready(
         self, names: Iterable[str] | None = None, timeout_s: float = READY_TIMEOUT_SECONDS
@@ -319,23 +259,9 @@ class LocalCluster:
             time.sleep(POLL_SECONDS)
         return name
 
-    def _prepare_files(self, name: str) -> None:
-        self.node_dir(name).mkdir(parents=True, exist_ok=True)
-        with contextlib.suppress(FileExistsError):
-            write_private(self.secret_path, f"{secrets.token_hex(32)}\n".encode())
-        if self.auth:
-            with contextlib.suppress(FileExistsError):
-                write_private(self.token_path, f"{new_token().text}\n".encode())
-        if self.tls:
-            self._make_certificates()
-
-    def _make_certificates(self) -> None:
-        from cluster.certificate_authority import LOCAL_HOSTS, make_all  # rarely needed
-
-        new = [name for name in self.names if not (self.tls_dir / f"{name}.pem").exists()]
-        if new:
-            self.data_dir.mkdir(parents=True, exist_ok=True)
-            make_all(self.tls_dir, [(name, (*LOCAL_HOSTS, self.host(name))) for name in new])
+    def _can_respond(self, name: str) -> bool:
+        """A paused node's kernel still accepts connections, so a request would wait for its whole timeout."""
+        return self.alive(name) and name not in self._paused
 
     def _signal(self, name: str, number: signal.Signals) -> None:
         if self.alive(name):
@@ -343,3 +269,11 @@ class LocalCluster:
 
     def _log_tail(self, name: str) -> str:
         return "\n".join(self.last_log_lines(name, 20)) or f"({self.log_path(name)} is empty)"
+
+
+def leader_among(statuses: Mapping[str, Mapping[str, Any] | None]) -> str | None:
+    """Returns the node that claims to lead. A deposed leader may not know it yet, so the newest term wins."""
+    terms = {
+        name: status["term"] for name, status in statuses.items() if status and status.get("role") == "leader"
+    }
+    return max(terms, key=lambda name: terms[name], default=None)

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backups.restore import local_members
 from cluster.local import find_base_port
 from raftkv.backup.recovery import Recovered, Target
 from raftkv.client import ClientError, Unavailable
@@ -58,7 +57,7 @@ def test_a_member_with_other_data_is_found_and_replaced(tmp_path: Path, leader: 
             machine = Machine()
             machine.apply(9, 1, Put(b"a", b"wrong" if name == "n2" else b"right"))
             state = Recovered(machine, 1, "ad" * 16, None, 0, 0, 0, Target())
-            restore(state, {name: cluster.node_dir(name)}, local_members(cluster), cluster="ad" * 16)
+            restore(state, {name: cluster.node_dir(name)}, cluster.members(), cluster="ad" * 16)
         cluster.start_all()
         cluster.wait_ready()
         cluster.flags = {}

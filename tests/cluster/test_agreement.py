@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from cluster.backups.restore import local_members
 from cluster.local import LocalCluster, find_base_port, get
 from raftkv.backup.recovery import Recovered, Target
 from raftkv.client import SyncClient
@@ -27,7 +26,7 @@ def test_diverged_member_is_reported_in_status_metrics_and_log(tmp_path: Path) -
     with LocalCluster(tmp_path / "nodes", base_port=find_base_port()) as cluster:
         for name in cluster.names:
             state = state_with(b"2" if name == "n2" else b"1")
-            restore(state, {name: cluster.node_dir(name)}, local_members(cluster), cluster=CLUSTER)
+            restore(state, {name: cluster.node_dir(name)}, cluster.members(), cluster=CLUSTER)
         cluster.start_all()
         cluster.wait_ready()
         leader = cluster.wait_leader()

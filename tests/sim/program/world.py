@@ -31,7 +31,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from cluster.backups.restore import restore_from
+from cluster.backups.restore import NewCluster, restore_from
+from cluster.backups.values import Destination
 from raftkv.backup.recovery import Target
 from raftkv.budget import Budget
 from raftkv.client import Client
@@ -441,16 +442,16 @@ class World:
 
         Returns None if the store records another disk for that member.
         """
-        directories = {node.name: node.directory}
+        new = NewCluster(
+            members=self.founders,
+            directories={node.name: node.directory},
+            store=Destination(STORE_URL),
+            shared_id=f"{self.seed:032x}",
+        )
         with node.tool():
             try:
                 _, restored = restore_from(
-                    STORE_URL,
-                    Target(),
-                    directories,
-                    self.founders,
-                    new_cluster=f"{self.seed:032x}",
-                    report=lambda text: self.log("restore", node.name, text),
+                    STORE_URL, Target(), new, lambda text: self.log("restore", node.name, text)
                 )
             except MemberExists as refused:
                 self.log("restore", node.name, refused)

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
-from cluster.backups.restore import restore_from
+from cluster.backups.restore import NewCluster, restore_from
 from cluster.backups.values import Destination
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.recovery import Target
 from raftkv.backup.retention import Newest
 from raftkv.errors import BadRequest, MemberExists, StoreUnavailable
+from raftkv.model import Member
 from raftkv.node import restore
 from raftkv.node.restore import Restored
 from raftkv.peers.identity import UNFINISHED, load_or_create
@@ -35,17 +37,12 @@ def restore_one(
     target: Target | None = None,
     *,
     cluster: str = NEW,
+    members: Sequence[Member] = MEMBERS,
     store: Path | None = None,
 ) -> Restored:
-    _, restored = restore_from(
-        source.store.url,
-        target or Target(),
-        {name: directory},
-        MEMBERS,
-        new_cluster=cluster,
-        values=store and Destination(store.as_uri()),
-        report=lambda _: None,
-    )
+    values = Destination(store.as_uri() if store else source.store.url)
+    new = NewCluster(members=members, directories={name: directory}, store=values, shared_id=cluster)
+    _, restored = restore_from(source.store.url, target or Target(), new, lambda _: None)
     return restored
 
 
@@ -130,14 +127,7 @@ def test_different_members_or_state_under_the_same_id_are_rejected(source: Sourc
     with pytest.raises(BadRequest, match="other state"):
         restore_one(source, "n2", tmp_path / "n2", Target(to_revision=3))
     with pytest.raises(BadRequest, match="other members"):
-        restore_from(
-            source.store.url,
-            Target(),
-            {"n2": tmp_path / "n2"},
-            MEMBERS[:2],
-            new_cluster=NEW,
-            report=lambda _: None,
-        )
+        restore_one(source, "n2", tmp_path / "n2", members=MEMBERS[:2])
 
 
 def test_a_restored_cluster_never_gets_the_id_of_an_old_one(source: Source, tmp_path: Path) -> None:

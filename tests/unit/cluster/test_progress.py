@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import io
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from cluster.backups.progress import ProgressBar
-from cluster.backups.restore import restore_from
+from cluster.backups.restore import NewCluster, restore_from
+from cluster.backups.values import Destination
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.moments import text_of
 from raftkv.backup.recovery import Target
@@ -47,14 +49,20 @@ def test_a_pipe_gets_only_the_lines() -> None:
     assert run_steps(io.StringIO()) == (["a line"], [""])
 
 
+def restore(directory: Path, report: Callable[[str], None]) -> None:
+    url = (directory / "store").as_uri()
+    members = [Member("n1", "127.0.0.1:8401", "http://127.0.0.1:8400")]
+    new = NewCluster(members=members, directories={"n1": directory / "n1"}, store=Destination(url))
+    restore_from(url, Target(), new, report)
+
+
 def test_a_restore_shows_each_step_to_completion(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     source = Source(tmp_path / "source", bucket=DirectoryBucket(tmp_path / "store"))
     source.publish(8)
     source.archive(11, 25)
     steps: dict[str, tuple[int, int]] = {}
     monkeypatch.setattr(ProgressBar, "show", lambda _, step, *progress: steps.update({step: progress}))
-    members = [Member("n1", "127.0.0.1:8401", "http://127.0.0.1:8400")]
-    restore_from((tmp_path / "store").as_uri(), Target(), {"n1": tmp_path / "n1"}, members, report=str)
+    restore(tmp_path, print)
     assert list(steps) == ["reading the snapshot", "reading the log", "writing n1"]
     assert all(done == total for done, total in steps.values())
 
@@ -68,8 +76,5 @@ def test_a_restore_reports_the_time_of_its_state(tmp_path: Path, with_log: bool)
         source.archive(9)
         state_time_ms = source.recover().time_ms
     lines: list[str] = []
-    members = [Member("n1", "127.0.0.1:8401", "http://127.0.0.1:8400")]
-    restore_from(
-        (tmp_path / "store").as_uri(), Target(), {"n1": tmp_path / "n1"}, members, report=lines.append
-    )
+    restore(tmp_path, lines.append)
     assert any(line.startswith("log: ") and line.endswith(f"from {text_of(state_time_ms)}") for line in lines)
