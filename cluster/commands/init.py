@@ -1,39 +1,40 @@
 """`raftkv init`: creates a secured cluster on several machines, and maintains it.
 
-Without an option of `_CHANGES`, it writes a new cluster directory. With one, it changes that directory and,
-where necessary, the running cluster's membership. It then prints the `install.sh` scripts that bring the
-hosts up to date. Only `--rotate-secret` runs them itself.
+Given only hosts, it writes a new cluster directory. An option such as `--add` or `--renew` changes that
+directory instead and, where necessary, the running cluster's membership. The command then prints the
+`install.sh` scripts that bring the hosts up to date. Only `--rotate-secret` runs them itself.
 
-`cluster/deployment/` does the work, and explains why an interrupted run can be repeated. This module checks
-the options, prints what to do next, and keeps the user's context (`raftkv context`) in step with the hosts.
+`cluster/deployment/` does the work. This module checks the options and prints what to do next, and
+`init_hosts.py` does the same for changes of the membership.
 """
 
 from __future__ import annotations
 
-import os
 import shlex
 import subprocess
 import sys
 import zipfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import click
 from click.core import ParameterSource
 
-from cluster.commands.confirmation import confirm, yes_option
-from cluster.commands.connection import exit_on_error
-from cluster.commands.context import store_context, stored_context
-from cluster.commands.exit_codes import EXIT_NOT_FOUND
+from cluster.commands.confirmation import yes_option
+from cluster.commands.init_context import AdminContext, connect
+from cluster.commands.init_hosts import (
+    add_host,
+    print_install_commands,
+    remove_host,
+    replace_host,
+    warn_about_size,
+    with_host,
+)
 from cluster.deployment.directory import PLAN_FILE, WHEELS, ClusterDirectory
-from cluster.deployment.hosts import Admission, Hosts
 from cluster.deployment.plan import Plan, parse_host
 from cluster.deployment.rotation import Rotation, RotationStopped
 from cluster.deployment.templates import check_store
-from raftkv.client import SyncClient, tls_context
 from raftkv.config.kinds import MEMBERS_MAX
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
@@ -50,12 +51,6 @@ _CHANGES = {
     "upgrade": (_NO_HOST,),
     "renew": (_NO_HOST,),
     "rotate_secret": (_NO_HOST,),
-}
-
-_ADMISSIONS = {
-    Admission.ADDED: "was added, and will vote once it has caught up. Install it:",
-    Admission.REPLACED: "can join with an empty disk now, and will vote once it has caught up. Install it:",
-    Admission.RUNNING: "is already a member, and its node runs. To install its folder again:",
 }
 
 
@@ -139,9 +134,14 @@ def init(
     port: int,
     aliases: tuple[str, ...],
     package: Path | None,
+    add: bool,
+    remove: str | None,
+    replace: str | None,
+    upgrade: Path | None,
+    renew: bool,
+    rotate_secret: bool,
     no_install: bool,
     yes: bool,
-    **changes: Any,
 ) -> None:
     """Generate a cluster with TLS and tokens for these hosts, or change one.
 
@@ -149,29 +149,34 @@ def init(
     that sets them up over SSH. You get an administrator's token, stored as a context.
     """
     directory = ClusterDirectory(path)
-    chosen = [change for change in _CHANGES if changes[change] not in (None, False)]
-    if no_install and chosen != ["rotate_secret"]:
+    changes = _given_options(_CHANGES)
+    if no_install and changes != ["rotate_secret"]:
         raise click.UsageError("--no-install applies only to --rotate-secret")
     try:
-        if not chosen:
+        if changes:
+            _check_change(directory, changes, len(hosts))
+        if add:
+            add_host(directory, hosts[0], yes=yes)
+        elif remove is not None:
+            remove_host(directory, remove, yes=yes)
+        elif replace is not None:
+            replace_host(directory, replace, hosts[0] if hosts else None, yes=yes)
+        elif upgrade is not None:
+            _upgrade(directory, upgrade)
+        elif renew:
+            _renew(directory)
+        elif rotate_secret:
+            _rotate_secret(directory, _exit_with_instructions if no_install else _run_installers)
+        else:
             _create(directory, _new_plan(hosts, port, snapshots, aliases), package)
-            return
-        _check_change(directory, chosen, len(hosts))
-        match chosen[0]:
-            case "add":
-                _add(directory, hosts[0], yes=yes)
-            case "remove":
-                _remove(directory, changes["remove"], yes=yes)
-            case "replace":
-                _replace(directory, changes["replace"], hosts[0] if hosts else None, yes=yes)
-            case "upgrade":
-                _upgrade(directory, changes["upgrade"])
-            case "renew":
-                _renew(directory)
-            case "rotate_secret":
-                _rotate_secret(directory, _ask_to_install if no_install else _run_installers)
     except (OSError, ValueError, ConfigError) as error:
         raise click.ClickException(f"{path}: {error}") from None
+
+
+def _given_options(names: Iterable[str]) -> list[str]:
+    """Returns those of the options that the user has passed, even if with their default values."""
+    ctx = click.get_current_context()
+    return [name for name in names if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT]
 
 
 def _new_plan(hosts: Sequence[str], port: int, snapshots: str | None, aliases: Sequence[str]) -> Plan:
@@ -189,23 +194,15 @@ def _new_plan(hosts: Sequence[str], port: int, snapshots: str | None, aliases: S
     except ValueError as error:
         raise click.UsageError(f"--alias: {error}") from None
     for count, host in enumerate(hosts, 1):
-        plan, _ = _with_host(plan, host)
+        plan, _ = with_host(plan, host)
         if len(plan.hosts) != count:
             raise click.UsageError(f"{host} is given twice")
     return plan
 
 
-def _with_host(plan: Plan, host: str) -> tuple[Plan, str]:
-    try:
-        return plan.with_host(host)
-    except ValueError as error:
-        raise click.UsageError(f"{host!r}: {error}") from None
-
-
 def _check_change(directory: ClusterDirectory, chosen: Sequence[str], host_count: int) -> None:
     """Raises UsageError unless the options describe exactly one change of an existing cluster."""
-    source = click.get_current_context().get_parameter_source
-    if any(source(option) != ParameterSource.DEFAULT for option in _FOR_NEW_CLUSTERS):
+    if _given_options(_FOR_NEW_CLUSTERS):
         raise click.UsageError("--snapshots, --port, --alias and --package apply only to a new cluster")
     flags = [f"--{change.replace('_', '-')}" for change in chosen]
     if len(chosen) > 1:
@@ -225,86 +222,18 @@ def _create(directory: ClusterDirectory, plan: Plan, wheel: Path | None) -> None
         )
     if directory.path.resolve() == Path.cwd():
         raise click.UsageError("--dir must not be the current directory; name a new one")
-    name, variables = _context(directory, plan)
-    if _belongs_to_another_cluster(name, variables):
-        raise click.UsageError(f"there is already a context {name}; choose another --dir, or remove it")
-    directory.create(plan, wheel)
-    in_use = store_context(name, variables)
-    _warn_about_size(plan)
-    title = f"Wrote {directory.path}. Keep it private: it has the CA's key and your token. Install each node:"
-    _print_install_commands(title, directory.path, plan.hosts)
-    option = "" if in_use else f" --context {shlex.quote(name)}"
-    click.echo(f"Then use the context {name}:\n  raftkv put hello world{option}")
-
-
-def _add(directory: ClusterDirectory, host: str, *, yes: bool) -> None:
-    before = directory.plan()
-    plan, name = _with_host(before, host)
-    label = plan.hosts[name].partition(".")[0]
-    name_was_generated = "=" not in host and name not in before.hosts
-    if name_was_generated and label in before.hosts:
-        # Often the same machine, whose domain was mistyped the first time.
-        click.echo(
-            f"raftkv: warning: {label} is the member at {before.hosts[label]}, so this one is named {name}. "
-            f"If that host was mistyped, use --remove {name}, and then --replace {label} {host}",
-            err=True,
+    context = AdminContext(directory)
+    if context.belongs_to_another_cluster():
+        raise click.UsageError(
+            f"there is already a context {context.name}; choose another --dir, or remove it"
         )
-    _admit(directory, plan, name, yes=yes)
-
-
-def _admit(directory: ClusterDirectory, plan: Plan, name: str, *, yes: bool) -> None:
-    with _changing_hosts(directory, plan.without(name), yes=yes) as hosts:
-        admission = hosts.admit(plan, name)
-    _print_install_commands(f"{name} {_ADMISSIONS[admission]}", directory.path, [name])
-
-
-def _remove(directory: ClusterDirectory, name: str, *, yes: bool) -> None:
-    plan = directory.plan()
-    if not directory.is_retired(name):  # Otherwise this repeats a run that may have been interrupted.
-        _check_known(plan, name)
-    if list(plan.hosts) == [name]:
-        raise click.UsageError(f"{name} is the only host, so it can't be removed")
-    with _changing_hosts(directory, plan.without(name), yes=yes) as hosts:
-        hosts.remove(plan, name)
-    _warn_about_size(plan.without(name))
-    _print_retirement(plan, name)
-
-
-def _replace(directory: ClusterDirectory, old: str, host: str | None, *, yes: bool) -> None:
-    """Replaces the member `old` with one on `host`. Without a host, lets it return with an empty disk."""
-    plan = directory.plan()
-    if host is None:
-        _check_known(plan, old)
-        _admit(directory, plan, old, yes=yes)
-        return
-    if not directory.is_retired(old):
-        _check_known(plan, old)
-    if old not in plan.hosts or _is_host_of(plan, old, host):
-        # The member stays on its host, or an earlier run has already moved it in the directory.
-        after, name = _with_host(plan, host)
-        _admit(directory, after, name, yes=yes)
-        return
-    after, name = _with_host(plan.without(old), host)
-    if name != old and name in plan.hosts:
-        raise click.UsageError(f"{name} is a member already; retire {old} with --remove")
-    with _changing_hosts(directory, plan.without(old), yes=yes) as hosts:
-        hosts.move(after, old, name)
-    _print_retirement(plan, old)
-    _print_install_commands(f"{name} {_ADMISSIONS[Admission.ADDED]}", directory.path, [name])
-
-
-def _is_host_of(plan: Plan, name: str, host: str) -> bool:
-    """Whether `[NAME=]HOST` describes the member `name` as the plan already has it."""
-    try:
-        return plan.with_host(host) == (plan, name)
-    except ValueError:
-        return False
-
-
-def _check_known(plan: Plan, name: str) -> None:
-    if name not in plan.hosts:
-        click.echo(f"raftkv: there is no host {name}; the hosts are {', '.join(plan.hosts)}", err=True)
-        sys.exit(EXIT_NOT_FOUND)
+    directory.create(plan, wheel)
+    in_use = context.save(plan)
+    warn_about_size(plan)
+    title = f"Wrote {directory.path}. Keep it private: it has the CA's key and your token. Install each node:"
+    print_install_commands(title, directory.path, plan.hosts)
+    option = "" if in_use else f" --context {shlex.quote(context.name)}"
+    click.echo(f"Then use the context {context.name}:\n  raftkv put hello world{option}")
 
 
 def _upgrade(directory: ClusterDirectory, wheel: Path) -> None:
@@ -313,7 +242,7 @@ def _upgrade(directory: ClusterDirectory, wheel: Path) -> None:
     directory.remove_tokens(plan)
     directory.set_wheel(plan, wheel)
     title = f"Every folder has {wheel.name}. Install them, one host at a time:"
-    _print_install_commands(title, directory.path, directory.folders(plan))
+    print_install_commands(title, directory.path, directory.folders(plan))
 
 
 def _renew(directory: ClusterDirectory) -> None:
@@ -323,12 +252,12 @@ def _renew(directory: ClusterDirectory) -> None:
         click.echo(f"Extended the CA. Clients need the new {directory.ca_file} by {former_end:%Y-%m-%d}.")
     directory.renew(plan)
     title = "Renewed the certificates. Install them, one host at a time:"
-    _print_install_commands(title, directory.path, directory.folders(plan))
+    print_install_commands(title, directory.path, directory.folders(plan))
 
 
 def _rotate_secret(directory: ClusterDirectory, install: Callable[[Path, list[str]], None]) -> None:
     plan = directory.plan()
-    with _client(directory, plan) as client:
+    with connect(directory, plan) as client:
         try:
             Rotation(directory, plan, client, partial(install, directory.path)).run()
         except RotationStopped as error:
@@ -342,67 +271,7 @@ def _run_installers(path: Path, names: list[str]) -> None:
             raise RotationStopped(f"{name}'s install.sh failed")
 
 
-def _ask_to_install(path: Path, names: list[str]) -> None:
-    """Exits. The next run finds which folders were installed, and continues the rotation."""
-    _print_install_commands("Install these folders, then repeat this command:", path, names)
+def _exit_with_instructions(path: Path, names: list[str]) -> None:
+    """The next run finds which folders were installed, and continues the rotation."""
+    print_install_commands("Install these folders, then repeat this command:", path, names)
     sys.exit(0)
-
-
-@contextmanager
-def _changing_hosts(directory: ClusterDirectory, others: Plan, *, yes: bool) -> Iterator[Hosts]:
-    """Connects to `others`, the hosts that the change leaves alone, or to the only host if there are none.
-
-    Afterwards the context gets the directory's endpoints. That happens after a failure too, since the
-    directory may have changed by then.
-    """
-    try:
-        with exit_on_error(), _client(directory, others if others.hosts else directory.plan()) as client:
-            hosts = Hosts(directory, client, partial(confirm, yes=yes))
-            for name in sorted(others.hosts.keys() - hosts.members().keys()):
-                advice = "Retire it with --remove, or use --add"
-                click.echo(f"raftkv: warning: {name} has a folder, but is not a member. {advice}", err=True)
-            yield hosts
-    finally:
-        name, variables = _context(directory, directory.plan())
-        if not _belongs_to_another_cluster(name, variables):
-            store_context(name, variables)
-
-
-def _client(directory: ClusterDirectory, plan: Plan) -> SyncClient:
-    endpoints = [member.client_url for member in plan.members]
-    return SyncClient(endpoints, tls=tls_context(directory.ca_file), token=directory.token_file)
-
-
-def _context(directory: ClusterDirectory, plan: Plan) -> tuple[str, dict[str, str]]:
-    """Returns the name and the variables of the administrator's context for this cluster."""
-    return directory.path.resolve().name, {
-        "RAFTKV_ENDPOINTS": ",".join(member.client_url for member in plan.members),
-        "RAFTKV_CA_FILE": str(directory.ca_file.resolve()),
-        "RAFTKV_TOKEN_FILE": str(directory.token_file.resolve()),
-    }
-
-
-def _belongs_to_another_cluster(name: str, variables: dict[str, str]) -> bool:
-    """Whether a stored context has this name but other files. Endpoints don't count: hosts come and go."""
-    existing = stored_context(name)
-    files = ("RAFTKV_CA_FILE", "RAFTKV_TOKEN_FILE")
-    return existing is not None and any(existing.get(file) != variables[file] for file in files)
-
-
-def _print_install_commands(title: str, path: Path, names: Iterable[str]) -> None:
-    click.echo(title)
-    for name in names:
-        click.echo(f"  {shlex.quote(os.path.join(path, name, 'install.sh'))}")
-
-
-def _print_retirement(plan: Plan, name: str) -> None:
-    click.echo(f"{name} is no longer a member.")
-    if name in plan.hosts:
-        erase = "sudo systemctl disable --now raftkv && sudo rm -r /etc/raftkv /var/lib/raftkv"
-        click.echo("Its machine still has the secret and the data. To erase them:")
-        click.echo(f"  ssh -t {plan.hosts[name]} '{erase}'")
-
-
-def _warn_about_size(plan: Plan) -> None:
-    if len(plan.hosts) < 3 or len(plan.hosts) % 2 == 0:
-        click.echo("raftkv: warning: it takes three hosts to survive one failure, and five for two", err=True)
