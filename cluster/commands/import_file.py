@@ -12,8 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,10 +26,19 @@ import click
 from cluster.commands.connection import describe, exit_code_of, report_retries
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_USAGE
 from cluster.commands.import_plan import Plan
-from cluster.commands.import_report import ImportReport
+from cluster.commands.import_report import (
+    MESSAGES_MAX,
+    Counts,
+    ImportFailed,
+    Warnings,
+    explain_failure,
+    print_dropped_leases,
+    print_totals,
+)
 from cluster.commands.output import escaped
+from cluster.commands.progress import Progress
 from cluster.commands.transfers import upload_progress
-from cluster.formats.records import Damaged, FormatError, Record, is_claim
+from cluster.formats.records import Damaged, FormatError, Record, Warn, is_claim
 from raftkv.client import (
     BadRequest,
     Client,
@@ -48,74 +60,108 @@ TRANSACTION_KEYS_MAX = 1024  # Few clusters allow more, so a longer file is not 
 TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
 UNREACHABLE_REVISION = 2**53 - 1  # no key ever has it, so a write that requires it changes nothing
 
+_Line = dict[str, Any]  # of `POST /v1/batch`
 
-class _Stopped(Exception):
-    """A record failed in a way that the following ones would too."""
 
-    def __init__(self, reason: str, exit_code: int) -> None:
-        super().__init__(reason)
-        self.exit_code = exit_code
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImportOptions:
+    prefix: str  # prepended to each key
+    partial: bool | None  # None if the user gave neither --partial nor --no-partial
+    strict: bool
+    as_json: bool
+
+    def is_partial(self, source: Source) -> bool:
+        if self.partial is not None:
+            return self.partial
+        # A line of NDJSON is a request of its own, whereas half of a configuration is of no use.
+        return source.is_ndjson or Compat.PARTIAL_IMPORT.enabled()
 
 
 class FileImport:
-    """Sends records as a transaction or a batch. With a plan it is a dry run, which only reads each key."""
+    """One import. Call either `run` or `dry_run`, once. Both print the result, and return the exit code."""
 
-    def __init__(self, prefix: str, plan: Plan | None, *, partial: bool | None, strict: bool) -> None:
-        self.report = ImportReport(plan, strict=strict)
-        self.counts = self.report.counts
-        self._prefix = prefix
-        self._plan = plan  # None unless this is a dry run.
-        self._partial_option = partial  # None if the user gave neither --partial nor --no-partial.
-        self._in_flight: dict[int, Record] = {}  # The batch's lines without a result, by number.
+    def __init__(
+        self, name: str, read: Callable[[Warn], Source], connect: Callable[[], Client], options: ImportOptions
+    ) -> None:
+        self._name = name  # of the file, for messages
+        self._read = read
+        self._connect = connect
+        self._options = options
+        self._counts = Counts()
+        self._progress = Progress("import")
 
-    def run(self, name: str, read: Callable[[], Source], connect: Callable[[], Client]) -> int:
-        """Returns an exit code, after explaining any failure on stderr."""
-        shown = "stdin" if name == "-" else name
+    def run(self) -> int:
+        started_at = time.monotonic()
         streamed = False
         try:
-            with self.report.progress, report_retries():
-                source = read()
+            with self._reading() as source:
                 streamed = not source.repeatable
-                if source.description:
-                    self.report.progress.report(escaped(f"raftkv: reading {shown} as {source.description}"))
-                asyncio.run(self._send(source, connect))
-        except Damaged as error:
-            reason, code = str(error), EXIT_OTHER
-        except FormatError as error:
-            reason, code = str(error), EXIT_USAGE
-        except ClientError as error:
-            reason, code = describe(error), exit_code_of(error)
-        except _Stopped as error:
-            reason, code = str(error), error.exit_code
-        except KeyboardInterrupt:
-            reason, code = "interrupted", EXIT_OTHER
+                asyncio.run(self._write(source))
+        except ImportFailed as failure:
+            message = explain_failure(self._name, failure, self._counts, streamed=streamed)
+            click.echo(escaped(f"raftkv: {message}"), err=True)
+            exit_code = failure.exit_code
         else:
-            return 0
-        message = self.report.explain_failure(
-            shown, reason, code, streamed=streamed, has_unanswered=bool(self._in_flight)
-        )
-        click.echo(escaped(f"raftkv: {message}"), err=True)
-        return code
+            exit_code = EXIT_USAGE if self._counts.refused else 0
+        print_totals(self._counts, time.monotonic() - started_at, as_json=self._options.as_json)
+        print_dropped_leases(self._counts)
+        return exit_code
 
-    async def _send(self, source: Source, connect: Callable[[], Client]) -> None:
-        is_partial = self._is_partial(source)
-        async with connect() as client:
-            if not is_partial and not self._is_dry_run:
+    def dry_run(self) -> int:
+        try:
+            with self._reading() as source:
+                plan = asyncio.run(self._compare(source))
+        except ImportFailed as failure:
+            click.echo(escaped(f"raftkv: the dry run failed: {failure}"), err=True)
+            exit_code = failure.exit_code
+        else:
+            plan.show(as_json=self._options.as_json)
+            exit_code = EXIT_USAGE if self._counts.refused else 0
+        print_dropped_leases(self._counts)
+        return exit_code
+
+    @contextmanager
+    def _reading(self) -> Iterator[Source]:
+        """Yields the file's records, and shows the progress. Expected errors become ImportFailed."""
+        try:
+            with self._progress, report_retries():
+                source = self._read(Warnings(self._progress, strict=self._options.strict).warn)
+                if source.description:
+                    self._progress.report(escaped(f"raftkv: reading {self._name} as {source.description}"))
+                yield source
+        except FormatError as error:
+            raise ImportFailed(
+                str(error), EXIT_OTHER if isinstance(error, Damaged) else EXIT_USAGE
+            ) from error
+        except ClientError as error:
+            raise ImportFailed(describe(error), exit_code_of(error)) from error
+        except KeyboardInterrupt:
+            raise ImportFailed("interrupted", EXIT_OTHER) from None
+
+    async def _compare(self, source: Source) -> Plan:
+        plan = Plan()
+
+        def on_result(record: Record, result: LineResult) -> None:
+            if result.error is None:
+                plan.add(record, stored=result.answer)
+            elif isinstance(result.error, NotFound):
+                plan.add(record, stored=None)
+            else:
+                self._refuse_or_fail(record, result.error)
+            self._progress.show(result.number)
+
+        gets = ((record, {"op": "get", "key": record.key}) async for record in self._without_claims(source))
+        async with self._connect() as client:
+            await _send_batch(client, gets, on_result)
+        return plan
+
+    async def _write(self, source: Source) -> None:
+        async with self._connect() as client:
+            if not self._options.is_partial(source):
                 await self._rehearse(client, source)
                 if await self._write_at_once(client, source):
                     return
-            await client.batch(self._operations(client, source), self._on_result)
-
-    @property
-    def _is_dry_run(self) -> bool:
-        return self._plan is not None
-
-    def _is_partial(self, source: Source) -> bool:
-        """Whether the other keys are still written if the cluster rejects some."""
-        if self._partial_option is not None:
-            return self._partial_option
-        # A line of NDJSON is a request of its own, whereas half of a configuration is of no use.
-        return source.is_ndjson or Compat.PARTIAL_IMPORT.enabled()
+            await self._write_as_batch(client, source)
 
     async def _rehearse(self, client: Client, source: Source) -> None:
         """Sends each put with a condition that can't hold. Raises FormatError if one is rejected otherwise.
@@ -124,27 +170,21 @@ class FileImport:
         """
         if not source.repeatable:
             raise FormatError("--no-partial needs a file, because a pipe of NDJSON can't be read twice")
-        locations: dict[int, str] = {}  # where in the file each unanswered put is, by its line in the batch
 
-        async def puts() -> AsyncIterator[dict[str, Any]]:
-            numbers = count(1)
+        async def puts() -> AsyncIterator[tuple[Record, _Line]]:
             async for record in self._records(source):
                 if record.operation.get("op", "put") == "put" and not is_claim(record.key, record.lease):
-                    locations[next(numbers)] = record.location
                     put = {
                         name: value for name, value in record.operation.items() if not name.startswith("if_")
                     }
-                    yield put | {"if_revision": UNREACHABLE_REVISION}
+                    yield record, put | {"if_revision": UNREACHABLE_REVISION}
 
-        def on_result(result: LineResult) -> None:
-            location, error = locations.pop(result.number), result.error
-            if isinstance(error, BadRequest):
-                self.report.refuse(location, error)
-            elif error is not None and not isinstance(error, PreconditionFailed):
-                raise _Stopped(f"{location}: {describe(error)}", exit_code_of(error))
+        def on_result(record: Record, result: LineResult) -> None:
+            if result.error is not None and not isinstance(result.error, PreconditionFailed):
+                self._refuse_or_fail(record, result.error)
 
-        await client.batch(puts(), on_result)
-        if refused := self.counts.refused:
+        await _send_batch(client, puts(), on_result)
+        if refused := self._counts.refused:
             raise FormatError(f"the cluster rejects {refused} of its keys; --partial would write the others")
 
     async def _write_at_once(self, client: Client, source: Source) -> bool:
@@ -161,42 +201,42 @@ class FileImport:
             puts.append({"put": record.operation})
         if not puts:
             return True
-        self.counts.sent = len(puts)
+        self._counts.in_transaction = len(puts)
         try:
             await client.txn(success=puts)
         except BadRequest:  # The rehearsal has accepted each key, so this cluster's transactions are smaller.
-            self.counts.sent = 0
+            self._counts.in_transaction = 0
             return False
         except Unavailable:  # It is certain that nothing was written.
-            self.counts.sent = 0
+            self._counts.in_transaction = 0
             raise
-        self.counts.written = len(puts)
+        self._counts.in_transaction = 0
+        self._counts.written = len(puts)
         return True
 
-    async def _records(self, source: Source) -> AsyncIterator[Record]:
-        """Reads the source from its start, and prepends `--prefix` to each key."""
-        groups = iter(source)
-        while (group := await _next_in_thread(groups)) is not None:
-            for record in group:
-                yield record.with_key(self._prefix + record.key) if self._prefix else record
+    async def _write_as_batch(self, client: Client, source: Source) -> None:
+        async def lines() -> AsyncIterator[tuple[Record, _Line]]:
+            async for record in self._without_claims(source):
+                if record.file is not None:
+                    await self._upload(
+                        client, record, record.file, is_partial=self._options.is_partial(source)
+                    )
+                else:
+                    self._counts.unanswered += 1
+                    yield record, record.operation
 
-    async def _operations(self, client: Client, source: Source) -> AsyncIterator[dict[str, Any]]:
-        """Yields the lines of the batch. A file that is too long for a line is uploaded on the way."""
-        async for record in self._records(source):
-            if record.lease is not None:
-                if is_claim(record.key, record.lease):
-                    self.counts.claims += 1
-                    continue
-                self.counts.leased += 1
-            if record.file is not None and not self._is_dry_run:
-                await self._upload(client, record, record.file, is_partial=self._is_partial(source))
-                continue
-            self.counts.sent += 1
-            self._in_flight[self.counts.sent] = record
-            yield {"op": "get", "key": record.key} if self._is_dry_run else record.operation
+        def on_result(record: Record, result: LineResult) -> None:
+            if result.error is None:
+                self._counts.written += 1
+            else:
+                self._refuse_or_fail(record, result.error)
+            self._counts.unanswered -= 1  # Not for a line that fails the import: that one may be written.
+            self._progress.show(result.number)
+
+        await _send_batch(client, lines(), on_result)
 
     async def _upload(self, client: Client, record: Record, path: Path, *, is_partial: bool) -> None:
-        """Streams a long file. Such files precede all lines of the batch."""
+        """Streams a file that is too long for a line. Such files precede all lines of the batch."""
         try:
             with path.open("rb") as file, upload_progress(file) as source:
                 await client.put(record.key, source, content_type=record.operation.get("content_type"))
@@ -205,23 +245,53 @@ class FileImport:
         except BadRequest as error:
             if not is_partial or error.problem.fields.get("size", 0) > INLINE_BYTES_MAX:
                 raise FormatError(f"{record.location}: {describe(error)}") from None
-            self.report.refuse(record.location, error)
+            self._refuse_or_fail(record, error)
         else:
-            self.counts.written += 1
+            self._counts.written += 1
 
-    def _on_result(self, result: LineResult) -> None:
-        """Counts one line of the batch. A line that stops the import stays in flight: it may be written."""
-        record, error = self._in_flight[result.number], result.error
-        if self._plan is not None and (error is None or isinstance(error, NotFound)):
-            self._plan.add(record, None if error else result.answer)
-        elif error is None:
-            self.counts.written += 1
-        elif isinstance(error, BadRequest | PreconditionFailed):
-            self.report.refuse(record.location, error)
-        else:
-            raise _Stopped(f"{record.location}: {describe(error)}", exit_code_of(error))
-        del self._in_flight[result.number]
-        self.report.progress.show(result.number)
+    def _refuse_or_fail(self, record: Record, error: ClientError) -> None:
+        """Counts an error that concerns only this record. Raises ImportFailed for any other."""
+        message = f"{record.location}: {describe(error)}"
+        if not isinstance(error, BadRequest | PreconditionFailed):
+            raise ImportFailed(message, exit_code_of(error))
+        self._counts.refused += 1
+        if self._counts.refused <= MESSAGES_MAX:
+            self._progress.report(escaped(message))
+
+    async def _without_claims(self, source: Source) -> AsyncIterator[Record]:
+        """Skips claims on locks and jobs. Counts those, and the other keys that lose their leases."""
+        async for record in self._records(source):
+            if is_claim(record.key, record.lease):
+                self._counts.claims += 1
+                continue
+            if record.lease is not None:
+                self._counts.leased += 1
+            yield record
+
+    async def _records(self, source: Source) -> AsyncIterator[Record]:
+        """Reads the source from its start, and prepends `--prefix` to each key."""
+        prefix = self._options.prefix
+        groups = iter(source)
+        while (group := await _next_in_thread(groups)) is not None:
+            for record in group:
+                yield record.with_key(prefix + record.key) if prefix else record
+
+
+async def _send_batch(
+    client: Client,
+    lines: AsyncIterator[tuple[Record, _Line]],
+    on_result: Callable[[Record, LineResult], None],
+) -> None:
+    """Sends the lines, and pairs each result with the record that its line was made from."""
+    unanswered: dict[int, Record] = {}  # by the number of the line
+    numbers = count(1)
+
+    async def numbered() -> AsyncIterator[_Line]:
+        async for record, line in lines:
+            unanswered[next(numbers)] = record
+            yield line
+
+    await client.batch(numbered(), lambda result: on_result(unanswered.pop(result.number), result))
 
 
 async def _next_in_thread(groups: Iterator[Iterable[Record]]) -> Iterable[Record] | None:

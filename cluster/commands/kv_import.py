@@ -13,9 +13,7 @@ import click
 
 from cluster.commands import import_etcd
 from cluster.commands.connection import client_settings, connection_options
-from cluster.commands.exit_codes import EXIT_USAGE
-from cluster.commands.import_file import FileImport
-from cluster.commands.import_plan import Plan
+from cluster.commands.import_file import FileImport, ImportOptions
 from cluster.commands.output import output_option
 from cluster.formats import ENV_DIALECTS, IMPORT_FORMATS
 from raftkv.client import Client
@@ -109,16 +107,13 @@ def import_(
 
     settings = client_settings()
     with _opened(file) as source:
-        job = FileImport(prefix or "", Plan() if dry_run else None, partial=partial, strict=strict)
-        code = job.run(
-            file,
-            lambda: read(source, file, format, job.report.warn, dialect=dialect, document=document),
-            lambda: Client(endpoints, timeout_s=timeout_s, **settings),
+        job = FileImport(
+            name="stdin" if file == "-" else file,
+            read=lambda warn: read(source, file, format, warn, dialect=dialect, document=document),
+            connect=lambda: Client(endpoints, timeout_s=timeout_s, **settings),
+            options=ImportOptions(prefix=prefix or "", partial=partial, strict=strict, as_json=as_json),
         )
-    job.report.summarize(as_json=as_json, failed=code != 0)
-    if code == 0 and job.counts.refused:  # A partial import ran to its end, but without some keys.
-        code = EXIT_USAGE
-    sys.exit(code)
+        sys.exit(job.dry_run() if dry_run else job.run())
 
 
 def _opened(file: str) -> contextlib.AbstractContextManager[Path | BinaryIO]:
