@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -40,15 +40,29 @@ from raftkv.wire.results import envelope
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """The range `start <= key < end`. `arguments` are the command-line arguments that select it."""
+    """The keys that the user has selected: one `key`, or else all that begin with `prefix`."""
 
-    start: Key
-    end: Key | None
-    arguments: tuple[str, ...]
+    key: str | None = None
+    prefix: str = ""
 
     @property
-    def is_single_key(self) -> bool:
-        return len(self.arguments) == 1  # KEY, as opposed to `--prefix PREFIX` or nothing
+    def start(self) -> Key:
+        return key_bytes(self.prefix if self.key is None else self.key)
+
+    @property
+    def end(self) -> Key | None:
+        """The first possible key after the selection, or None if there is none."""
+        return prefix_end(self.start) if self.key is None else self.start + b"\0"
+
+    @property
+    def is_everything(self) -> bool:
+        return self.key is None and not self.prefix
+
+    def as_arguments(self) -> list[str]:
+        """Returns the arguments of `raftkv backup revert` that select these keys."""
+        if self.is_everything:
+            return ["--all"]
+        return ["--prefix", self.prefix] if self.key is None else [self.key]
 
     def view(self, recovered: Recovered) -> TableView:
         return recovered.machine.view(self.start, self.end)
@@ -61,13 +75,7 @@ def keys_options(command: Callable[..., None]) -> Callable[..., None]:
     def run(*args: Any, key: str | None, prefix: str | None, **options: Any) -> None:
         if key is not None and prefix is not None:
             raise click.UsageError("give either a KEY or a --prefix")
-        if key is not None:
-            start = key_bytes(key)
-            keys = Keys(start, start + b"\0", (key,))  # No key lies between these two.
-        else:
-            start = key_bytes(prefix or "")
-            keys = Keys(start, prefix_end(start), ("--prefix", prefix) if prefix else ())
-        command(*args, keys=keys, **options)
+        command(*args, keys=Keys(key, prefix or ""), **options)
 
     option = click.option("--prefix", help="Every key with this prefix.")
     return click.argument("key", required=False)(option(run))
@@ -115,7 +123,7 @@ def export(keys: Keys, path: Path | None, url: str, target: Target) -> None:
     It needs no running cluster. Without KEY and --prefix, it writes all keys.
     """
     with past_state(url, target) as (recovered, objects):
-        if keys.is_single_key and recovered.machine.get(keys.start) is None:
+        if keys.key is not None and recovered.machine.get(keys.start) is None:
             click.echo(f"raftkv: {escaped(key_text(keys.start))} did not exist at that moment", err=True)
             sys.exit(EXIT_NOT_FOUND)
         items = (with_value(item, objects) for item in items_of(keys.view(recovered)))
@@ -142,30 +150,32 @@ def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output:
     Keys with the same value at both moments are omitted. With -o json, one key per line.
     """
 
-    def read(history: History) -> tuple[TableView, TableView, str]:
+    def read(history: History) -> Iterator[Difference]:
         _report_backup_age(history, end, bar.report)
         before = history.state(begin)
         old = keys.view(before)  # Taken first, because the later state is built on top of `before`.
-        return old, keys.view(history.state(end, before)), history.cluster
+        new = keys.view(history.state(end, before))
+        objects = Objects(store.bucket, history.cluster)
+        return (_with_values(each, objects) for each in differences(items_of(old), items_of(new)))
 
     with opened(url) as store:
         try:
             with _bar() as bar:
-                old, new, cluster = read_history(store, cluster, read, bar.report, bar.show)
+                changed = read_history(store, cluster, read, bar.report, bar.show)
         except NotRestorable as error:
             # The error suggests an option of a restore, which this command spells differently.
             click.echo(f"raftkv: {error}".replace("--to-index ", "index:"), err=True)
             sys.exit(EXIT_OTHER)
-        objects = Objects(store.bucket, cluster)
-        changed = (
-            Difference(*(None if item is None else with_value(item, objects) for item in difference))
-            for difference in differences(items_of(old), items_of(new))
-        )
         if output == "json":
             for change in changed:
                 print_json(_difference_json(change))
         else:
             print_table(("change", "key", "old", "new"), map(_row, changed))
+
+
+def _with_values(difference: Difference, objects: Objects) -> Difference:
+    old, new = (None if item is None else with_value(item, objects) for item in difference)
+    return Difference(old, new)
 
 
 def _difference_json(difference: Difference) -> dict[str, Any]:
@@ -207,7 +217,7 @@ def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, out
     With --to-time, --to-revision or --to-index, search before that moment.
     """
 
-    def read(history: History) -> tuple[list[Changed], str]:
+    def read(history: History) -> _Found:
         _report_backup_age(history, target, bar.report)
         return _search(history, keys, target, count, deletes=deletes)
 
@@ -226,10 +236,13 @@ def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, out
     _suggest_revert(keys, found[0], url, target.cluster)
 
 
-def _search(
-    history: History, keys: Keys, target: Target, count: int, *, deletes: bool
-) -> tuple[list[Changed], str]:
-    """Returns matching revisions, newest first, and the reason if there are fewer than `count`."""
+class _Found(NamedTuple):
+    revisions: list[Changed]  # newest first
+    why_fewer: str | None  # why the search ended before it had as many as were requested
+
+
+def _search(history: History, keys: Keys, target: Target, count: int, *, deletes: bool) -> _Found:
+    """Searches backwards from `target` for up to `count` revisions that changed the keys."""
     changes = Changes(keys.start, keys.end, count, deletes=deletes)
     matches: list[Changed] = []
     parts = history.search(target, changes)
@@ -239,12 +252,12 @@ def _search(
     while True:
         matches += reversed(changes.found)
         if len(matches) >= count:
-            return matches[:count], ""
+            return _Found(matches[:count], why_fewer=None)
         try:
             if next(parts, None) is None:
-                return matches, "the whole log was searched"
+                return _Found(matches, why_fewer="the whole log was searched")
         except NotRestorable as error:
-            return matches, error.reason
+            return _Found(matches, why_fewer=error.reason)
 
 
 def _change_fields(change: Changed) -> dict[str, Any]:
@@ -265,7 +278,7 @@ def _suggest_revert(keys: Keys, last: Changed, url: str, cluster: str) -> None:
     has_earlier_revision = last.revision > 1
     if only_expired or not has_earlier_revision:
         return
-    command = ["raftkv", "backup", "revert", *(keys.arguments or ("--all",))]
+    command = ["raftkv", "backup", "revert", *keys.as_arguments()]
     command += ["--only-missing"] if only_deleted else []  # keep what was written since
     command += ["--to-revision", str(last.revision - 1), "--from", url]
     command += ["--cluster", cluster] if cluster else []

@@ -37,7 +37,7 @@ from raftkv.values.objects import Objects
 
 REPORTED_KEYS_MAX: Final = 10  # the number of skipped keys that are listed
 # Stands for a current value that the store has lost. No value has its digest, so the key is always reverted.
-_LOST: Final = Reference(0, 0, 0, b"")
+_LOST: Final = Reference(object=0, offset=0, length=0, digest=b"")
 
 
 @click.command(
@@ -76,27 +76,27 @@ def revert(
     Keys that were created since are deleted. A key is written only if it is unchanged since the changes were
     shown. Keys with a lease, then or now, are skipped.
     """
-    if everything == bool(keys.arguments):
+    if everything != keys.is_everything:
         raise click.UsageError("give one of KEY, --prefix and --all")
     if is_newest(target):
         raise click.UsageError("specify the moment: --to-time, --to-revision, --to-index or --id")
     connect = partial(Client, endpoints, timeout_s=timeout_s, **client_settings())
     with past_state(url, target) as (recovered, objects), exit_on_error():
-        plan, cluster = asyncio.run(_compare(connect, keys, recovered.machine, Plan(only_missing)))
+        plan, cluster = asyncio.run(_compare(connect, keys, recovered.machine, only_missing=only_missing))
         _print_plan(plan)
-        outcome = _Revert(plan)
+        outcome = _Outcome()
         if plan.writes:
             if cluster != recovered.cluster:
-                _confirm_other_cluster(recovered.cluster, cluster, yes=yes)
+                _warn_of_other_cluster(recovered.cluster, cluster, yes=yes)
             confirm(f"Write this to the cluster at {', '.join(endpoints)}?", yes=yes)
-            asyncio.run(_write(connect, recovered.machine, objects, outcome))
+            outcome = asyncio.run(_write(connect, plan, recovered.machine, objects))
     print_done(output, written=outcome.written, left_alone=outcome.left_alone, refused=outcome.refused)
     if outcome.left_alone or outcome.refused:
         sys.exit(EXIT_PRECONDITION if outcome.left_alone else EXIT_USAGE)
 
 
-def _confirm_other_cluster(backup_cluster: str, live_cluster: str, *, yes: bool) -> None:
-    """Stops a script that has the wrong address, since `confirm` prompts only on a terminal."""
+def _warn_of_other_cluster(backup_cluster: str, live_cluster: str, *, yes: bool) -> None:
+    """Raises UsageError in a script without --yes: it may have the wrong address, and gets no prompt."""
     message = f"the backup belongs to another cluster, {backup_cluster}: this is {live_cluster}"
     if is_unattended(yes=yes):
         raise click.UsageError(f"{message}. Pass --yes to write it anyway")
@@ -104,9 +104,10 @@ def _confirm_other_cluster(backup_cluster: str, live_cluster: str, *, yes: bool)
 
 
 async def _compare(
-    connect: Callable[[], Client], keys: Keys, restored: Machine, plan: Plan
+    connect: Callable[[], Client], keys: Keys, restored: Machine, *, only_missing: bool
 ) -> tuple[Plan, str]:
     """Compares the backup with the cluster, page by page. Returns the plan and the cluster's id."""
+    plan = Plan(only_missing)
     start = keys.start  # All keys before it have been compared.
     page: list[Item] = []
     with Progress("compare", "keys") as progress:
@@ -153,18 +154,17 @@ async def _current_items(client: Client, keys: Keys) -> AsyncIterator[Item]:
                 yield replace(from_client_item(item), reference=_LOST)
 
 
-async def _write(
-    connect: Callable[[], Client], restored: Machine, objects: Objects, outcome: _Revert
-) -> None:
+async def _write(connect: Callable[[], Client], plan: Plan, restored: Machine, objects: Objects) -> _Outcome:
     """Writes the plan in one batch. Large values don't fit into a batch, so they follow one by one."""
+    outcome = _Outcome()
     small: list[Write] = []
-    large: list[tuple[Item, int]] = []
-    for key, revision in outcome.plan.writes:
-        item = restored.get(key)
+    large: list[tuple[Write, Item]] = []
+    for write in plan.writes:
+        item = restored.get(write.key)
         if item is not None and item.reference is not None and item.reference.large:
-            large.append((item, revision))
+            large.append((write, item))
         else:
-            small.append(Write(key, revision))
+            small.append(write)
 
     sent: list[Key] = []  # A result names only the number of its line.
 
@@ -174,29 +174,33 @@ async def _write(
             try:
                 item = None if found is None else with_value(found, objects)
             except ValueLost as error:
-                outcome.count(write.key, error)
+                outcome.record(write.key, error)
             else:
                 sent.append(write.key)
                 yield batch_line(write, item)
 
     def on_result(result: LineResult) -> None:
-        outcome.count(sent[result.number - 1], result.error)
+        outcome.record(sent[result.number - 1], result.error)
 
     with outcome.progress:
         async with connect() as client:
             try:
                 await client.batch(lines(), on_result)
-                for item, revision in large:
-                    outcome.count(item.key, await _upload(client, item, revision, objects))
+                for write, item in large:
+                    outcome.record(item.key, await _upload(client, item, write.revision, objects))
             except (ClientError, RaftkvError, asyncio.CancelledError):  # Ctrl-C cancels it
                 click.echo(f"{outcome.written} keys were written. Run this again for the others", err=True)
                 raise
+    return outcome
 
 
 async def _upload(
     client: Client, item: Item, revision: int, objects: Objects
 ) -> ClientError | ValueLost | None:
-    """Writes a large value through a temporary file, so that the client can retry the upload."""
+    """Writes a large value through a temporary file, so that the client can retry the upload.
+
+    Returns its error, if any, as the result of a line in a batch does.
+    """
     assert item.reference is not None
     with tempfile.TemporaryFile() as file:
         try:
@@ -219,16 +223,15 @@ def _print_plan(plan: Plan) -> None:
 
 
 @dataclass
-class _Revert:
-    """A plan, and what has become of its writes so far."""
+class _Outcome:
+    """What has become of a plan's writes so far."""
 
-    plan: Plan
     written: int = 0
     left_alone: int = 0  # They changed after the plan was made.
     refused: int = 0  # The cluster rejected them, or the store has lost their values.
     progress: Progress = field(default_factory=lambda: Progress("revert", "keys"))
 
-    def count(self, key: Key, error: ClientError | ValueLost | None) -> None:
+    def record(self, key: Key, error: ClientError | ValueLost | None) -> None:
         """Records the result of one write. Raises an error that concerns more than this key."""
         match error:
             case None:

@@ -20,7 +20,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from cluster.backups.comparison import Plan
 from cluster.commands import past, revert
 from cluster.commands.backup import backup
 from raftkv.backup.recovery import History, Target
@@ -581,9 +580,8 @@ class StoreOperator(User):
         machine, connect = world.oracle.state_of(promise), partial(world.client, timeout_s=2.0)
         try:
             with redirect_stderr(io.StringIO()):
-                plan, _ = await revert._compare(connect, past.Keys(b"", None, ()), machine, Plan())
-                outcome = revert._Revert(plan)
-                await revert._write(connect, machine, world.oracle.objects_at(promise.place), outcome)
+                plan, _ = await revert._compare(connect, past.Keys(), machine, only_missing=False)
+                outcome = await revert._write(connect, plan, machine, world.oracle.objects_at(promise.place))
         except ClientError:
             return False
         if promise not in world.oracle.kept_promises():  # Its values may have been deleted meanwhile.
