@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 from cluster.local import LocalCluster
+from cluster.local.announcer import report
 from cluster.local.data_directory import (
     NODES_MAX,
     has_members,
@@ -21,7 +22,7 @@ from cluster.local.data_directory import (
     settle_shape,
 )
 from cluster.local.layout import Layout
-from cluster.local.supervisor import Supervisor, report
+from cluster.local.supervisor import Supervisor
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 from raftkv.system.etcd_directory import refuse_etcd_directory

@@ -5,7 +5,8 @@ credentials.py      their secret, token and certificates
 nodes.py            starts, stops, kills, pauses and queries the nodes
 launcher.py         starts processes that die with their parent
 probe.py            a GET that never raises
-supervisor.py       restarts the nodes of `raftkv up`, and reports what they do
+supervisor.py       restarts the nodes of `raftkv up`
+announcer.py        tells its user what they do
 ports.py            finds free ports, and the owners of ports in use
 data_directory.py   saves the cluster's settings between runs of `raftkv up`
 """

@@ -1,4 +1,4 @@
-"""Keeps the nodes of `raftkv up` running, and prints a line when the leader changes or a node dies.
+"""Keeps the nodes of `raftkv up` running until the user stops them.
 
 A node that was killed by a signal is restarted. One that exits with an error would only fail again, so it
 stays down, and the end of its log is shown.
@@ -7,32 +7,23 @@ stays down, and the end of its log is shown.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import re
-import shlex
 import signal
-import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum, auto
-from pathlib import Path
 from types import FrameType
-from typing import Any
 
 import click
 
+from cluster.local.announcer import Announcer, report
 from cluster.local.nodes import LocalCluster
-from cluster.local.probe import NO_RESPONSE
 
 POLL_SECONDS = 0.5
 RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # per consecutive crash; the last one repeats
 RESTARTS_MAX = 10  # consecutive crashes; the count resets once a node stays up for STEADY_SECONDS
 STEADY_SECONDS = 60.0
-SILENCE_SECONDS = 3.0  # the grace period before a starting node is reported as unresponsive
-_SILENT = "it does not respond yet"
 
 
 class _Phase(Enum):
@@ -49,45 +40,33 @@ class _NodeState:
     restart_at: float = 0.0
 
 
-@dataclass
-class _Reported:
-    """The cluster state that was last reported."""
-
-    leader: str | None = None
-    term: int = 0
-    ready: bool = False  # "ready" was printed, and since then no node has died and there was always a leader
-    waiting: dict[str, str] = field(default_factory=dict)  # why each node was not ready, by name
-
-
 class Supervisor:
     """Polls the nodes from the main thread. With `values_in_store`, it also waits for their store."""
 
     def __init__(self, cluster: LocalCluster, *, values_in_store: bool = False) -> None:
         self._cluster = cluster
-        self._values_in_store = values_in_store
+        self._announcer = Announcer(cluster, values_in_store=values_in_store)
         self._stop = threading.Event()
         self._interrupts = 0  # The first Ctrl-C stops the nodes in order, and the second kills them.
         self._nodes = {name: _NodeState() for name in cluster.names}
-        self._reported = _Reported()
-        self._leader_pid = cluster.data_dir / "leader.pid"  # for the printed example of a failover
 
     def run(self) -> int:
         """Runs until a signal arrives, or every node is permanently down. Returns the exit code."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, self._on_signal)
-        self._print_nodes()
+        self._announcer.print_nodes()
         for name in self._cluster.names:
             self._start(name)
         try:
             while not self._stop.wait(POLL_SECONDS):
                 self._supervise()
-                self._report_changes(self._cluster.statuses())
+                self._announcer.report_changes(self._cluster.statuses())
                 if all(node.phase is _Phase.GIVEN_UP for node in self._nodes.values()):
                     report("all nodes have failed; see above")
                     return 1
             self._stop_in_order()
         finally:
-            self._leader_pid.unlink(missing_ok=True)  # another process may get that id
+            self._announcer.close()
         return 0
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
@@ -100,6 +79,7 @@ class Supervisor:
 
     def _start(self, name: str) -> None:
         self._cluster.start(name)
+        self._announcer.on_start(name)
         self._nodes[name].started_at = time.monotonic()
         self._nodes[name].phase = _Phase.STARTED
 
@@ -117,7 +97,7 @@ class Supervisor:
         code = self._cluster.exit_code(name)
         assert code is not None
         node.deaths = 1 if now - node.started_at > STEADY_SECONDS else node.deaths + 1
-        self._reported.ready = False
+        self._announcer.on_death()
         if code > 0:  # A signal gives a negative code.
             node.phase = _Phase.GIVEN_UP
             report(f"{name} FAILED (exit code {code}) and is not restarted. Its log ends:")
@@ -138,116 +118,6 @@ class Supervisor:
             if self._cluster.alive(name):
                 code = self._cluster.stop(name)
                 report(f"{name} stopped" + ("" if code == 0 else f" ({cause_of(code or 0)})"))
-
-    def _print_nodes(self) -> None:
-        cluster = self._cluster
-        click.echo(f"raftkv: {len(cluster.names)} node(s) in {cluster.data_dir}")
-        for name in cluster.names:
-            click.echo(
-                f"  {name}  {cluster.api_url(name)}  raft {cluster.raft_address(name)}"
-                f"  log {cluster.log_path(name)}"
-            )
-
-    def _report_changes(self, statuses: Mapping[str, Mapping[str, Any] | None]) -> None:
-        reported = self._reported
-        leaders = {
-            status["leader"]: status["term"]
-            for status in statuses.values()
-            if status is not None and status.get("role") == "leader" and status.get("leader")
-        }
-        leader = max(leaders, key=leaders.__getitem__, default=None)  # A deposed one may not know it yet.
-        term = leaders.get(leader, reported.term)
-        if (leader, term) != (reported.leader, reported.term):
-            report(f"{leader} leads, term {term}" if leader else f"no leader, term {term}")
-            reported.leader, reported.term = leader, term
-            pid = self._cluster.pid(leader) if leader else None
-            self._leader_pid.write_text(f"{pid or ''}\n")
-            if leader is None:
-                reported.ready = False
-        self._report_waiting()
-
-    def _report_waiting(self) -> None:
-        """Reports why nodes are not ready, and reports once when all are."""
-        if self._reported.ready:
-            return
-        reasons = {
-            name: self._why_not_ready(name) for name in self._cluster.names if self._cluster.alive(name)
-        }
-        for name, reason in reasons.items():
-            if reason == _SILENT and time.monotonic() - self._nodes[name].started_at < SILENCE_SECONDS:
-                continue
-            cause = re.sub(r"[0-9]+ s\b", "", reason)  # don't report a change in the duration alone
-            if cause and cause != self._reported.waiting.get(name):
-                report(f"{name} waits: {reason}")
-            self._reported.waiting[name] = cause
-        # The nodes may have become ready after the status poll.
-        has_leader = self._reported.leader is not None
-        all_alive = len(reasons) == len(self._nodes)
-        if has_leader and all_alive and not any(reasons.values()):
-            self._reported.ready = True
-            report(f"ready: {len(self._nodes)} of {len(self._nodes)} nodes")
-            self._print_examples()
-
-    def _why_not_ready(self, name: str) -> str:
-        """Returns why the node is not ready, or "" if it is."""
-        code, body = self._cluster.get(name, "/readyz")
-        if code == 200:
-            # A ready node already has its tokens. A restored cluster has those of the original.
-            rejects_our_token = self._cluster.auth and self._cluster.get(name, "/v1/status").status == 401
-            if rejects_our_token:
-                return f"this cluster has other tokens: put yours into {self._cluster.token_path}"
-            if self._values_in_store and not (self._cluster.status(name) or {}).get("values"):
-                return "the store is not set up yet"
-            return ""
-        if code == NO_RESPONSE:
-            return _SILENT
-        return _describe_response(code, body)
-
-    def _environment(self) -> Iterator[str]:
-        """Yields the variables that point commands and clients at this cluster."""
-        yield f"RAFTKV_ENDPOINTS={','.join(self._cluster.api_urls())}"
-        if self._cluster.tls:
-            yield f"RAFTKV_CA_FILE={quoted(self._cluster.tls_dir / 'ca.pem')}"
-        if self._cluster.auth:
-            yield f"RAFTKV_TOKEN_FILE={quoted(self._cluster.token_path)}"
-
-    def _print_examples(self) -> None:
-        urls = self._cluster.api_urls()
-        curl = f"curl --cacert {quoted(self._cluster.tls_dir / 'ca.pem')}" if self._cluster.tls else "curl"
-        if self._cluster.auth:
-            # This keeps the token out of curl's command line, which other users can see. echo is a shell
-            # builtin, so it starts no process.
-            token = quoted(self._cluster.token_path)
-            curl += f' --location-trusted -H @<(echo "Authorization: Bearer $(cat {token})")'
-        click.echo("  in another shell:")
-        click.echo(f"    export {' '.join(self._environment())}")
-        click.echo("  or, on any node:")
-        click.echo(f"    {curl} -X PUT --data-binary world {urls[1 % len(urls)]}/v1/kv/hello")
-        click.echo(f"    {curl} {urls[2 % len(urls)]}/v1/kv/hello")
-        if len(urls) > 2:
-            click.echo("  to see a failover, kill the leader; it is restarted:")
-            click.echo(f"    kill -9 $(cat {quoted(self._leader_pid)})")
-
-
-def _describe_response(code: int, body: bytes) -> str:
-    """Returns the detail of a JSON error, or else the start of the body, or else the status."""
-    with contextlib.suppress(ValueError):
-        problem = json.loads(body)
-        if isinstance(problem, dict):
-            return str(problem.get("detail") or problem.get("code") or code)
-    first_line, _, _ = body.decode(errors="replace").strip().partition("\n")
-    return first_line[:200] or str(code)
-
-
-def report(text: str) -> None:
-    """Prints a timestamped line, and flushes it in case stdout is a file."""
-    click.echo(f"{time.strftime('%H:%M:%S')}  {text}")
-    sys.stdout.flush()
-
-
-def quoted(path: Path) -> str:
-    """Quotes a path for a shell."""
-    return shlex.quote(str(path))
 
 
 def cause_of(code: int) -> str:

@@ -24,6 +24,7 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from cluster.local import LocalCluster, NodeFailed, find_base_port, get, port_is_free, port_owner, ports_of
+from cluster.local.announcer import Announcer
 from cluster.local.supervisor import Supervisor, cause_of
 from raftkv.client import SyncClient
 
@@ -197,10 +198,10 @@ def test_cluster_is_not_ready_until_its_leader_is_known(
         patched.setattr(cluster, "alive", lambda name: True)
         patched.setattr(cluster, "pid", lambda name: 57)
         patched.setattr(cluster, "get", lambda name, path: (200, b""))
-        up = Supervisor(cluster)
-        up._report_changes({"n1": {"role": "follower", "leader": None, "term": 0}})
+        up = Announcer(cluster)
+        up.report_changes({"n1": {"role": "follower", "leader": None, "term": 0}})
         assert "ready" not in capsys.readouterr().out
-        up._report_changes({"n1": {"role": "leader", "leader": "n1", "term": 1}})
+        up.report_changes({"n1": {"role": "leader", "leader": "n1", "term": 1}})
         assert "ready: 1 of 1 nodes" in capsys.readouterr().out
     assert (tmp_path / "leader.pid").read_text() == "57\n"
 
