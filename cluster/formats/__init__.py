@@ -6,7 +6,8 @@ two meanings: they reject the file, or warn with a `Doubt`. NDJSON is streamed; 
 in memory.
 
     records.py       what all readers and writers share
-    source.py        opens a file, a pipe or a directory, and detects its format
+    source.py        opens a file, a pipe or a directory
+    documents.py     detects the format of anything but NDJSON, and calls its reader
     streams.py       gzip, encodings and lines
     ndjson.py        raftkv's own format, with its checksum
     other_stores.py  the records of Consul and etcd

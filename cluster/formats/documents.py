@@ -1,0 +1,196 @@
+"""Reads a file that must be parsed as a whole, which is any format but NDJSON.
+
+The user's `--format` decides how it is read, or else the file's name. Without either, the first line suggests
+some formats, and the text is parsed in each of them. If those readings differ, the user has to choose.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from cluster.formats import (
+    csv_file,
+    env_file,
+    json_file,
+    properties_file,
+    toml_file,
+    yaml_file,
+)
+from cluster.formats.records import Doubt, FormatError, Record, Warn, unique
+from cluster.formats.streams import check_size
+from raftkv.system.text_files import NotText, normalize_newlines
+
+# What a first line suggests. The first pattern that matches decides.
+_FIRST_LINES = (
+    (r"\[\[?\s*[A-Za-z_][^\]]*\]\]?\s*(#.*)?\Z", ["toml"]),
+    (r"[{\[]|/\*", ["json"]),
+    (r"""(export\s+)?([\w./-]+|"[^"]*"|'[^']*')\s*=""", ["env", "toml"]),
+    (r"---|%YAML|[-?] |[^=]*:(\s|\Z)", ["yaml"]),
+    (r"[^,;\t]+[,;\t]", ["csv"]),
+)
+# No shell variable has a dot in its name, and no dialect of .env has these escapes.
+_LIKE_PROPERTIES = re.compile(r"^[ \t]*[\w-]+\.[\w.-]+[ \t]*=|\\u[0-9a-fA-F]{4}|\\[:=]", re.MULTILINE)
+# A value with a quote, a comment sign or a backslash, which a reader of INI files may treat differently.
+_DIFFERS_IN_INI = re.compile(r"""^[^#\n=]*=.*["';#\\]""", re.MULTILINE)
+_NO_INI = "raftkv doesn't read INI files, because programs disagree about their quotes and comments"
+
+
+@dataclass(frozen=True, slots=True)
+class Choices:
+    """The user's `--format`, `--dialect` and `--document`."""
+
+    format: str | None
+    dialect: str | None
+    document: str | None
+
+
+class Document(NamedTuple):
+    records: list[Record]
+    description: str  # tells the user how the file was read
+
+
+def read_document(
+    chunks: Iterator[bytes], first_line: bytes, suggested: str | None, choices: Choices, warn: Warn
+) -> Document:
+    """`suggested` is the format that the file's name suggests. Raises FormatError or NotText."""
+    format = choices.format or (None if suggested == "ini" else suggested)
+    text, encoding = _decode(chunks, allow_latin_1=format == "properties")
+    if not format and text.startswith(env_file.HEADER):
+        format = "env"
+    if format:
+        records = unique(_parse(text, format, choices, warn))
+    else:
+        reading = _guess_reading(text, first_line.decode(), choices, warn)
+        format, records = reading.format, reading.records
+        if suggested == "ini" and format in ("env", "toml") and _DIFFERS_IN_INI.search(text):
+            warn(Doubt(f"{_NO_INI}; it is valid as {format}, which --format {format} confirms"))
+    if choices.document is not None and format not in ("yaml", "properties"):
+        raise FormatError("--document is only for YAML and .properties files")
+    for record in records:
+        if record.key != record.key.strip():
+            warn(f"the key {record.key!r} begins or ends with whitespace")
+    description = _describe(format, text, records, choices)
+    return Document(records, description if encoding == "UTF-8" else f"{description}, encoded in {encoding}")
+
+
+def _describe(format: str, text: str, records: list[Record], choices: Choices) -> str:
+    if records and records[0].store:
+        return f"{records[0].store}'s records"
+    if format == "env":
+        return f".env in the {choices.dialect or 'dotenv'} dialect"
+    if format == "csv" and (header := csv_file.find_header(text)):
+        return f"CSV separated by {header.delimiter!r}, with keys in the column {header.key_column!r}"
+    return "Java's .properties" if format == "properties" else format.upper()
+
+
+def _decode(chunks: Iterator[bytes], *, allow_latin_1: bool) -> tuple[str, str]:
+    """Returns the text, and the name of its encoding."""
+    data = bytearray()
+    for chunk in chunks:
+        data += chunk
+        check_size(len(data))
+    try:
+        return data.decode(), "UTF-8"
+    except UnicodeDecodeError as error:
+        if allow_latin_1 and _looks_like_latin_1(data):  # Java falls back to it too.
+            return data.decode("latin-1"), "ISO 8859-1"
+        raise NotText(data.count(b"\n", 0, error.start) + 1, "utf-8") from None
+
+
+def _looks_like_latin_1(data: bytearray) -> bool:
+    """Any bytes are valid ISO 8859-1, so this looks for the signs of other encodings."""
+    has_windows_characters = re.search(rb"[\x80-\x9f]", data)  # They are control characters in ISO 8859-1.
+    has_utf_8_characters = not data.decode(errors="ignore").isascii()
+    return not has_windows_characters and not has_utf_8_characters
+
+
+def _parse(text: str, format: str, choices: Choices, warn: Warn) -> Iterator[Record]:
+    match format:
+        # Quoted values of CSV and .env may contain carriage returns, so these readers get the text unchanged.
+        case "csv":
+            return csv_file.read(text, warn)
+        case "env":
+            return env_file.read(text, warn, choices.dialect)
+        case "properties":
+            return properties_file.read(normalize_newlines(text), warn, choices.document)
+        case "yaml":
+            return yaml_file.read(normalize_newlines(text), warn, choices.document)
+        case "toml":
+            return toml_file.read(normalize_newlines(text))
+    return json_file.read(normalize_newlines(text), warn, choices.format)
+
+
+class _Reading(NamedTuple):
+    """What a text means in one format."""
+
+    format: str
+    records: list[Record]
+    warnings: list[str]
+
+    @property
+    def is_doubtful(self) -> bool:
+        return any(isinstance(warning, Doubt) for warning in self.warnings)
+
+    def agrees_with(self, other: _Reading) -> bool:
+        return [record.content for record in self.records] == [record.content for record in other.records]
+
+
+def _guess_reading(text: str, first_line: str, choices: Choices, warn: Warn) -> _Reading:
+    """Parses the text in each format that it may be in. Raises FormatError if none fits."""
+    candidates = _candidates(text, first_line)
+    readings: dict[str, _Reading] = {}
+    errors: list[FormatError] = []
+    for format in candidates:
+        warnings: list[str] = []
+        try:
+            readings[format] = _Reading(
+                format, unique(_parse(text, format, choices, warnings.append)), warnings
+            )
+        except FormatError as error:
+            errors.append(error)
+    if len(errors) == len(candidates) == 1:
+        if candidates == ["toml"]:  # It begins with a [section], so it is probably an INI file.
+            raise FormatError(f"{errors[0]}; {_NO_INI}")
+        raise errors[0]
+    java = readings.pop("properties", None)  # Any text is valid in this format, so that is no evidence.
+    if not readings:
+        causes = "".join(f"; {error}" for error in errors)
+        advice = "if it is Java's, pass --format properties" if java else "name the format with --format"
+        raise FormatError(f"its format is not recognized{causes}; {advice}")
+    return _choose_reading(readings, java, warn)
+
+
+def _choose_reading(readings: dict[str, _Reading], java: _Reading | None, warn: Warn) -> _Reading:
+    """Returns the best reading, and issues its warnings. `java` is the reading as .properties, if any.
+
+    Readings without a `Doubt` are preferred. If the best ones disagree, this raises FormatError. If only
+    Java's differs from them, that is a warning.
+    """
+    best = {format: reading for format, reading in readings.items() if not reading.is_doubtful} or readings
+    format, reading = next(iter(best.items()))
+    options = " or ".join(f"--format {each}" for each in ([*best, "properties"] if java else best))
+    ambiguity = f"it is valid in several formats, with different results; pass {options}"
+    if not all(map(reading.agrees_with, best.values())):
+        raise FormatError(ambiguity)
+    if java and not reading.agrees_with(java):
+        warn(Doubt(f"{ambiguity}. The default is {format}"))
+    for warning in reading.warnings:
+        warn(warning)
+    return reading
+
+
+def _candidates(text: str, first_line: str) -> list[str]:
+    """Returns the formats that the text may be in, the most likely one first."""
+    matches = (formats for pattern, formats in _FIRST_LINES if re.match(pattern, first_line))
+    formats = list(next(matches, ()))
+    # A CSV file may have a title above its header, and that title may look like another format.
+    may_be_title = formats not in (["json"], ["csv"]) and first_line != "---"
+    if may_be_title and csv_file.find_header(text):
+        formats.append("csv")
+    begins_with_java_comment = first_line.startswith("!")
+    if begins_with_java_comment or ("env" in formats and _LIKE_PROPERTIES.search(text)):
+        formats.append("properties")
+    return formats
