@@ -21,7 +21,6 @@ from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_PRECONDITION
 from cluster.commands.group import Group
 from cluster.commands.output import (
     STDOUT,
-    OutputFile,
     large_value,
     output_option,
     preview,
@@ -31,6 +30,7 @@ from cluster.commands.output import (
     print_row,
     print_table,
     value_fields,
+    writing_to,
 )
 from cluster.commands.transfers import copy_value, upload_progress
 from cluster.commands.value import VALUE, bytes_of, file_of
@@ -158,9 +158,8 @@ def _write_value(value: ValueFile, path: Path | None) -> None:
     """Streams the value into a file or a pipe. A terminal gets escaped text, and no large value."""
     to_terminal = path in (None, STDOUT) and sys.stdout.isatty()
     if not to_terminal:
-        with OutputFile(path) as file:
-            copy_value(value, file.write)
-            file.commit()
+        with writing_to(path) as write:
+            copy_value(value, write)
     elif value.sha256 is None:  # Only a large value has a digest.
         print_bytes(value.read())
     else:

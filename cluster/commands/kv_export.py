@@ -20,7 +20,7 @@ import msgspec
 
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_USAGE
-from cluster.commands.output import STDOUT, OutputFile, escaped
+from cluster.commands.output import STDOUT, escaped, writing_to
 from cluster.commands.progress import Progress
 from cluster.commands.transfers import copy_item
 from cluster.formats import EXPORT_FORMATS, format_of_name, ndjson
@@ -184,16 +184,15 @@ def _warn_of_lost_types(entries: Sequence[Entry], format: str) -> None:
 
 
 @contextmanager
-def _output(path: Path | None) -> Iterator[Callable[[bytes], None]]:
+def _output(path: Path | None) -> Iterator[Callable[[bytes], object]]:
     """Yields a function that writes to the file, through gzip if its name says so."""
-    with OutputFile(path) as target:
+    with writing_to(path) as write:
         if Path(_format_hint(path)).suffix == ".gz":
             gzip = zlib.compressobj(wbits=16 + zlib.MAX_WBITS)  # Adding 16 selects gzip's framing.
-            yield lambda data: target.write(gzip.compress(data))
-            target.write(gzip.flush())
+            yield lambda data: write(gzip.compress(data))
+            write(gzip.flush())
         else:
-            yield target.write
-        target.commit()
+            yield write
 
 
 def save(lines: Iterable[bytes], path: Path | None, *, with_end: bool = False) -> None:

@@ -11,9 +11,9 @@ import contextlib
 import os
 import re
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO, Self
+from typing import Any
 
 import click
 import msgspec
@@ -136,42 +136,33 @@ def size(value: float) -> str:
     return f"{value:.1f} TiB"
 
 
-class OutputFile:
-    """Writes to stdout if `path` is None or `-`, and otherwise replaces a file atomically.
+@contextlib.contextmanager
+def writing_to(path: Path | None) -> Iterator[Callable[[bytes], object]]:
+    """Yields a function that writes to the file, or to stdout if `path` is None or `-`.
 
-    The data goes to PATH.partial, which `commit` renames. Leaving the block without a commit deletes that
-    file, so PATH keeps its old content.
+    A file is written as PATH.partial, and renamed if the block succeeds. Otherwise PATH stays as it was.
     """
+    if path is None or path == STDOUT:
+        yield _write_escaped if sys.stdout.isatty() else sys.stdout.buffer.write
+        sys.stdout.buffer.flush()
+        return
+    partial = path.with_name(path.name + ".partial")
+    try:
+        file = partial.open("wb")
+    except OSError as error:
+        raise click.ClickException(f"--file {path}: {error.strerror}") from error
+    try:
+        yield file.write
+        file.flush()
+        os.fsync(file.fileno())
+        file.close()
+        partial.replace(path)
+    finally:
+        with contextlib.suppress(OSError):  # Closing flushes, which fails again on a full disk.
+            file.close()
+        partial.unlink(missing_ok=True)
 
-    def __init__(self, path: Path | None) -> None:
-        # Both are None for stdout.
-        self._path = None if path == STDOUT else path
-        self._partial = None if self._path is None else self._path.with_name(self._path.name + ".partial")
-        self._file: BinaryIO = sys.stdout.buffer
 
-    def __enter__(self) -> Self:
-        if self._partial is not None:
-            try:
-                self._file = self._partial.open("wb")
-            except OSError as error:
-                raise click.ClickException(f"--file {self._path}: {error.strerror}") from error
-        return self
-
-    def write(self, data: bytes) -> None:
-        if self._path is None and sys.stdout.isatty():
-            # CSV ends its lines with CRLF, which should not show as an escape.
-            data = escaped(data.decode(), keep="\n\t").replace("\\r\n", "\n").encode()
-        self._file.write(data)
-
-    def commit(self) -> None:
-        self._file.flush()
-        if self._path is not None and self._partial is not None:
-            os.fsync(self._file.fileno())
-            self._file.close()
-            self._partial.replace(self._path)
-
-    def __exit__(self, *_: object) -> None:
-        if self._partial is not None:
-            with contextlib.suppress(OSError):  # Closing flushes, which fails again on a full disk.
-                self._file.close()
-            self._partial.unlink(missing_ok=True)
+def _write_escaped(data: bytes) -> None:
+    """CSV ends its lines with CRLF, which should not show as an escape."""
+    sys.stdout.buffer.write(escaped(data.decode(), keep="\n\t").replace("\\r\n", "\n").encode())
