@@ -20,48 +20,49 @@ import click
 from cluster.commands.group import Group
 from cluster.commands.guesses import option_advice
 
-# By heading of `raftkv --help`: each command's module in `cluster.commands`, and its line in the help. The
-# lines are here so that the help imports no command.
+# The lines of `raftkv --help`, by heading. They are here so that the help imports no command.
 _SECTIONS = {
     "Use a cluster": {
-        "kv": ("kv", "Read and write keys: get, put, del, list, edit, import, export."),
-        "watch": ("watch", "Print each change of a key or a prefix as it happens."),
-        "lock": ("lock", "Run a command while holding a lock."),
-        "elect": ("lock", "Run a command while leading an election."),
-        "lease": ("lease", "Grant, renew and end leases, which make keys expire."),
-        "queue": ("queue", "Add jobs to a queue, and run them."),
-        "context": ("context", "Remember clusters by name, and switch between them."),
+        "kv": "Read and write keys: get, put, del, list, edit, import, export.",
+        "watch": "Print each change of a key or a prefix as it happens.",
+        "lock": "Run a command while holding a lock.",
+        "elect": "Run a command while leading an election.",
+        "lease": "Grant, renew and end leases, which make keys expire.",
+        "queue": "Add jobs to a queue, and run them.",
+        "context": "Remember clusters by name, and switch between them.",
     },
     "See how it is doing": {
-        "status": ("status", "Show each node's state, and any problems. Start here."),
-        "top": ("top", "Show rates, latencies and lag as they change."),
-        "doctor": ("doctor", "Check the nodes, a store or this machine, and suggest fixes."),
+        "status": "Show each node's state, and any problems. Start here.",
+        "top": "Show rates, latencies and lag as they change.",
+        "doctor": "Check the nodes, a store or this machine, and suggest fixes.",
     },
     "Start a cluster": {
-        "up": ("up", "Run a cluster on this machine, to try it or to develop."),
-        "init": ("init", "Set up a production cluster with TLS, tokens and systemd."),
-        "etcd-config": ("etcd_config", "Turn the settings of an etcd member into a raftkv.toml."),
-        "serve": ("serve", "Run one node."),
+        "up": "Run a cluster on this machine, to try it or to develop.",
+        "init": "Set up a production cluster with TLS, tokens and systemd.",
+        "etcd-config": "Turn the settings of an etcd member into a raftkv.toml.",
+        "serve": "Run one node.",
     },
     "Administer it": {
-        "backup": ("backup", "Create, list, verify, drill and restore backups."),
-        "member": ("member", "List, add, remove and replace members, or move leadership."),
-        "token": ("token", "Create, list and revoke the tokens of clients."),
-        "role": ("role", "Define grants that several tokens share."),
-        "cluster": ("cluster", "Check health from a script, or recover from a lost majority."),
+        "backup": "Create, list, verify, drill and restore backups.",
+        "member": "List, add, remove and replace members, or move leadership.",
+        "token": "Create, list and revoke the tokens of clients.",
+        "role": "Define grants that several tokens share.",
+        "cluster": "Check health from a script, or recover from a lost majority.",
     },
     "Less often": {
-        "snapshot": ("snapshot", "Take, list, inspect and delete snapshots."),
-        "journal": ("journal", "Read the log of a stopped node."),
-        "debug": ("debug", "Collect diagnostics for a bug report."),
-        "probe": ("probe", "Check the node on this machine, as a container's health check."),
-        "certs": ("certs", "Generate certificates for development."),
-        "completion": ("completion", "Print a script that completes commands on Tab."),
+        "snapshot": "Take, list, inspect and delete snapshots.",
+        "journal": "Read the log of a stopped node.",
+        "debug": "Collect diagnostics for a bug report.",
+        "probe": "Check the node on this machine, as a container's health check.",
+        "certs": "Generate certificates for development.",
+        "completion": "Print a script that completes commands on Tab.",
     },
 }
 # Earlier names that still work, but that the help no longer lists.
-_MOVED = {"restore": ("restore", "Now `raftkv backup restore`.")}
-_COMMANDS = {name: entry for section in (*_SECTIONS.values(), _MOVED) for name, entry in section.items()}
+_MOVED = {"restore": "Now `raftkv backup restore`."}
+_SUMMARIES = {name: line for section in (*_SECTIONS.values(), _MOVED) for name, line in section.items()}
+# A command is in the module of `cluster.commands` that has its name, except for these.
+_MODULES = {"elect": "lock", "etcd-config": "etcd_config"}
 
 NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 # Imports create many objects and almost no garbage, so no collection should run before they are done.
@@ -74,23 +75,21 @@ class _Commands(Group):
     """The top-level group. It imports a command's module only when that command is asked for."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(_COMMANDS)
+        return list(_SUMMARIES)
 
     def load(self, name: str) -> click.Command | None:
-        if name not in _COMMANDS:  # `raftkv get` is short for `raftkv kv get`.
+        if name not in _SUMMARIES:  # `raftkv get` is short for `raftkv kv get`.
             keys = self.load("kv")
             assert isinstance(keys, Group)
             return keys.get_command(click.Context(keys), name)
-        module_name, _ = _COMMANDS[name]
         with _without_system_authorities():
-            module = importlib.import_module(f"cluster.commands.{module_name}")
+            module = importlib.import_module(f"cluster.commands.{_MODULES.get(name, name)}")
         command = getattr(module, name.replace("-", "_"))
         assert isinstance(command, click.Command)
         return command
 
     def summary(self, name: str) -> str:
-        _, line = _COMMANDS[name]
-        return line
+        return _SUMMARIES[name]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[_ARGUMENTS] = list(args)

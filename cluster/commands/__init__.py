@@ -1,4 +1,4 @@
-"""The commands of `raftkv`. The table in `cluster/cli.py` says which module has each one.
+"""The commands of `raftkv`. `cluster/cli.py` lists them, and most are in the module of their name.
 
 A command parses its options, calls the client or another package of `cluster/`, and prints the result. Its
 docstring and its epilog are its `--help`. Imports take much of a short command's time, so a module imports

@@ -2,6 +2,9 @@
 
 Scripts run these commands in loops, so they must start fast. Those that need parsers or an editor are in
 modules of their own, which the group imports on demand.
+
+Each command checks its options, calls the client, and prints the result. None handles failover or retries,
+which the client does, and `with_client` turns a failed request into a message and an exit code.
 """
 
 from __future__ import annotations
@@ -170,8 +173,11 @@ def _print_prefix(client: SyncClient, prefix: str, *, stale: bool, output: str) 
     for item in client.list(prefix, stale=stale):
         if output == "json":
             print_json(_item_json(item))
+        elif item.is_large:
+            print_row((item.key, large_value(item)))
         else:
-            print_row((item.key, large_value(item) if item.is_large else key_text(item.value or b"")))
+            # As with a key, bytes that are not UTF-8 survive as surrogates, and reach a pipe unchanged.
+            print_row((item.key, key_text(item.value or b"")))
 
 
 @kv.command(
@@ -214,7 +220,9 @@ def put(
     """
     if [if_absent, if_exists, if_revision is not None].count(True) > 1:
         raise click.UsageError("give only one of --if-revision, --if-absent and --if-exists")
-    checks_existence = if_exists or if_absent
+    must_exist = None  # The key may exist or not.
+    if if_exists or if_absent:
+        must_exist = if_exists
     try:
         with upload_progress(value) as source:
             done = client.put(
@@ -222,7 +230,7 @@ def put(
                 source,
                 content_type=content_type,
                 if_revision=if_revision,
-                if_exists=if_exists if checks_existence else None,
+                if_exists=must_exist,
                 ttl_s=ttl_s,
                 lease=lease,
                 lock=lock,
@@ -344,11 +352,14 @@ def list_(
         for item in items:
             print_json(_item_json(item))
         return
-    columns = ["key", "revision", "version", *(() if keys_only else ("bytes", "value"))]
+    columns = ["key", "revision", "version"]
+    if not keys_only:
+        columns += ["bytes", "value"]
     print_table(columns, map(_row, items))
 
 
 def _row(item: Item) -> list[object]:
+    """The item has no value, and the row no cells for it, if only keys were requested."""
     row: list[object] = [item.key, item.mod_revision, item.version]
     if item.is_large:
         return [*row, item.size, large_value(item)]
@@ -443,10 +454,11 @@ def txn(document: BinaryIO, lock: HeldLock | None, client: SyncClient) -> None:
     Exit code 4 if a comparison failed and there is no `failure` branch.
     """
     body = _parse_transaction(document.read())
-    parts = (body.get(part, []) for part in ("compare", "success", "failure"))
     try:
-        result = client.txn(*parts, lock=lock)
-    except TypeError as error:
+        result = client.txn(
+            body.get("compare", []), body.get("success", []), body.get("failure", []), lock=lock
+        )
+    except TypeError as error:  # The client checks the shape of each part.
         raise click.UsageError(str(error)) from None
     responses = to_json(result.responses)
     print_json({"succeeded": result.succeeded, "revision": result.revision, "responses": responses})
