@@ -5,7 +5,7 @@ the three parts itself: `@connection_options`, `client_settings` and `exit_on_er
 
 The options depend on each other. `--context` names a stored cluster, which supplies the variables that the
 other options default to. The TLS files decide whether an endpoint without a scheme gets https. So the
-callbacks leave their results in click's `ctx.meta`, where later options and `client_settings` find them.
+callbacks leave their results in one record, `_Given`, where later options and `client_settings` find them.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import wraps
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
@@ -92,11 +93,19 @@ RETRY_REPORT_GAP_S = 5.0  # after a gap this long, the quiet period starts again
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
-# The keys under which click's context holds the security options for `client_settings`.
-_VARIABLES = "raftkv.variables"  # the environment, with the chosen context applied
-_ENDPOINTS = "raftkv.endpoints"  # the value of `--endpoints`, or ""
-_TLS_FILES = "raftkv.files"  # the paths that were given, by option name
-_TOKEN_FILE = "raftkv.token"  # a path, or None
+@dataclass(slots=True)
+class _Given:
+    """What the options of the running command have said so far."""
+
+    variables: Mapping[str, str]  # the environment, with the chosen context applied
+    endpoints: str | None = None  # the text of `--endpoints`
+    tls_files: dict[str, Path] = field(default_factory=dict)  # by the name of their option
+    token_file: Path | None = None
+
+
+def _given(ctx: click.Context) -> _Given:
+    given: _Given = ctx.meta.setdefault(__name__, _Given(os.environ))
+    return given
 
 
 class _Setting(click.Option):
@@ -104,7 +113,7 @@ class _Setting(click.Option):
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
         assert isinstance(self.envvar, str)
-        return ctx.meta.get(_VARIABLES, os.environ).get(self.envvar) or None
+        return _given(ctx).variables.get(self.envvar) or None
 
 
 class _ContextOption(click.Option):
@@ -113,7 +122,7 @@ class _ContextOption(click.Option):
     def handle_parse_result(
         self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
     ) -> tuple[Any, list[str]]:
-        ctx.meta[_ENDPOINTS] = opts.get("endpoints", "")
+        _given(ctx).endpoints = opts.get("endpoints")
         return super().handle_parse_result(ctx, opts, args)
 
 
@@ -190,10 +199,10 @@ def security_options(command: _Command) -> _Command:
 
 def _apply_context(ctx: click.Context, option: click.Parameter, name: str | None) -> None:
     """Treats `--endpoints` like RAFTKV_ENDPOINTS, so that the current context's token isn't sent there."""
-    overrides = {"RAFTKV_CONTEXT": name, "RAFTKV_ENDPOINTS": ctx.meta[_ENDPOINTS]}
+    overrides = {"RAFTKV_CONTEXT": name, "RAFTKV_ENDPOINTS": _given(ctx).endpoints}
     given = {variable: text for variable, text in overrides.items() if text}
     try:
-        ctx.meta[_VARIABLES] = in_context({**os.environ, **given})
+        _given(ctx).variables = in_context({**os.environ, **given})
     except ValueError as error:
         raise click.UsageError(str(error)) from None
 
@@ -204,18 +213,18 @@ def _parse_endpoints_option(
     if value is None:
         return None
     try:
-        return parse_endpoints(value, "https" if ctx.meta.get(_TLS_FILES) else "http")
+        return parse_endpoints(value, "https" if _given(ctx).tls_files else "http")
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
 
 def _store_tls_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
     if value is not None:
-        ctx.meta.setdefault(_TLS_FILES, {})[option.name] = value
+        _given(ctx).tls_files[str(option.name)] = value
 
 
 def _store_token_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
-    ctx.meta[_TOKEN_FILE] = value
+    _given(ctx).token_file = value
 
 
 def with_client(command: Callable[..., None]) -> Callable[..., None]:
@@ -233,12 +242,11 @@ def with_client(command: Callable[..., None]) -> Callable[..., None]:
 def client_settings() -> dict[str, Any]:
     """Returns a client's `tls` and `token` from the running command's options. Raises UsageError."""
     ctx = click.get_current_context(silent=True)
-    meta = {} if ctx is None else ctx.meta
-    files: dict[str, Path] = meta.get(_TLS_FILES, {})
+    given = _Given(os.environ) if ctx is None else _given(ctx)
+    files = given.tls_files
     try:
-        variables: Mapping[str, str] = meta.get(_VARIABLES, os.environ)
         # No option takes the token itself, because other users can read a command line.
-        token = token_of(variables, meta.get(_TOKEN_FILE))
+        token = token_of(given.variables, given.token_file)
         settings: dict[str, Any] = {} if token is None else {"token": token}
         if files:
             tls = tls_context(files.get("ca_file"), files.get("cert_file"), files.get("key_file"))
