@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, assert_never
@@ -51,6 +51,9 @@ REJECTED_ADVICE = (
 _TLS_MISMATCHES = ("certificate verify failed", "wrong version number", "Server disconnected")
 
 
+Reported = Sequence[dict[str, Any]]  # the members in a node's `/v1/cluster`: name, role, reachable …
+
+
 @dataclass(frozen=True, slots=True)
 class Adding:
     member: Member
@@ -76,8 +79,8 @@ class Removing:
 Step = Adding | Waiting | TransferringLeadership | Removing
 
 
-def next_step(members: Sequence[dict[str, Any]], desired: Sequence[Member]) -> Step | None:
-    """Returns the next step, or None if done. `members` is the leader's view (name, role, reachable)."""
+def next_step(members: Reported, desired: Sequence[Member]) -> Step | None:
+    """Returns the next step, or None if done. `members` is the leader's view."""
     current = {member["name"]: member for member in members}
     staying = [current[member.name] for member in desired if member.name in current]
     names = {member.name for member in desired}
@@ -105,9 +108,7 @@ def _removal_order(member: dict[str, Any]) -> tuple[bool, bool, tuple[int, ...]]
     return member["reachable"], is_voter, descending_name
 
 
-def is_safe_to_skip(
-    reported: Sequence[dict[str, Any]], desired: Sequence[Member], running: Sequence[Member]
-) -> bool:
+def is_safe_to_skip(reported: Reported, desired: Sequence[Member], running: Sequence[Member]) -> bool:
     """Whether no vote is lost if the members stay as they are and unwanted nodes are stopped.
 
     `reported` is the membership according to any node, and is empty if no node responded.
@@ -191,12 +192,16 @@ def reconcile(
             raise
         click.echo(f"raftkv: {error.message}: left unchanged", err=True)
         return
+
+    def may_skip(reported: Reported) -> bool:
+        return best_effort and is_safe_to_skip(reported, members, running)
+
     with SyncClient(endpoints, timeout_s=timeout_s, **settings) as client:
         if sys.stdin.isatty():
             with exit_on_error():
                 _confirm_removals(client, members, yes=yes)
         reconciliation = Reconciliation(
-            client, members, running if best_effort else None, within_s=within_s, timeout_s=timeout_s
+            client, members, may_skip=may_skip, within_s=within_s, timeout_s=timeout_s
         )
         try:
             reconciliation.run()
@@ -204,7 +209,7 @@ def reconcile(
             if best_effort and is_rejection(error) and not _have_same_names(members, running):
                 click.echo(REJECTED_ADVICE, err=True)
                 fail(error)
-            if not reconciliation.is_safe_to_skip:
+            if not may_skip(reconciliation.reported):
                 click.echo(ADVICE, err=True)
                 fail(error)
             click.echo(f"raftkv: {describe(error)}: left unchanged", err=True)
@@ -218,37 +223,35 @@ def _confirm_removals(client: SyncClient, desired: Sequence[Member], *, yes: boo
 
 
 class Reconciliation:
-    """Executes `next_step` until the members match, and retries for at most `within_s`."""
+    """Executes `next_step` until the members match, and retries for at most `within_s`.
+
+    `timeout_s` applies to each request. `may_skip` says, given the members that a node last reported, whether
+    the deployment can go on without the change.
+    """
 
     def __init__(
         self,
         client: SyncClient,
         desired: tuple[Member, ...],
-        running: tuple[Member, ...] | None,
         *,
+        may_skip: Callable[[Reported], bool],
         within_s: float,
         timeout_s: float,
     ) -> None:
-        """`running` has the nodes of `--best-effort`. Without that flag it is None, and it is never safe to
-        skip the change. `timeout_s` applies to each request."""
         self._client = client
         self._desired = desired
-        self._running = running
+        self._may_skip = may_skip
         self._within_s = within_s
         self._timeout_s = timeout_s
         self._started_at = time.monotonic()
-        self._reported: list[dict[str, Any]] = []  # the last membership that a node reported
+        self.reported: list[dict[str, Any]] = []  # the last membership that a node reported
         self._last_message = ""
-
-    @property
-    def is_safe_to_skip(self) -> bool:
-        return self._running is not None and is_safe_to_skip(self._reported, self._desired, self._running)
 
     def run(self) -> None:
         """Raises ClientError with the rejection, or the reason for the timeout."""
         while True:
             try:
-                members = self._members()
+                members = self._ask_leader()
                 step = next_step(members, self._desired)
                 if step is None:
                     click.echo(f"the members are {', '.join(member['name'] for member in members)}")
@@ -262,7 +265,7 @@ class Reconciliation:
 
     def _give_up_at(self) -> float:
         """Returns when the retries end. That is sooner if the deployment can go on without the change."""
-        if self.is_safe_to_skip:
+        if self._may_skip(self.reported):
             return self._started_at + min(NO_RESPONSE_SECONDS_MAX, self._within_s)
         return self._started_at + self._within_s
 
@@ -271,17 +274,20 @@ class Reconciliation:
         remaining_s = self._started_at + self._within_s - time.monotonic()
         return max(REQUEST_SECONDS_MIN, min(self._timeout_s, remaining_s))
 
-    def _members(self) -> list[dict[str, Any]]:
-        """Returns the leader's view of the members, since a follower's may be stale. Raises ClientError."""
+    def _ask_leader(self) -> list[dict[str, Any]]:
+        """Returns the leader's view of the members, since a follower's may be stale. Raises ClientError.
+
+        Either view is kept in `reported`.
+        """
         view = self._client.cluster(timeout_s=self._request_timeout_s())
-        self._reported = view["members"]
-        leader = next((member for member in self._reported if member["name"] == view["leader"]), None)
+        self.reported = view["members"]
+        leader = next((member for member in self.reported if member["name"] == view["leader"]), None)
         if leader is not None:
             view = self._client.cluster(leader["client_url"], timeout_s=self._request_timeout_s())
-            self._reported = view["members"]
-            roles = {member["name"]: member["role"] for member in self._reported}
+            self.reported = view["members"]
+            roles = {member["name"]: member["role"] for member in self.reported}
             if roles.get(leader["name"]) == "leader":  # It may have stepped down meanwhile.
-                return self._reported
+                return self.reported
         raise not_yet("no leader is known")
 
     def _execute(self, step: Step) -> None:
