@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import click
 
@@ -131,23 +133,16 @@ def create(
         out = None
     if identity is not None and out is not None:
         raise click.UsageError("--out: this token has no secret")
-    file = _create_token_file(out) if out is not None else None
-    try:
-        created = client.create_token(name, grants, rate=rate, expires_in_s=expires_in_s, identity=identity)
-    except BaseException:
-        if out is not None:
-            out.unlink(missing_ok=True)
-        raise
+    create_token = partial(
+        client.create_token, name, grants, rate=rate, expires_in_s=expires_in_s, identity=identity
+    )
+    created = create_token() if out is None else _create_into(out, create_token)
     secret = created.pop("token", None)
-    if file is not None:
-        file.write(f"{secret}\n".encode())
-        file.flush()
-    prints_secret = secret is not None and file is None
     if output == "json":
-        print_json({**created, "token": secret} if prints_secret else created)
+        print_json(created if secret is None else {**created, "token": secret})
         return
     click.echo(f"{created['id']}  {created['name']}: {format_grants(created['grants'])}", err=True)
-    if prints_secret:
+    if secret is not None:
         click.echo(secret)
 
 
@@ -160,12 +155,23 @@ def _identity(issuer: str | None, subject: str | None, certificate: str | None) 
     return issuer, subject
 
 
-def _create_token_file(path: Path) -> BinaryIO:
-    """Creates the file before the token, so that a bad path does not leave an unusable token behind."""
+def _create_into(path: Path, create_token: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    """Writes a new token's secret to a new file, and returns its other fields.
+
+    The file is created first, so that a bad path does not leave an unusable token behind.
+    """
     try:
-        return click.get_current_context().with_resource(create_private(path))
+        file = create_private(path)
     except OSError as error:
         raise click.UsageError(f"--out {path}: {error.strerror}") from None
+    with file:
+        try:
+            created = create_token()
+        except BaseException:
+            path.unlink(missing_ok=True)
+            raise
+        file.write(f"{created.pop('token')}\n".encode())
+    return created
 
 
 @token.command(
