@@ -49,10 +49,8 @@ class Copy:
         self._start = start
         self._end = end
         self._report = report
-        self._leases: dict[int, int] = {}  # the TTL in seconds of each lease that raftkv has
-        # Set when a lease has expired on raftkv but not on etcd. etcd's watch won't mention the keys that
-        # raftkv has deleted with it, so only `align` can bring them back. Each of its attempts clears this.
-        self._has_lost_keys = False
+        self._leases = _Leases(etcd, client)
+        self._repaired_losses = 0  # `_leases.losses` when `align` last began to compare
         self._stopping = asyncio.Event()
 
     def stop(self) -> None:
@@ -61,7 +59,7 @@ class Copy:
 
     async def run(self, *, once: bool) -> Aligned:
         """Copies etcd and, unless `once`, follows it until `stop`. Raises EtcdFailed and ClientError."""
-        aligned: Aligned = await _race(self._copy(once=once), self._keep_leases())
+        aligned: Aligned = await _race(self._copy(once=once), self._leases.keep_alive())
         return aligned
 
     async def _copy(self, *, once: bool) -> Aligned:
@@ -75,13 +73,13 @@ class Copy:
     async def align(self) -> Aligned:
         """Makes raftkv match etcd's current revision. Starts over after a compaction or lost keys."""
         while True:  # each attempt has less to write, so it is faster
-            self._has_lost_keys = False
+            self._repaired_losses = self._leases.losses
             try:
                 aligned = await self._align_once()
             except Compacted:
                 self._report("etcd has compacted the revision that was compared: comparing all keys again")
                 continue
-            await self._renew(self._leases)  # This reveals any lease that has expired meanwhile.
+            await self._leases.renew_all()  # This reveals any lease that has expired meanwhile.
             if not self._has_lost_keys:
                 return aligned
             self._report("a lease has expired on raftkv, but not on etcd: comparing all keys again")
@@ -91,7 +89,7 @@ class Copy:
         keys = changed = 0
         async for page in self._etcd.pages(self._start, self._end, revision):
             # Keys that an earlier run has copied need their leases renewed too.
-            await self._copy_leases(page.pairs)
+            await self._leases.copy(page.pairs)
             different = await self._differences(page)
             await self._write(different)
             keys += len(page.pairs)
@@ -148,45 +146,63 @@ class Copy:
 
     async def _write(self, pairs: Sequence[Pair]) -> None:
         """Writes the pairs in order. Raises ClientError."""
-        ended = await self._copy_leases(pairs)
+        ended = await self._leases.copy(pairs)
         operations = [_operation(pair, ended) for pair in pairs]
 
         def check(result: LineResult) -> None:
             lease = pairs[result.number - 1].lease
             if isinstance(result.error, NotFound) and lease != NO_LEASE:
-                self._note_lost_lease(lease)
+                self._leases.note_lost(lease)
             elif result.error is not None:
                 raise result.error
 
         if operations:
             await self._client.batch(operations, check)
 
-    async def _copy_leases(self, pairs: Iterable[Pair]) -> set[int]:
+    @property
+    def _has_lost_keys(self) -> bool:
+        """etcd's watch won't mention keys that expired only on raftkv, so only `align` restores them."""
+        return self._leases.losses > self._repaired_losses
+
+
+class _Leases:
+    """Keeps etcd's leases alive on raftkv, under the same ids."""
+
+    def __init__(self, etcd: Etcd, client: Client) -> None:
+        self._etcd = etcd
+        self._client = client
+        self._ttls_s: dict[int, int] = {}  # of the leases that raftkv has, by id
+        self.losses = 0  # how often a lease was found to have expired on raftkv, but not on etcd
+
+    async def copy(self, pairs: Iterable[Pair]) -> set[int]:
         """Makes sure that raftkv has the leases of these keys. Returns those that etcd no longer has."""
         ended = set()
-        for lease in {pair.lease for pair in pairs if pair.lease} - self._leases.keys():
+        for lease in {pair.lease for pair in pairs if pair.lease} - self._ttls_s.keys():
             seconds = await self._etcd.lease_seconds(lease)
-            if not seconds:
+            if seconds is None:
                 ended.add(lease)
                 continue
             try:
                 await self._client.keep_lease(f"{lease:x}")
             except NotFound:
                 await self._client.grant_lease(seconds, lease=f"{lease:x}")
-            self._leases[lease] = seconds
+            self._ttls_s[lease] = seconds
         return ended
 
-    async def _keep_leases(self) -> None:
-        """Renews each lease a few times in its TTL, until it is cancelled."""
+    async def keep_alive(self) -> None:
+        """Renews each lease a few times in its TTL, until this task is cancelled."""
         loop = asyncio.get_running_loop()
         due: dict[int, float] = {}  # the time of each lease's next renewal
         while True:
             now = loop.time()
-            for lease, seconds in self._leases.items():
+            for lease, seconds in self._ttls_s.items():
                 due.setdefault(lease, now + seconds / RENEWALS_PER_TTL)
             await self._renew([lease for lease, at in due.items() if at <= now])
             due = {lease: at for lease, at in due.items() if at > now}
             await asyncio.sleep(LEASE_POLL_SECONDS)
+
+    async def renew_all(self) -> None:
+        await self._renew(self._ttls_s)
 
     async def _renew(self, leases: Iterable[int]) -> None:
         """Renews the leases that etcd still has, and lets the others expire."""
@@ -194,13 +210,13 @@ class Copy:
 
         async def renew(lease: int) -> None:
             async with limit:
-                if not await self._etcd.lease_seconds(lease):
-                    self._leases.pop(lease, None)
+                if await self._etcd.lease_seconds(lease) is None:
+                    self._ttls_s.pop(lease, None)
                     return
                 try:
                     await self._client.keep_lease(f"{lease:x}")
                 except NotFound:  # One of the stores was unavailable for longer than the TTL.
-                    self._note_lost_lease(lease)
+                    self.note_lost(lease)
 
         try:
             async with asyncio.TaskGroup() as group:
@@ -209,9 +225,9 @@ class Copy:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
-    def _note_lost_lease(self, lease: int) -> None:
-        self._leases.pop(lease, None)
-        self._has_lost_keys = True
+    def note_lost(self, lease: int) -> None:
+        self._ttls_s.pop(lease, None)
+        self.losses += 1
 
 
 def _operation(pair: Pair, ended_leases: set[int]) -> dict[str, Any]:

@@ -9,9 +9,10 @@ import asyncio
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from itertools import cycle
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
@@ -24,6 +25,7 @@ PAGE_BYTES: Final = 4 << 20  # a target for a page's values; etcd limits only th
 PAUSE_SECONDS: Final = 0.5  # after all endpoints have failed
 ATTEMPT_SECONDS_MIN: Final = 0.1  # an attempt just before the deadline still needs a positive timeout
 MESSAGE_BYTES_MAX: Final = 256 << 20  # a watch sends all changes of a transaction in one line
+ERROR_BYTES_MAX: Final = 1000  # of a response that is quoted to the user
 GATEWAY_ADVICE: Final = (
     "The copy uses etcd's JSON gateway, which does not work with these certificates: move by snapshot "
     "instead, as docs/moving-from-etcd.md describes"
@@ -64,6 +66,11 @@ class Page:
     pairs: Sequence[Pair]
 
 
+class _Position(NamedTuple):
+    cluster_id: str
+    revision: int
+
+
 class Etcd:
     """Reads from one etcd cluster. A failed request is retried on the next endpoint, for up to `timeout_s`.
 
@@ -79,9 +86,17 @@ class Etcd:
         self._user = user
         self._timeout_s = timeout_s
         self._token: str | None = None  # None until the user has signed in, and once etcd has rejected it
-        self._known: tuple[str, int] | None = None  # the cluster's id, and its newest revision
+        self._last_seen: _Position | None = None  # by `revision`
         connector = aiohttp.TCPConnector(ssl=tls or system_context())
         self._session = aiohttp.ClientSession(connector=connector, read_bufsize=1 << 20)
+
+    @property
+    def endpoint(self) -> str:
+        """The member that calls go to. It changes when that one fails."""
+        return self._endpoint
+
+    def next_endpoint(self) -> None:
+        self._endpoint = next(self._endpoints)
 
     async def close(self) -> None:
         await self._session.close()
@@ -91,15 +106,15 @@ class Etcd:
         EtcdFailed if the revision went backwards: etcd's data loss must not spread to the copy."""
         request = {**_range(start, end), "limit": "1", "keys_only": True}
         header = (await self._call("/v3/kv/range", request))["header"]
-        cluster, revision = header["cluster_id"], int(header["revision"])
-        known_cluster, known_revision = self._known or (cluster, revision)
-        if cluster != known_cluster or revision < known_revision:
+        now = _Position(header["cluster_id"], int(header["revision"]))
+        before = self._last_seen or now
+        if now.cluster_id != before.cluster_id or now.revision < before.revision:
             raise EtcdFailed(
                 f"{self._endpoint} is a different etcd than before, or has lost data: its revision was "
-                f"{known_revision} and is {revision}"
+                f"{before.revision} and is {now.revision}"
             )
-        self._known = cluster, revision
-        return revision
+        self._last_seen = now
+        return now.revision
 
     async def pages(self, start: bytes, end: bytes | None, revision: int) -> AsyncIterator[Page]:
         """Yields the range as of the revision, in pages that cover it without a gap. Raises Compacted."""
@@ -115,13 +130,13 @@ class Etcd:
             yield Page(start, following, pairs)
             start, limit = following, _next_page_keys(pairs)
 
-    async def lease_seconds(self, lease: int) -> int:
-        """Returns the lease's granted TTL, or 0 if it has expired. etcd rounds the remaining time down, so a
-        lease with none left is still alive."""
+    async def lease_seconds(self, lease: int) -> int | None:
+        """Returns the lease's granted TTL, or None if it has expired."""
         signed = lease if lease < _LEASE_IDS // 2 else lease - _LEASE_IDS
         response = await self._call("/v3/lease/timetolive", {"ID": str(signed)})
-        has_expired = int(response.get("TTL", 0)) < 0
-        return 0 if has_expired else int(response.get("grantedTTL", 0))
+        # etcd rounds the remaining time down, so a lease with none left is still alive.
+        remaining_s, granted_s = int(response.get("TTL", 0)), int(response.get("grantedTTL", 0))
+        return granted_s if remaining_s >= 0 and granted_s > 0 else None
 
     async def changes(self, start: bytes, end: bytes | None, after: int) -> AsyncGenerator[list[Pair]]:
         """Yields the changes after that revision until the connection closes. Raises Compacted."""
@@ -184,7 +199,9 @@ class Etcd:
                 raise await self._refusal(response)
             self._token = (await response.json())["token"]
 
-    def _send(self, path: str, request: Json, *, timeout_s: float | None) -> Any:
+    def _send(
+        self, path: str, request: Json, *, timeout_s: float | None
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=self._timeout_s)
         headers = {} if self._token is None else {"Authorization": self._token}
         return self._session.post(
@@ -192,7 +209,8 @@ class Etcd:
         )
 
     async def _refusal(self, response: aiohttp.ClientResponse) -> EtcdFailed | Compacted:
-        text = (await response.read())[:1000].decode(errors="replace").strip()
+        """Returns the error to raise for a response that a retry would not change."""
+        text = (await response.read())[:ERROR_BYTES_MAX].decode(errors="replace").strip()
         if "required revision has been compacted" in text:
             return Compacted()
         if response.status == 404:
@@ -200,14 +218,6 @@ class Etcd:
         if "against gateway" in text or "remote error: tls" in text:
             text += f". {GATEWAY_ADVICE}"
         return EtcdFailed(f"{self._endpoint} refused the request: {text or response.status}")
-
-    @property
-    def endpoint(self) -> str:
-        """The member that calls go to. It changes when that one fails."""
-        return self._endpoint
-
-    def next_endpoint(self) -> None:
-        self._endpoint = next(self._endpoints)
 
 
 def _next_page_keys(previous: Sequence[Pair]) -> int:
