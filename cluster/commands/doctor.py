@@ -10,6 +10,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -107,8 +108,7 @@ async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str,
         await asyncio.sleep(SAMPLE_SECONDS)
         nodes = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
         readings = {node.url: node.readings for node in earlier}
-        for node in nodes:
-            node.earlier = readings.get(node.url)
+        nodes = [replace(node, earlier=readings.get(node.url)) for node in nodes]
         reachable_url = next((node.url for node in nodes if node.responded), None)
         limits: Mapping[str, Any] = {}
         if reachable_url is not None:

@@ -174,16 +174,18 @@ def download(name: str, directory: Path, snapshots: Snapshots) -> None:
     click.echo(f"It has what was written up to {text_of(time_of(manifest.id))}")
 
 
-def _download_values(snapshots: Snapshots, reader: Reader, manifest: Manifest, store: BackupStore) -> str:
-    """Copies the values that the snapshot refers to. Returns a description of the lost ones, or ""."""
+def _download_values(
+    snapshots: Snapshots, reader: Reader, manifest: Manifest, store: BackupStore
+) -> str | None:
+    """Copies the values that the snapshot refers to. Returns a description of the lost ones, if any."""
     machine = state_with_values(reader, manifest)
     if machine is None:
-        return ""
+        return None
     objects = snapshots.objects(manifest.cluster)
     store.identify(manifest.cluster, recorded=None)
     with ProgressBar(click.echo) as bar:
         lost = copy_values(machine, objects, Objects(store.bucket, manifest.cluster), bar.show)
-    return describe_lost(machine, objects, lost) if lost else ""
+    return describe_lost(machine, objects, lost) if lost else None
 
 
 @snapshot.command(

@@ -94,12 +94,12 @@ def _outdated_hosts(secret_count: int, statuses: Statuses) -> list[str]:
     return [name for name, status in statuses.items() if status["cluster_secrets"] != secret_count]
 
 
-def _obstacle(secret_count: int, statuses: Statuses) -> str:
-    """Says why a round is not complete, or returns ""."""
+def _obstacle(secret_count: int, statuses: Statuses) -> str | None:
+    """Says why a round is not complete, or returns None if it is."""
     if pending := _outdated_hosts(secret_count, statuses):
         return f"the new secret file is not loaded on {', '.join(pending)}"
     for name, status in statuses.items():
         for peer in status["peers"]:
             if peer["old_secret"] or not peer["reachable"]:
                 return f"{name} has no connection to {peer['name']} with the new secret"
-    return ""
+    return None

@@ -99,14 +99,14 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
         yield from _problems_of(node, down)
 
 
-def backup_problem(nodes: Sequence[Node]) -> str:
-    """Describes a mismatch between the backup stores of the responding nodes, or returns ""."""
+def backup_problem(nodes: Sequence[Node]) -> str | None:
+    """Describes a mismatch between the backup stores of the responding nodes, if there is one."""
     names: dict[str, list[str]] = {}
     for node in nodes:
         if node.responded:
             names.setdefault(store_of(node), []).append(node.name)
     if len(names) < 2:
-        return ""
+        return None
     summary = ", ".join(f"{' and '.join(members)} {url or 'none'}" for url, members in sorted(names.items()))
     return (
         f"the members have different --snapshots: {summary}. Only the leader sends backups, so all need the "

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from cluster.diagnosis.readings import Readings
@@ -85,7 +85,7 @@ def in_order(nodes: Sequence[Node]) -> list[Node]:
     names = {peer["client_url"]: peer["name"] for node in nodes for peer in node.status.get("peers", ())}
     by_name: dict[str, Node] = {}
     for node in nodes:
-        node.name = node.name or names.get(node.url, "")
+        node = replace(node, name=node.name or names.get(node.url, ""))
         key = node.name or node.url
         if key not in by_name or (node.responded and not by_name[key].responded):
             by_name[key] = node
