@@ -458,7 +458,7 @@ def txn(document: BinaryIO, lock: HeldLock | None, client: SyncClient) -> None:
         result = client.txn(
             body.get("compare", []), body.get("success", []), body.get("failure", []), lock=lock
         )
-    except TypeError as error:  # The client checks the shape of each part.
+    except TypeError as error:  # for example, a key that is not text
         raise click.UsageError(str(error)) from None
     responses = to_json(result.responses)
     print_json({"succeeded": result.succeeded, "revision": result.revision, "responses": responses})

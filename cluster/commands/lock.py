@@ -155,24 +155,39 @@ def _run(acquired: Lock, command: tuple[str, ...]) -> int:
             with suppress(subprocess.TimeoutExpired):
                 code = child.wait(POLL_INTERVAL_S)
                 return code if code >= 0 else exit_code_for_signal(-code)
-        _stop(child, own_group=own_group)
+        if own_group:
+            _stop_group(child)
+        else:
+            _stop_shell_job(child)
+        child.wait()
     return EXIT_UNKNOWN
 
 
-def _stop(child: subprocess.Popen[bytes], *, own_group: bool) -> None:
-    """Ends a command whose lock is lost. It gets `KILL_AFTER_S` to clean up."""
-    if own_group:
-        _signal_group(child.pid, signal.SIGTERM)
-        _wait_while(lambda: child.poll() is None or _group_exists(child.pid))
-        _signal_group(child.pid, signal.SIGKILL)
+def _stop_group(child: subprocess.Popen[bytes]) -> None:
+    """Ends a command that leads its own process group, and all of its descendants there."""
+    _signal_group(child.pid, signal.SIGTERM)
+    _allow_cleanup(lambda: child.poll() is None or _group_exists(child.pid))
+    _signal_group(child.pid, signal.SIGKILL)
+
+
+def _stop_shell_job(child: subprocess.Popen[bytes]) -> None:
+    """Ends a command that shares our process group, which is a job of the user's shell.
+
+    If we lead the job, all of it is terminated: the command, its descendants and the rest of the pipeline.
+    Otherwise the job belongs to the script that started us, and only the command is.
+    """
+    if os.getpgrp() == os.getpid():
+        # This process is in the group too, and must survive to wait for the command.
+        before = signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        os.killpg(os.getpgrp(), signal.SIGTERM)
+        signal.signal(signal.SIGTERM, before)
     else:
-        _end_job(child)
-        _wait_while(lambda: child.poll() is None)
-        child.kill()
-    child.wait()
+        child.terminate()
+    _allow_cleanup(lambda: child.poll() is None)
+    child.kill()
 
 
-def _wait_while(is_running: Callable[[], bool]) -> None:
+def _allow_cleanup(is_running: Callable[[], bool]) -> None:
     deadline = time.monotonic() + KILL_AFTER_S
     while is_running() and time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL_S)
@@ -189,19 +204,6 @@ def _group_exists(group: int) -> bool:
     except OSError:
         return False
     return True
-
-
-def _end_job(child: subprocess.Popen[bytes]) -> None:
-    """Terminates the shell job: the command, its descendants and the rest of the pipeline. If a script
-    started us, the job is the script's, and only the command is terminated."""
-    leads_the_job = os.getpgrp() == os.getpid()
-    if leads_the_job:
-        # This process is in the group too, and must survive to wait for the command.
-        before = signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        os.killpg(0, signal.SIGTERM)  # Group 0 is our own.
-        signal.signal(signal.SIGTERM, before)
-    else:
-        child.terminate()
 
 
 def _has_terminal() -> bool:
