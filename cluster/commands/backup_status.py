@@ -14,7 +14,7 @@ import click
 
 from cluster.commands.connection import client_settings, connection_options, exit_on_error
 from cluster.commands.output import output_option, print_json, print_table
-from cluster.commands.store import opened, store_option
+from cluster.commands.store import opened_store, store_option
 from raftkv.backup.moments import Moment, text_of
 from raftkv.backup.move_record import load_move
 from raftkv.backup.recovery import History, clusters_in
@@ -37,7 +37,7 @@ def status(url: str | None, endpoints: tuple[str, ...], timeout_s: float, output
 
     Without --from, it uses the running cluster's store.
     """
-    with opened(url or _store_of_cluster(endpoints, timeout_s)) as store:
+    with opened_store(url or _store_of_cluster(endpoints, timeout_s)) as store:
         if not url and store.is_new():
             raise StoreUnavailable(
                 f"this machine can't see the cluster's store {store.url}. Run this command on a member, or "

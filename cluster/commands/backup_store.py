@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from cluster.commands.confirmation import confirm, is_unattended, yes_option
 from cluster.commands.exit_codes import EXIT_OTHER
 from cluster.commands.output import escaped
-from cluster.commands.store import cluster_option, opened, published, store_option
+from cluster.commands.store import cluster_option, opened_snapshots, opened_store, store_option
 from raftkv.backup.bucket import RECORD
 from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.backup.moments import NotRestorable, text_of
@@ -30,33 +30,33 @@ from raftkv.client.encoding import key_text
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.values.objects import Objects
 
-ENDED_MS = 3_600_000  # a cluster idle this long has stopped, or doesn't archive its log every second
+ENDED_MS = 3_600_000  # A cluster that has sent a backup within this time is assumed to be running.
 ID_DIGITS_MIN = 8
 
 _FULL_ID = re.compile(r"[0-9a-f]{32}")  # of a store or of a cluster
 
 
 @click.command(epilog='Example: raftkv backup pin ID --reason "before the move" --from rados://raftkv/prod')
-@click.argument("name", metavar="ID")
+@click.argument("snapshot_id", metavar="ID")
 @click.option("--reason", default="by hand", show_default=True, help="Shown by `raftkv backup status`.")
 @store_option
 @cluster_option
-def pin(name: str, reason: str, url: str, cluster: str) -> None:
+def pin(snapshot_id: str, reason: str, url: str, cluster: str) -> None:
     """Keep a snapshot regardless of its age."""
     if not reason:
         raise click.UsageError("--reason is empty; `raftkv backup unpin` stops keeping a snapshot")
-    with published(url, cluster) as snapshots:
-        snapshots.pin(name, reason)
+    with opened_snapshots(url, cluster) as snapshots:
+        snapshots.pin(snapshot_id, reason)
 
 
 @click.command(epilog="Example: raftkv backup unpin ID --from rados://raftkv/prod")
-@click.argument("name", metavar="ID")
+@click.argument("snapshot_id", metavar="ID")
 @store_option
 @cluster_option
-def unpin(name: str, url: str, cluster: str) -> None:
+def unpin(snapshot_id: str, url: str, cluster: str) -> None:
     """Unpin a snapshot, so that it expires like any other."""
-    with published(url, cluster) as snapshots:
-        snapshots.pin(name, "")  # A snapshot is pinned for as long as it has a reason.
+    with opened_snapshots(url, cluster) as snapshots:
+        snapshots.pin(snapshot_id, "")  # A snapshot is pinned for as long as it has a reason.
 
 
 @click.command(
@@ -76,7 +76,7 @@ def create_store(url: str, store_id: str) -> None:
     """
     if not _FULL_ID.fullmatch(store_id):
         raise click.UsageError("--store-id must be 32 hex digits")
-    with opened(url) as store:
+    with opened_store(url) as store:
         identity = store.create(store_id, awaits_leader=True)
     if identity.id != store_id:
         raise click.UsageError(f"{url} is already a store with another identity: {identity.id}")
@@ -92,7 +92,7 @@ def accept_loss(url: str, cluster: str, yes: bool) -> None:
     Run this only if the old store is lost for good. --from is the new store. The keys then fail with
     `value_lost` until they are written again or deleted.
     """
-    with opened(url) as store:
+    with opened_store(url) as store:
         # A store that has just been created has no catalogue yet, so it does not list the cluster.
         cluster = cluster if _FULL_ID.fullmatch(cluster) else choose_cluster(store, cluster)
         move, version = load_move(store, cluster)
@@ -138,7 +138,7 @@ def rekey(url: str) -> None:
         problems.append(problem)
         click.echo(f"DAMAGED {problem}", err=True)
 
-    with opened(url) as store:
+    with opened_store(url) as store:
         changed = _rekey_all(store, on_damage)
     click.echo(f"{changed} objects had another key, and now have the first one")
     sys.exit(EXIT_OTHER if problems else 0)
@@ -173,7 +173,7 @@ def _rekey_all(store: BackupStore, on_damage: Callable[[str], None]) -> int:
     name="remove-cluster",
     epilog="Example: raftkv backup remove-cluster 7c0ffee1 --from rados://raftkv/prod",
 )
-@click.argument("name", metavar="ID")
+@click.argument("id_prefix", metavar="ID")
 @click.option(
     "--delete-values",
     is_flag=True,
@@ -181,20 +181,20 @@ def _rekey_all(store: BackupStore, on_damage: Callable[[str], None]) -> int:
 )
 @store_option
 @yes_option
-def remove_cluster(name: str, delete_values: bool, url: str, yes: bool) -> None:
+def remove_cluster(id_prefix: str, delete_values: bool, url: str, yes: bool) -> None:
     """Delete all backups of a cluster that no longer exists.
 
     ID is the cluster's id, or a prefix of it, as `raftkv backup status` shows it.
     """
-    if len(name) < ID_DIGITS_MIN:  # an empty script variable would match the only cluster
-        raise click.UsageError(f"ID {name!r} is too short; give at least {ID_DIGITS_MIN} digits")
-    with opened(url) as store:
-        history = History(store, _cluster_to_remove(store, name))
+    if len(id_prefix) < ID_DIGITS_MIN:  # an empty script variable would match the only cluster
+        raise click.UsageError(f"ID {id_prefix!r} is too short; give at least {ID_DIGITS_MIN} digits")
+    with opened_store(url) as store:
+        history = History(store, _cluster_to_remove(store, id_prefix))
         cluster, snapshots = history.cluster, history.catalogue.snapshots
         newest_ms = max((history.as_of_ms, *(snapshot.time_ms for snapshot in snapshots)))
         _refuse_if_in_use(history, newest_ms, store.now_ms(), yes=yes)
         names = store.bucket.names("")
-        values = [each for each in names if each.startswith(Objects(store.bucket, cluster).prefix)]
+        values = [name for name in names if name.startswith(Objects(store.bucket, cluster).prefix)]
         if values and not delete_values:
             raise BadRequest(
                 f"cluster {cluster} keeps values in this store, and a stopped cluster still needs them. If "
@@ -203,15 +203,15 @@ def remove_cluster(name: str, delete_values: bool, url: str, yes: bool) -> None:
         newest = text_of(newest_ms) if newest_ms else "an unknown time"
         contents = "values and backups" if values else "backups"
         confirm(f"Delete all {contents} of cluster {cluster}, the newest from {newest}?", yes=yes)
-        listed = {each for each in names if each.startswith(f"{cluster}.")}
+        listed = {name for name in names if name.startswith(f"{cluster}.")}
         store.forget(cluster, [*values, *(listed | _backup_object_names(history))])
 
 
-def _cluster_to_remove(store: BackupStore, name: str) -> str:
+def _cluster_to_remove(store: BackupStore, id_prefix: str) -> str:
     """Returns the full id. A restored cluster that never ran has only values, and is not listed."""
-    if _FULL_ID.fullmatch(name) and store.bucket.names(Objects(store.bucket, name).prefix):
-        return name
-    return choose_cluster(store, name)
+    if _FULL_ID.fullmatch(id_prefix) and store.bucket.names(Objects(store.bucket, id_prefix).prefix):
+        return id_prefix
+    return choose_cluster(store, id_prefix)
 
 
 def _refuse_if_in_use(history: History, newest_ms: int, now_ms: int, *, yes: bool) -> None:

@@ -23,7 +23,14 @@ from cluster.backups.values import with_value
 from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_OTHER
 from cluster.commands.kv_export import save
 from cluster.commands.output import escaped, output_option, preview, print_json, print_table, print_text
-from cluster.commands.store import cluster_option, is_newest, moment, opened, store_option, target_options
+from cluster.commands.store import (
+    cluster_option,
+    is_newest,
+    opened_store,
+    parse_moment,
+    store_option,
+    target_options,
+)
 from raftkv.backup.changes import Changed, Changes
 from raftkv.backup.moments import NotRestorable, text_of
 from raftkv.backup.recovery import History, Recovered, Target, read_history
@@ -94,7 +101,7 @@ def _report_backup_age(history: History, target: Target, report: Reporter) -> No
 @contextmanager
 def past_state(url: str, target: Target) -> Iterator[tuple[Recovered, Objects]]:
     """Yields the state, and the objects that hold its values."""
-    with opened(url) as store:
+    with opened_store(url) as store:
         with _bar() as bar:
             recovered = read_history(
                 store, target.cluster, lambda history: history.state(target), bar.report, bar.show
@@ -139,8 +146,12 @@ Examples:
 --from and --to take an ISO 8601 time, Unix seconds, revision:N or index:N."""
 )
 @keys_options
-@click.option("--from", "begin", required=True, callback=moment, metavar="TIME", help="The earlier moment.")
-@click.option("--to", "end", callback=moment, metavar="TIME", help="The later moment. [default: the newest]")
+@click.option(
+    "--from", "begin", required=True, callback=parse_moment, metavar="TIME", help="The earlier moment."
+)
+@click.option(
+    "--to", "end", callback=parse_moment, metavar="TIME", help="The later moment. [default: the newest]"
+)
 @partial(store_option, flags=("--store",))
 @cluster_option
 @output_option
@@ -158,7 +169,7 @@ def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output:
         objects = Objects(store.bucket, history.cluster)
         return (_with_values(each, objects) for each in differences(items_of(old), items_of(new)))
 
-    with opened(url) as store:
+    with opened_store(url) as store:
         try:
             with _bar() as bar:
                 changed = read_history(store, cluster, read, bar.report, bar.show)
@@ -221,7 +232,7 @@ def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, out
         _report_backup_age(history, target, bar.report)
         return _search(history, keys, target, count, deletes=deletes)
 
-    with opened(url) as store, _bar() as bar:
+    with opened_store(url) as store, _bar() as bar:
         found, why_fewer = read_history(store, target.cluster, read, bar.report, bar.show)
     if why_fewer:
         click.echo(f"no {'older' if found else 'such'} change was found: {why_fewer}", err=True)

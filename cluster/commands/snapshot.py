@@ -26,7 +26,7 @@ from cluster.commands.group import Group
 from cluster.commands.long_work import showing_progress
 from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.snapshot_sources import Snapshots, with_snapshots
-from cluster.commands.store import backup_keys, exit_on_refusal, opened, store_option, target_options
+from cluster.commands.store import backup_keys, exit_on_refusal, opened_store, store_option, target_options
 from cluster.local import NodeFailed
 from cluster.local.data_directory import NODES_MAX
 from raftkv.backup.download import save_download
@@ -156,7 +156,7 @@ def download(name: str, directory: Path, snapshots: Snapshots) -> None:
     to each chunk.
     """
     target = directory.absolute().as_uri()
-    with opened(target) as store:
+    with opened_store(target) as store:
         reader, manifest = snapshots.reader(name)
         # The values and tokens are fetched before the snapshot is copied. Otherwise a failed download would
         # become the newest state in DIRECTORY, without its values or the news of revoked tokens.

@@ -16,7 +16,7 @@ from cluster.backups.values import state_with_values
 from cluster.commands.connection import with_client
 from cluster.commands.long_work import showing_progress
 from cluster.commands.output import escaped
-from cluster.commands.store import backup_key_option, cluster_option, opened
+from cluster.commands.store import backup_key_option, cluster_option, opened_store
 from raftkv.backup.download import Download, records_of
 from raftkv.backup.recovery import History, choose_cluster
 from raftkv.backup.retention import Newest
@@ -237,5 +237,5 @@ def _opened(source: str | None, cluster: str, client: SyncClient) -> Iterator[Sn
     if source is None:
         yield _NodeSnapshots(client)
     else:
-        with opened(source) as store:
+        with opened_store(source) as store:
             yield _StoreSnapshots(store, cluster)

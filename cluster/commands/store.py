@@ -1,10 +1,10 @@
 """Options and error handling for the commands that open a backup store directly, without a node.
 
-`store_option` and `cluster_option` say where to read, and `target_options` which moment. `opened` then yields
-the store, and turns its errors into exit codes.
+`store_option` and `cluster_option` say where to read, and `target_options` which moment. `opened_store` then
+yields the store, and turns its errors into exit codes.
 
 The options for encryption are not passed to the command. Their callbacks leave the values in click's
-`ctx.meta`, where `opened` finds them, so that no command has to hand them on.
+`ctx.meta`, where `backup_keys` and `disk_keys` find them, so that no command has to hand them on.
 """
 
 from __future__ import annotations
@@ -161,7 +161,7 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
     id_help = "Exactly this snapshot; `latest` is the newest state, with the log after the last snapshot."
     time_help = "The state at this time: 2026-01-02T03:04:05Z, with another offset, or Unix seconds."
     for option in (
-        click.option("--to-time", metavar="TIME", callback=_time, help=time_help),
+        click.option("--to-time", metavar="TIME", callback=_parse_time_ms, help=time_help),
         click.option("--to-index", type=number, metavar="N", help="The state after log entry N."),
         click.option("--to-revision", type=number, metavar="N", help="The state at revision N."),
         cluster_option,
@@ -176,7 +176,7 @@ def is_newest(target: Target) -> bool:
     return target == Target(cluster=target.cluster)
 
 
-def moment(ctx: click.Context, option: click.Parameter, value: str | None) -> Target:
+def parse_moment(ctx: click.Context, option: click.Parameter, value: str | None) -> Target:
     """Parses a time, `revision:N` or `index:N`. Without a value, selects the newest state."""
     if value is None:
         return Target()
@@ -185,10 +185,10 @@ def moment(ctx: click.Context, option: click.Parameter, value: str | None) -> Ta
     kind, _, number = value.partition(":")
     if kind in ("revision", "index") and number.isdecimal() and int(number) > 0:
         return Target(to_revision=int(number)) if kind == "revision" else Target(to_index=int(number))
-    return Target(to_time_ms=_time(ctx, option, value))
+    return Target(to_time_ms=_parse_time_ms(ctx, option, value))
 
 
-def _time(ctx: click.Context, option: click.Parameter, value: str | None) -> int | None:
+def _parse_time_ms(ctx: click.Context, option: click.Parameter, value: str | None) -> int | None:
     """Parses ISO 8601 or Unix seconds, and returns Unix time in milliseconds."""
     if value is None:
         return None
@@ -208,14 +208,14 @@ def _time(ctx: click.Context, option: click.Parameter, value: str | None) -> int
 
 
 @contextmanager
-def published(url: str, cluster: str) -> Iterator[PublishedSnapshots]:
-    """Yields the snapshots of the cluster whose id begins with `cluster`. Otherwise like `opened`."""
-    with opened(url) as store:
+def opened_snapshots(url: str, cluster: str) -> Iterator[PublishedSnapshots]:
+    """Yields the snapshots of the cluster whose id begins with `cluster`. Exits on a RaftkvError."""
+    with opened_store(url) as store:
         yield PublishedSnapshots(store, choose_cluster(store, cluster))
 
 
 @contextmanager
-def opened(url: str) -> Iterator[BackupStore]:
+def opened_store(url: str) -> Iterator[BackupStore]:
     """Yields the store, opened with the command's keys. Exits if that or the block raises a RaftkvError."""
     with exit_on_refusal(), open_store(url, backup_keys()) as store:
         yield store

@@ -16,7 +16,7 @@ from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.duration import Duration
 from cluster.commands.output import output_option, print_json
 from cluster.commands.top_screen import render
-from cluster.diagnosis.activity import Watch
+from cluster.diagnosis.activity import Sampler
 from cluster.diagnosis.survey import NODE_SECONDS
 from raftkv.client import Client
 
@@ -57,29 +57,29 @@ async def _top(
     endpoints: tuple[str, ...], timeout_s: float, interval_s: float, *, once: bool, as_json: bool
 ) -> None:
     async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
-        watch = Watch(client, timeout_s)
-        await watch.sample()  # A rate needs an earlier scrape to compare with.
+        sampler = Sampler(client, timeout_s)
+        await sampler.sample()  # A rate needs an earlier scrape to compare with.
         if once or as_json:
-            await _print_samples(watch, interval_s, once=once, as_json=as_json)
+            await _print_samples(sampler, interval_s, once=once, as_json=as_json)
         else:
-            await _redraw_forever(watch, interval_s)
+            await _redraw_forever(sampler, interval_s)
 
 
-async def _print_samples(watch: Watch, interval_s: float, *, once: bool, as_json: bool) -> None:
+async def _print_samples(sampler: Sampler, interval_s: float, *, once: bool, as_json: bool) -> None:
     while True:
         await asyncio.sleep(interval_s)
-        cluster = await watch.sample()
+        cluster = await sampler.sample()
         if as_json:
             print_json(asdict(cluster))
         else:
-            Console().print(render(cluster, watch.history))
+            Console().print(render(cluster, sampler.history))
         if once:
             return
 
 
-async def _redraw_forever(watch: Watch, interval_s: float) -> None:
+async def _redraw_forever(sampler: Sampler, interval_s: float) -> None:
     with Live(screen=True, auto_refresh=False) as live:
         while True:
             await asyncio.sleep(interval_s)
-            cluster = await watch.sample()
-            live.update(render(cluster, watch.history), refresh=True)
+            cluster = await sampler.sample()
+            live.update(render(cluster, sampler.history), refresh=True)

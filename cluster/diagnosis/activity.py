@@ -95,7 +95,7 @@ class History:
         self.sync_p99_s.append(max((node.sync_p99_s or 0.0 for node in now.nodes), default=0.0))
 
 
-class Watch:
+class Sampler:
     """Polls all nodes, and keeps each one's previous readings."""
 
     def __init__(self, client: Client, timeout_s: float) -> None:
@@ -106,11 +106,10 @@ class Watch:
 
     async def sample(self) -> ClusterSample:
         nodes = await survey(self._client, timeout_s=self._timeout_s, metrics=True)
-        first = not self._before
         now = cluster_now(nodes, self._before)
-        self._before = {node.url: node.readings for node in nodes if node.readings is not None}
-        if not first:  # A rate needs two scrapes.
+        if self._before:  # A rate needs two scrapes.
             self.history.add(now)
+        self._before = {node.url: node.readings for node in nodes if node.readings is not None}
         return now
 
 

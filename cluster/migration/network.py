@@ -29,13 +29,13 @@ class _MemberUrls(NamedTuple):
 
 
 def translate_network(draft: Draft, member_list: str | None) -> None:
-    own_peer = _cluster(draft, member_list)
-    _client_port(draft)
-    _peer_port(draft, own_peer)
-    _metrics_port(draft)
+    own_peer = _translate_cluster(draft, member_list)
+    _translate_client_port(draft)
+    _translate_peer_port(draft, own_peer)
+    _translate_metrics_port(draft)
 
 
-def _cluster(draft: Draft, member_list: str | None) -> SplitResult:
+def _translate_cluster(draft: Draft, member_list: str | None) -> SplitResult:
     """Sets the name, the directory and the members. Returns the URL at which the others dial this member."""
     name = draft.settings["name"] = draft.take("name", "default")
     draft.settings["data_dir"] = draft.take("data-dir", f"{name}.etcd").rstrip("/") + SUFFIX
@@ -85,9 +85,9 @@ def _initial_members(initial: str, own_peer: SplitResult, client: SplitResult) -
     return {name: _MemberUrls(peer, _on_host_of(peer, client)) for name, peer in peers.items()}
 
 
-def _client_port(draft: Draft) -> None:
-    urls = _listen_urls(draft, "listen-client-urls", CLIENT_URL)
-    urls += _listen_urls(draft, "listen-client-http-urls")
+def _translate_client_port(draft: Draft) -> None:
+    urls = _take_listen_urls(draft, "listen-client-urls", CLIENT_URL)
+    urls += _take_listen_urls(draft, "listen-client-http-urls")
     cert, key, ca = draft.take("cert-file"), draft.take("key-file"), draft.take("trusted-ca-file")
     # With this setting, etcd signs in the user that a client's certificate names.
     cert_auth = draft.take("client-cert-auth").lower() not in OFF
@@ -99,14 +99,14 @@ def _client_port(draft: Draft) -> None:
                 f"{', '.join(plain)}: a node has TLS on all of its addresses, or on none"
             )
         urls = secure
-        _client_tls(draft, cert, key, ca, cert_auth=cert_auth)
+        _translate_client_tls(draft, cert, key, ca, cert_auth=cert_auth)
     draft.take("tls-min-version")  # Members always use TLS 1.3 with each other.
     draft.settings["api"], *others = dict.fromkeys(url.netloc for url in urls)
     if others:
         draft.settings["extra_api"] = others
 
 
-def _client_tls(draft: Draft, cert: str, key: str, ca: str, *, cert_auth: bool) -> None:
+def _translate_client_tls(draft: Draft, cert: str, key: str, ca: str, *, cert_auth: bool) -> None:
     if not (cert and key):
         raise ValueError(
             f"clients connect with TLS, but there is no cert-file and key-file: {NO_GENERATED_CERTIFICATES}"
@@ -126,8 +126,8 @@ def _client_tls(draft: Draft, cert: str, key: str, ca: str, *, cert_auth: bool) 
         draft.result.risks["tls-min-version"] = "raftkv also accepts TLS 1.2 from clients"
 
 
-def _peer_port(draft: Draft, own_peer: SplitResult) -> None:
-    urls = _listen_urls(draft, "listen-peer-urls", PEER_URL)
+def _translate_peer_port(draft: Draft, own_peer: SplitResult) -> None:
+    urls = _take_listen_urls(draft, "listen-peer-urls", PEER_URL)
     # Members dial only the advertised address, so the node listens on the one that leads there.
     url = min(urls, key=lambda url: (url.hostname != own_peer.hostname, _is_loopback(url)))
     draft.settings["raft"] = url.netloc
@@ -136,10 +136,10 @@ def _peer_port(draft: Draft, own_peer: SplitResult) -> None:
     cert, key, ca = (draft.take(f"peer-{name}-file") for name in ("cert", "key", "trusted-ca"))
     draft.take("peer-client-cert-auth")  # Members always verify each other.
     if url.scheme == "https":
-        _peer_tls(draft, cert, key, ca)
+        _translate_peer_tls(draft, cert, key, ca)
 
 
-def _peer_tls(draft: Draft, cert: str, key: str, ca: str) -> None:
+def _translate_peer_tls(draft: Draft, cert: str, key: str, ca: str) -> None:
     if not (cert and key and ca):
         raise ValueError(
             "members connect with TLS, which needs peer-cert-file, peer-key-file and "
@@ -152,8 +152,8 @@ def _peer_tls(draft: Draft, cert: str, key: str, ca: str) -> None:
             draft.settings[f"peer_tls_client_{part}"] = file
 
 
-def _metrics_port(draft: Draft) -> None:
-    urls = _listen_urls(draft, "listen-metrics-urls")
+def _translate_metrics_port(draft: Draft) -> None:
+    urls = _take_listen_urls(draft, "listen-metrics-urls")
     plain = [url for url in urls if url.scheme == "http"]
     if plain:
         draft.settings["ops_listen"] = plain[0].netloc
@@ -163,7 +163,7 @@ def _metrics_port(draft: Draft) -> None:
         )
 
 
-def _listen_urls(draft: Draft, name: str, default: str = "") -> list[SplitResult]:
+def _take_listen_urls(draft: Draft, name: str, default: str = "") -> list[SplitResult]:
     """Takes a list of URLs, without its Unix sockets. A setting with a `default` must keep one."""
     entries = [entry.strip() for entry in draft.take(name, default).split(",") if entry.strip()]
     if sockets := [entry for entry in entries if entry.startswith("unix")]:

@@ -55,15 +55,15 @@ def translate(etcd: EtcdSettings, member_list: str | None = None) -> Translation
     """`member_list` is the output of `etcdctl member list -w json`. Raises ValueError."""
     draft = Draft(etcd)
     translate_network(draft, member_list)
-    _sign_ins(draft)
-    _web_pages(draft)
-    _history(draft)
+    _translate_sign_ins(draft)
+    _translate_allow_lists(draft)
+    _translate_compaction(draft)
     translate_tuning(draft)
     _report_remaining(draft)
     return draft.result
 
 
-def _sign_ins(draft: Draft) -> None:
+def _translate_sign_ins(draft: Draft) -> None:
     kind, *options = draft.take("auth-token", "simple").split(",")
     ttl = draft.take("auth-token-ttl", AUTH_TOKEN_TTL)
     if kind == "jwt":
@@ -81,7 +81,7 @@ def _sign_ins(draft: Draft) -> None:
         draft.result.risks["bcrypt-cost"] = f"raftkv hashes new passwords with a cost of {BCRYPT_COST}"
 
 
-def _web_pages(draft: Draft) -> None:
+def _translate_allow_lists(draft: Draft) -> None:
     for etcd_flag, key in (("cors", "allow_origin"), ("host-whitelist", "allow_host")):
         entries = [entry.strip() for entry in draft.take(etcd_flag).split(",") if entry.strip()]
         if "*" in entries:
@@ -90,7 +90,7 @@ def _web_pages(draft: Draft) -> None:
             draft.set(etcd_flag, key, entries)
 
 
-def _history(draft: Draft) -> None:
+def _translate_compaction(draft: Draft) -> None:
     mode, retention = draft.take("auto-compaction-mode"), draft.take("auto-compaction-retention", "0")
     if retention == "0":
         return

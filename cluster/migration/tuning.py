@@ -34,18 +34,18 @@ def translate_tuning(draft: Draft) -> None:
         value = draft.take(etcd_flag, _USE_DEFAULT)
         if value != _USE_DEFAULT:
             draft.set(etcd_flag, setting, _capped(draft, etcd_flag, setting, value))
-    _election_timeouts(draft)
-    _streams(draft)
+    _translate_election_timeout(draft)
+    _translate_stream_limit(draft)
     size = parse_number("max-request-bytes", draft.take("max-request-bytes", "0"))
     if size not in (0, Limits().etcd_value_bytes_max):
-        _request_size(draft, size)
+        _translate_request_size(draft, size)
     if level := draft.take("log-level"):
         draft.set("log-level", "log_level", _LOG_LEVELS.get(level, level))
     if log_format := draft.take("log-format"):
         draft.set("log-format", "log_format", "text" if log_format == "console" else log_format)
 
 
-def _election_timeouts(draft: Draft) -> None:
+def _translate_election_timeout(draft: Draft) -> None:
     """Keeps raftkv's defaults, unless etcd's timing was tuned or its transactions need more time."""
     is_tuned = "heartbeat_ms" in draft.settings or "election-timeout" in draft.remaining
     timeout_ms = parse_number("election-timeout", draft.take("election-timeout", ELECTION_TIMEOUT_MS))
@@ -62,7 +62,7 @@ def _election_timeouts(draft: Draft) -> None:
     draft.settings |= {"election_timeout_ms_min": timeout_ms, "election_timeout_ms_max": 2 * timeout_ms}
 
 
-def _streams(draft: Draft) -> None:
+def _translate_stream_limit(draft: Draft) -> None:
     """etcd's limit is for each connection and ours for the node, so only a higher one carries over."""
     etcd_flag, setting = "max-concurrent-streams", "connections_max"
     streams = draft.remaining.get(etcd_flag, "")
@@ -79,7 +79,7 @@ def _capped(draft: Draft, etcd_flag: str, setting: str, value: str) -> str:
     return str(maximum)
 
 
-def _request_size(draft: Draft, size: int) -> None:
+def _translate_request_size(draft: Draft, size: int) -> None:
     """etcd limits a whole request to `size` bytes. Lets a value be that large, as far as raftkv allows."""
     value_bytes = min(size, _maximum("value_bytes_max"))
     if value_bytes < size:

@@ -16,7 +16,7 @@ from pathlib import Path
 from rich.console import Console
 
 from cluster.commands.top_screen import render
-from cluster.diagnosis.activity import Watch
+from cluster.diagnosis.activity import Sampler
 from cluster.local import LocalCluster, find_base_port
 from loadtest.bench.load import wrk
 from loadtest.bench.requests import Case, requests
@@ -40,7 +40,7 @@ async def render_svg(cluster: LocalCluster) -> str:
     ]
     loads = asyncio.gather(*load)
     async with Client(cluster.api_urls()) as client:
-        watch = Watch(client, 2.0)
+        watch = Sampler(client, 2.0)
         await watch.sample()
         for _ in range(SAMPLES):
             await asyncio.sleep(1)

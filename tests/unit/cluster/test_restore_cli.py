@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.commands.store import _time
+from cluster.commands.store import _parse_time_ms
 from raftkv.backup.bucket_url import open_bucket
 from tests.unit.backup_samples import Source
 
@@ -27,7 +27,7 @@ MEMBER = ("--member", "n1=127.0.0.1:8401,http://127.0.0.1:8400")
     ],
 )
 def test_times_are_iso_8601_or_unix_seconds(text: str | None, time_ms: int | None) -> None:
-    assert _time(click.Context(cli), click.Option(["--to-time"]), text) == time_ms
+    assert _parse_time_ms(click.Context(cli), click.Option(["--to-time"]), text) == time_ms
 
 
 @pytest.mark.parametrize(
