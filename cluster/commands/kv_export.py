@@ -60,22 +60,23 @@ def export(
     is not 0 and --file keeps its old content. Only --format dir can hold large values.
     """
     _check_options(format, None if path == STDOUT else path, with_end=with_end)
-    chosen = format or ("ndjson" if with_end else _format_of(path))
+    chosen = format or ("ndjson" if with_end else _choose_format(path))
     stripped_bytes = len(key_bytes(prefix)) if strip_prefix else 0
     if chosen != "ndjson":
         try:
             entries = _entries(client, prefix, stripped_bytes, accepts_large=chosen == "dir")
             _write(entries, chosen, path)
+            click.echo(f"{len(entries)} exported", err=True)
+            return
         except FormatError as error:
             if format is not None:
                 _fail(f"nothing was exported: {error}")
             # A name only suggests a format, and a script that saves its keys under any name must succeed.
             click.echo(escaped(f"raftkv: writing NDJSON, since {error}"), err=True)
-        else:
-            click.echo(f"{len(entries)} exported", err=True)
-            return
     lines = client.export_lines(prefix)
-    save(ndjson.strip_prefix(lines, stripped_bytes) if stripped_bytes else lines, path, with_end=with_end)
+    if stripped_bytes:
+        lines = ndjson.strip_prefix(lines, stripped_bytes)
+    save_ndjson(lines, path, with_end=with_end)
 
 
 def _fail(reason: str) -> NoReturn:
@@ -109,7 +110,8 @@ def _format_hint(path: Path | None) -> str:
     return "" if path is None or Compat.NDJSON_EXPORT.enabled() else path.name.lower()
 
 
-def _format_of(path: Path | None) -> str:
+def _choose_format(path: Path | None) -> str:
+    """Returns the format that the file's name suggests, or tells the user why it is NDJSON instead."""
     named = format_of_name(_format_hint(path)) or "ndjson"
     if named == "json":
         # NDJSON often has this suffix, and scripts that save `backup.json` would lose its metadata.
@@ -195,7 +197,7 @@ def _output(path: Path | None) -> Iterator[Callable[[bytes], object]]:
             yield write
 
 
-def save(lines: Iterable[bytes], path: Path | None, *, with_end: bool = False) -> None:
+def save_ndjson(lines: Iterable[bytes], path: Path | None, *, with_end: bool = False) -> None:
     """Writes the lines of an NDJSON export to `path`, completely or not at all, or to stdout."""
     count = 0
     with Progress("export") as progress, _output(path) as write:

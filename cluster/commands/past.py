@@ -21,7 +21,7 @@ from cluster.backups.comparison import Difference, differences, items_of
 from cluster.backups.progress import ProgressBar
 from cluster.backups.values import with_value
 from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_OTHER
-from cluster.commands.kv_export import save
+from cluster.commands.kv_export import save_ndjson
 from cluster.commands.output import escaped, output_option, preview, print_json, print_table, print_text
 from cluster.commands.store import (
     cluster_option,
@@ -134,7 +134,7 @@ def export(keys: Keys, path: Path | None, url: str, target: Target) -> None:
             click.echo(f"raftkv: {escaped(key_text(keys.start))} did not exist at that moment", err=True)
             sys.exit(EXIT_NOT_FOUND)
         items = (with_value(item, objects) for item in items_of(keys.view(recovered)))
-        save((encode_json(envelope(item)) + b"\n" for item in items), path)
+        save_ndjson((encode_json(envelope(item)) + b"\n" for item in items), path)
 
 
 @click.command(

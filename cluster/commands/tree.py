@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Iterable, Iterator
-from itertools import groupby, takewhile
+from itertools import groupby
 
 import click
 
@@ -39,7 +38,11 @@ def drawn(keys: Iterable[str], depth: int | None = None) -> Iterator[str]:
     above: list[str] = []  # the folders of the previous key, which are printed already
     for (names, folded), group in groupby(keys, split):
         *folders, last = names
-        common_depth = sum(takewhile(bool, map(operator.eq, above, folders)))
+        common_depth = 0
+        for printed, folder in zip(above, folders, strict=False):
+            if printed != folder:
+                break
+            common_depth += 1
         for level in range(common_depth, len(folders)):
             yield f"{'  ' * level}{folders[level]}/"
         above = folders

@@ -48,12 +48,13 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
     for path in _files(root, folder=root, ancestors=(root,), warn=warn):
         name = key_text(os.fsencode(path.relative_to(root)))
         original = manifest.get(name) or _Original(name)
+        location = f"file {name!r}"
         with path.open("rb") as file:
-            is_long = os.fstat(file.fileno()).st_size > FILE_BYTES_MAX
-            record = put(
-                f"file {name!r}", original.key, b"" if is_long else file.read(), original.content_type
-            )
-        yield record._replace(file=path) if is_long else record
+            if os.fstat(file.fileno()).st_size > FILE_BYTES_MAX:  # The import streams it later.
+                record = put(location, original.key, b"", original.content_type)._replace(file=path)
+            else:
+                record = put(location, original.key, file.read(), original.content_type)
+        yield record
 
 
 def _read_manifest(path: Path) -> dict[str, _Original]:
