@@ -65,8 +65,6 @@ _SUMMARIES = {name: line for section in (*_SECTIONS.values(), _MOVED) for name, 
 _MODULES = {"elect": "lock", "etcd-config": "etcd_config"}
 
 NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-# Imports create many objects and almost no garbage, so no collection should run before they are done.
-_YOUNG_OBJECTS = 200_000
 _CA_FILE_VARIABLE = "SSL_CERT_FILE"  # OpenSSL reads it
 _ARGUMENTS = "raftkv.arguments"  # the key under which click's context holds the command line
 
@@ -193,7 +191,6 @@ def main(**settings: Any) -> None:
     """The console script's entry point. Files that commands write hold keys, values or secrets, so the umask
     makes them private. The context's `obj` is the original umask, for the user's subprocesses."""
     _open_standard_files()
-    gc.set_threshold(_YOUNG_OBJECTS)
     try:
         cli(obj=os.umask(0o077), **settings)
     except OSError as error:

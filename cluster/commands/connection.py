@@ -90,6 +90,9 @@ _ADVICE = (
 QUIET_RETRIES_S = 0.4  # an election or a full queue resolves within this time
 RETRY_REPORT_GAP_S = 5.0  # after a gap this long, the quiet period starts again
 
+# All options share it, because each new `click.Path` searches the disk for a translation of its name.
+_FILE = click.Path(dir_okay=False, path_type=Path)
+
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
@@ -177,7 +180,7 @@ def security_options(command: _Command) -> _Command:
             cls=_Setting,
             envvar="RAFTKV_" + flag.removeprefix("--").replace("-", "_").upper(),
             show_envvar=True,
-            type=click.Path(dir_okay=False, path_type=Path),
+            type=_FILE,
             callback=callback,
             expose_value=False,
             is_eager=True,  # before --endpoints, whose scheme depends on them

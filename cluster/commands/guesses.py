@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Sequence
-from difflib import get_close_matches
 
 # The command that runs, by the words that were typed after `raftkv`.
 SYNONYMS = {
@@ -121,6 +120,8 @@ OPTION_ADVICE = {
 
 def nearest(group: Sequence[str], name: str, commands: Collection[str]) -> str:
     """Returns advice for an unknown command: the nearest name if it looks like a typo, or else all names."""
+    from difflib import get_close_matches  # Every command loads this module, but only a typo gets here.
+
     path = " ".join(("raftkv", *group))
     if matches := get_close_matches(name, commands, n=1, cutoff=0.75):
         return f"Did you mean `{path} {matches[0]}`?"

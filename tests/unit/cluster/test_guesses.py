@@ -99,4 +99,4 @@ assert not _SSL_CONTEXT_VERIFIED.get_ca_certs()
 assert system_context().get_ca_certs()  # An https endpoint still gets them.
 print(*sys.modules)"""
     output = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    assert not {"cluster.formats", "cluster.migration", "raftkv.kv", "rich"} & set(output.split())
+    assert not {"cluster.formats", "cluster.migration", "raftkv.kv", "rich", "difflib"} & set(output.split())
