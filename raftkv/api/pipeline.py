@@ -50,8 +50,8 @@ from raftkv.wire.responses import Response
 class Pipeline(RequestPipeline):
     """Serves the requests of both APIs. A server has one.
 
-    `routing` is how a follower handles a write by default. `spawn` runs a coroutine in a task that ends with
-    the server. `credentials` are used to relay requests to a leader of an older release.
+    `spawn` runs a coroutine in a task that ends with the server. `credentials` are used to relay requests to
+    a leader of an older release.
     """
 
     def __init__(
@@ -61,7 +61,6 @@ class Pipeline(RequestPipeline):
         router: Router,
         *,
         limits: Limits,
-        routing: str,
         turns: Scheduler,
         requests: RequestLog,
         spawn: Spawn,
@@ -71,7 +70,6 @@ class Pipeline(RequestPipeline):
         self.admission = admission
         self.router = router
         self.limits = limits
-        self.routing = routing
         self.turns = turns
         self.requests = requests
         self.spawn = spawn

@@ -24,7 +24,7 @@ from raftkv.access.audit import Touched
 from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.certificates import Certificate
 from raftkv.api.admission import Admission
-from raftkv.api.routes import ADMINISTRATION, Effect, Route
+from raftkv.api.routes import Effect, Route
 from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import AnySpan
 from raftkv.api.telemetry.trace import TraceContext
@@ -154,6 +154,8 @@ class Endpoint:
     effect: Effect
     times: RequestTimes
     uses_store: bool = False  # It reads or writes replicated data, unlike a probe.
+    routing: str = "forward"  # the default of `Request.routing`
+    is_administrative: bool = False
     route: Route | None = None
     handler: Handler | None = None
     decode: Callable[[Request], Plan] | None = None  # of a `Planned` handler
@@ -186,7 +188,6 @@ class RequestPipeline(Protocol):
     service: KVService
     admission: Admission
     limits: Limits
-    routing: str
     turns: Scheduler
 
     async def execute(self, request: Request, plan: Plan) -> Response | Streamed: ...
@@ -370,21 +371,16 @@ class Request:
 
     @property
     def routing(self) -> str:
-        """How a follower handles the request if it needs the leader: forward, redirect or local. `--route`
-        applies only to the native API, since the other API's clients can't follow a redirect."""
-        if self.head.routing is not None:
-            return self.head.routing
-        # Every write comes through here and `may_forward`, so both avoid `is_native` and `route`, which are
-        # calls.
-        return self.pipeline.routing if self.endpoint.render is None else "forward"
+        """How a follower handles the request if it needs the leader: forward, redirect or local."""
+        return self.head.routing or self.endpoint.routing
 
     @property
     def may_forward(self) -> bool:
         """Whether a follower may forward this request's writes as operations. Administrators' requests are
         relayed whole, so that the leader audits them. So are tokens that this node doesn't check."""
         return (
-            self.routing == "forward"
-            and self.endpoint.route.access not in ADMINISTRATION  # type: ignore[union-attr]  # it is routed
+            (self.head.routing or self.endpoint.routing) == "forward"
+            and not self.endpoint.is_administrative
             and ("Authorization" not in self.head.headers or self.pipeline.admission.guard is not None)
         )
 

@@ -14,7 +14,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from raftkv.api.request import Endpoint, Handler, Planned, Query, Request
-from raftkv.api.routes import BY_QUERY, KEY_TEMPLATE, ROUTES, STORE_TEMPLATE, Route
+from raftkv.api.routes import ADMINISTRATION, BY_QUERY, KEY_TEMPLATE, ROUTES, STORE_TEMPLATE, Route
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
 from raftkv.metrics import Derive, Metrics
@@ -47,11 +47,22 @@ class OtherApi:
 
 
 class Router:
-    """Knows the endpoints of both APIs. `handlers` maps the names of the native routes to their handlers."""
+    """Knows the endpoints of both APIs. `handlers` maps the names of the native routes to their handlers.
+
+    `routing` is what a follower does by default with a request for the leader. It applies only to the native
+    API, since the other API's clients can't follow a redirect.
+    """
 
     def __init__(
-        self, handlers: Mapping[str, Handler], other: OtherApi | None, limits: Limits, metrics: Metrics
+        self,
+        handlers: Mapping[str, Handler],
+        other: OtherApi | None,
+        limits: Limits,
+        metrics: Metrics,
+        *,
+        routing: str,
     ) -> None:
+        self._routing = routing
         self.no_query = Query({}, limits)
         self._handlers = dict(handlers)
         self._limits = limits
@@ -119,16 +130,19 @@ class Router:
         endpoint = self._endpoints.get(name)
         if endpoint is None:
             handler = self._handlers[route.name]
+            is_native = route.template.encode() not in self._other_routes
             endpoint = self._endpoints[name] = Endpoint(
                 method,
-                route.template,
-                route.effect,
-                self._metrics.times(route.template, method),
+                label=route.template,
+                effect=route.effect,
+                times=self._metrics.times(route.template, method),
                 uses_store=route.effect != "node",
+                routing=self._routing if is_native else "forward",
+                is_administrative=route.access in ADMINISTRATION,
                 route=route,
                 handler=handler,
                 decode=handler.decode if isinstance(handler, Planned) else None,
-                render=self._render if route.template.encode() in self._other_routes else None,
+                render=None if is_native else self._render,
             )
         return endpoint
 

@@ -207,9 +207,14 @@ class ApiServer:
         return Pipeline(
             self.service,
             self.admission,
-            Router(handlers(node_handlers, self._operations, self), other, self.limits, self.metrics),
+            Router(
+                handlers(node_handlers, self._operations, self),
+                other,
+                self.limits,
+                self.metrics,
+                routing=route,
+            ),
             limits=self.limits,
-            routing=route,
             turns=turns,
             requests=self.requests,
             spawn=self.start,
