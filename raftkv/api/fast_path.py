@@ -124,7 +124,7 @@ class FastPath:
         self._service.writes.write_soon(
             (writes.prepare(request, plan.command, request.head.idempotency_key, is_checked=is_checked),),
             partial(self._written, request, plan),
-            deadline=request.deadline,
+            deadline=request.base_deadline,
             size_bytes=plan.size_bytes,
             owner=request.caller.id,
             forward=request.may_forward,
@@ -151,7 +151,7 @@ class FastPath:
     def _renew(self, request: Request, plan: Renewal) -> None:
         write_access.permit_renewal(request, (plan.lease,))
         self._service.leases.renew_soon(
-            plan.lease, partial(self._renewed, request, plan), deadline=request.deadline
+            plan.lease, partial(self._renewed, request, plan), deadline=request.base_deadline
         )
 
     def _renewed(self, request: Request, plan: Renewal, outcome: int | RaftkvError) -> None:
@@ -171,7 +171,7 @@ class FastPath:
         reads = self._service.reads
         others = reads.in_flight
         reads.read_barrier_soon(
-            plan.freshness, partial(self._fresh, request, plan), deadline=request.deadline
+            plan.freshness, partial(self._fresh, request, plan), deadline=request.base_deadline
         )
         if not self._consensus.machine.objects.count:  # No value is cold.
             return

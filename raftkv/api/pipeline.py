@@ -20,7 +20,6 @@ or a handler with several steps.
 from __future__ import annotations
 
 from functools import partial
-from time import monotonic
 
 from raftkv.api import write_access, writes
 from raftkv.api.admission import Admission
@@ -118,8 +117,7 @@ class Pipeline(RequestPipeline):
         if refused is not None and not request.headers:  # the headers were malformed, so there is no token
             raise refused
         path, query = split_target(request.target)
-        request.timeout_s = parse_timeout(query, self.limits)
-        request.base_deadline = min(request.base_deadline, monotonic() + request.timeout_s)
+        request.start_timeout(parse_timeout(query, self.limits))
         try:
             request.endpoint, request.path_argument = self.router.find(method, path, query, ops=ops)
         except RaftkvError as error:

@@ -297,7 +297,8 @@ class Request:
         # Times, on the monotonic clock.
         self.measured_from = measured_from  # its arrival, plus the time that `waited` has excluded
         self.timeout_s = timeout_s  # as the client has asked for it. Steps take `deadline`, never this.
-        self.base_deadline = base_deadline  # `deadline` adds the time spent waiting for the body.
+        # `deadline` adds the time spent waiting for the body, so the two are equal on the fast path.
+        self.base_deadline: Deadline = base_deadline  # type: ignore[assignment]  # `Deadline()` costs a call.
 
         # Who asks, and what the audit log will say (`authorization.py`).
         self.caller: Caller = ANYONE  # until it is authenticated, and always if authentication is off
@@ -401,18 +402,26 @@ class Request:
         """The one deadline of all the request's steps. Time spent waiting for the client's body does not
         count, or a slow link could never deliver a large value."""
         body = self.body_reader
-        if body is None:
-            return self.base_deadline  # type: ignore[return-value]  # `Deadline()` is a call, on the hot path.
-        return Deadline(self.base_deadline + body.waited_s)
+        return self.base_deadline if body is None else Deadline(self.base_deadline + body.waited_s)
+
+    def start_timeout(self, seconds: float) -> None:
+        """Sets the timeout of a request that has just been routed. An earlier deadline stays in effect."""
+        self.timeout_s = seconds
+        self.base_deadline = Deadline(min(self.base_deadline, monotonic() + seconds))
+
+    def replace_timeout(self, seconds: float) -> None:
+        """Applies a timeout that the handler has found in the request. It counts from the arrival."""
+        self.timeout_s = seconds
+        self.base_deadline = Deadline(self.measured_from + seconds)
 
     def extend_deadline(self, seconds: float) -> None:
         """Moves the deadline later, for a wait that should not count against the request's timeout."""
-        self.base_deadline += seconds
+        self.base_deadline = Deadline(self.base_deadline + seconds)
 
     def restart_deadline(self, seconds: float) -> None:
         """Sets the deadline to `seconds` from now. This is only for after the transfer of a body, and for
         requests that carry several operations, each with its own timeout."""
-        self.base_deadline += monotonic() + seconds - self.deadline
+        self.extend_deadline(monotonic() + seconds - self.deadline)
 
     def waited(self, seconds: float) -> None:
         """Excludes time that the client chose to wait from the request's measured duration."""

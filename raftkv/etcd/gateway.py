@@ -124,8 +124,7 @@ async def keep_alive(request: Request) -> Response:
 def _apply_metadata(request: Request) -> None:
     """Applies the headers that stand for gRPC's metadata. `collect_headers` has already taken the token."""
     if timeout_s := grpc.timeout_s(request.headers.get("Grpc-Timeout", "")):
-        request.timeout_s = min(timeout_s, float(request.limits.timeout_seconds_max))
-        request.base_deadline = request.measured_from + request.timeout_s
+        request.replace_timeout(min(timeout_s, float(request.limits.timeout_seconds_max)))
     if _wants_leader(request) and not request.service.consensus.expects_leader:
         raise NoLeader("the call requires a leader, and this node knows none")
 
