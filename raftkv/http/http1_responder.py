@@ -4,7 +4,7 @@ Requests may complete in any order, but only the oldest one may respond (RFC 911
 in one of two ways:
 
 - A complete one is stored in its request, and `flush` writes it when it is next.
-- A streamed one is written by its task, as fast as the client reads. Its request is the oldest throughout.
+- A streamed one is written by its task (`http1_streaming.py`). Its request is the oldest throughout.
 
 Afterwards the connection continues with the next request, closes, or is handed over to another protocol.
 """
@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import deque
-from functools import partial
 from time import monotonic
 from typing import Final, Protocol
 
@@ -23,7 +22,7 @@ from raftkv.access.certificates import Certificate
 from raftkv.api.request import Request, Streamed
 from raftkv.budget import Holder
 from raftkv.errors import Overloaded, RaftkvError
-from raftkv.http.connection import Server, send_streamed
+from raftkv.http.connection import Server
 from raftkv.http.http1_socket import JOINED_BYTES_MAX, ClientSocket
 from raftkv.http.http1_states import (
     CLOSED,
@@ -38,6 +37,7 @@ from raftkv.http.http1_states import (
     WAITING,
     State,
 )
+from raftkv.http.http1_streaming import write_streamed
 from raftkv.wire.body import Body, no_room
 from raftkv.wire.pause_detector import reset
 from raftkv.wire.request_head import CLOSES, NO_HEAD, NO_LINE, PERSISTENT, Head
@@ -140,44 +140,45 @@ class Responder:
         """Writes the responses that are ready, in order. Small ones share a write.
 
         The write is bounded, so that backpressure takes effect before further responses are produced."""
-        socket = self._socket
-        server, requests = self.server, self.pending
+        socket, server, requests = self._socket, self.server, self.pending
         now = monotonic()
         out: list[bytes] = []
-        size = count = 0
+        body_bytes = 0
         ending = PERSISTENT
-        if requests and socket.stalled is None:
-            no_more_follow = self._has_last_request()
-            while requests and ending is not CLOSES and size < JOINED_BYTES_MAX:
-                response = requests[0].response or self._run_deferred(requests[0])
-                if response is None:
-                    break
-                request = requests.popleft()
-                count += 1
-                is_last = no_more_follow and not requests
-                ending = CLOSES if response.close or is_last else request.ending
-                fields = response.fields or fields_of(response)
-                out.append(server.response_heads.http1(request, response, fields, ending, now))
-                if response.status != 304 and request.endpoint.method != "HEAD":
-                    out.append(response.body)
-                    size += len(response.body)
-                self._pipeline.measure(request, response, now)
-        if count:
+        while requests and socket.stalled is None and ending is not CLOSES and body_bytes < JOINED_BYTES_MAX:
+            response = requests[0].response or self._run_deferred(requests[0])
+            if response is None:
+                break
+            request = requests.popleft()
+            server.requests_in_flight -= 1
+            is_last = not requests and self._has_last_request()
+            ending = CLOSES if response.close or is_last else request.ending
+            fields = response.fields or fields_of(response)
+            out.append(server.response_heads.http1(request, response, fields, ending, now))
+            if response.status != 304 and request.endpoint.method != "HEAD":
+                out.append(response.body)
+                body_bytes += len(response.body)
+            self._pipeline.measure(request, response, now)
+        if out:
             socket.active_at = now
             joined = b"".join(out)
             server.bytes_sent += len(joined)
-            server.requests_in_flight -= count
             socket.transport.write(joined)
-            if size >= JOINED_BYTES_MAX:
-                socket.note_long_response(size)
-            if ending is CLOSES:
-                self._close_after_body()
-            elif self.state is TASK:
-                self._end_task()
-            elif size >= JOINED_BYTES_MAX:
-                server.flusher.flush_soon(self)
+            if ending is CLOSES or self.state is TASK or body_bytes >= JOINED_BYTES_MAX:
+                self._after_write(body_bytes, closes=ending is CLOSES)
         if self.state is WAITING:
             self._loop.call_soon(self._owner.resume)
+
+    def _after_write(self, body_bytes: int, *, closes: bool) -> None:
+        """Continues after the last response, after that of a task, or after a write that was full."""
+        if body_bytes >= JOINED_BYTES_MAX:
+            self._socket.note_long_response(body_bytes)
+        if closes:
+            self._close_after_body()
+        elif self.state is TASK:
+            self._end_task()
+        else:
+            self.server.flusher.flush_soon(self)
 
     def _has_last_request(self) -> bool:
         """Returns whether no more requests will follow those already started."""
@@ -250,12 +251,7 @@ class Responder:
         ends_by_closing = not (chunked or response.has_content_length)  # as for an HTTP/1.0 client
         if is_last or ends_by_closing or response.then is not None:
             request.ending = CLOSES
-        self._socket.stream_bytes = response.holds
-        try:
-            send = partial(self._send_chunks, request, response, chunked=chunked)
-            await send_streamed(self._pipeline, request, response, send)
-        finally:
-            self._socket.stream_bytes = 0
+        await write_streamed(self.server, self._socket, request, response, chunked=chunked)
         if self.state is not CLOSED:
             self._end_stream(request, response, chunked=chunked)
 
@@ -275,23 +271,6 @@ class Responder:
             for later in self.pending:
                 later.restart_deadline(later.timeout_s)
             self.flush()
-
-    async def _send_chunks(self, request: Request, response: Streamed, *, chunked: bool) -> None:
-        socket = self._socket
-        socket.write(self._stream_head(request, response.head, chunked=chunked))
-        await socket.drain()  # the next protocol would not learn that writing is paused
-        if request.method != "HEAD":
-            async for chunk in response.chunks:
-                if chunk:
-                    socket.stream_bytes = max(0, socket.stream_bytes - len(chunk))
-                    socket.write(*(_framed(chunk) if chunked else (chunk,)))
-                    await socket.drain()
-            if chunked and response.then is None:
-                socket.write(b"0\r\n\r\n")
-
-    def _stream_head(self, request: Request, response: Response, *, chunked: bool) -> bytes:
-        fields = fields_of(response, chunked=chunked)
-        return self.server.response_heads.http1(request, response, fields, request.ending, monotonic())
 
     def _end_task(self) -> None:
         """Called after a task's response. The rest of the request's body may still arrive."""
@@ -393,10 +372,3 @@ class Responder:
 
     def evict(self) -> bool:
         return self._owner.evict()
-
-
-def _framed(chunk: bytes) -> tuple[bytes, ...]:
-    """Frames one chunk. A large chunk is not copied, since a stalled client would pin both copies."""
-    if len(chunk) < JOINED_BYTES_MAX:
-        return (b"%x\r\n%b\r\n" % (len(chunk), chunk),)
-    return b"%x\r\n" % len(chunk), chunk, b"\r\n"

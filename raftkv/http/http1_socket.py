@@ -35,12 +35,12 @@ class ClientSocket:
         "_loop",
         "_server",
         "_slot",
+        "_stream_bytes",
         "_unsent_bytes",
         "active_at",
         "client_ended",
         "memory",
         "stalled",
-        "stream_bytes",
         "transport",
         "unparsed",
         "unparsed_since",
@@ -62,8 +62,8 @@ class ClientSocket:
 
         # Output.
         self.stalled: Stall | None = None  # set while the write buffer is full, and after `close`
-        self.stream_bytes = 0  # held to produce the rest of a streamed response
-        self._unsent_bytes = 0  # held because the client has not read them, including `stream_bytes`
+        self._stream_bytes = 0  # held to produce the rest of a streamed response
+        self._unsent_bytes = 0  # held because the client has not read them, including `_stream_bytes`
         self._drained: asyncio.Future[None] | None = None  # wakes `drain`
         # TLS hides a slow client behind a second buffer, so the periodic check has to look for one.
         self._delivered = 0  # how many bytes the client had acknowledged at the last check
@@ -97,6 +97,14 @@ class ClientSocket:
         elif not size:
             self.memory = None
 
+    def hold_for_stream(self, size: int) -> None:
+        """Notes the memory that a streamed response keeps. It is charged only while the client is slow."""
+        self._stream_bytes = size
+
+    def release_for_stream(self, size: int) -> None:
+        """Takes back up to `size` bytes of `hold_for_stream`."""
+        self._stream_bytes = max(0, self._stream_bytes - size)
+
     def release_shares(self) -> None:
         """Call this only once nothing is left to send, since an unread response still takes up memory."""
         self._unsent_bytes = 0
@@ -126,7 +134,7 @@ class ClientSocket:
 
     def pause_writing(self) -> None:
         self.stalled = Stall(unsent_mark(self.transport))
-        self._unsent_bytes = self.transport.get_write_buffer_size() + self.stream_bytes
+        self._unsent_bytes = self.transport.get_write_buffer_size() + self._stream_bytes
         self._loop.call_soon(self.account_memory)  # not now, since the transport is in the middle of a write
 
     def resume_writing(self) -> None:
@@ -149,7 +157,7 @@ class ClientSocket:
         if bytes_taken(self.transport) is None:
             self._unsent_bytes = self._long_response_bytes = 0
         else:
-            self._unsent_bytes = self._long_response_bytes + self.stream_bytes
+            self._unsent_bytes = self._long_response_bytes + self._stream_bytes
         self.account_memory()
 
     def note_tls_progress(self, now: float) -> None:
