@@ -60,9 +60,9 @@ class Connection:
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         server, responder = self._server, self._responder
-        self._socket.transport = cast(asyncio.Transport, transport)
+        self._socket.attach(cast(asyncio.Transport, transport))
         server.connections.add(self)
-        responder.certificate = certificate_of(transport)
+        responder.connected(address_of(transport), certificate_of(transport))
         # A TLS 1.2 client can resume a session two hours later, which skips the expiry check.
         expired = responder.certificate is not None and responder.certificate.expires_s <= time()
         if expired or server.pauses.missed(waited_s(transport)):
@@ -71,7 +71,6 @@ class Connection:
         if chosen_protocol(transport) == "h2":
             self._speak_http2(b"")
             return
-        responder.who = address_of(transport)
         slots = server.ops_slots if self._ops else server.slots
         if not self._socket.take_slot(slots, responder.who):
             responder.refuse(
@@ -109,8 +108,7 @@ class Connection:
         if body is not None:
             data = body.feed(data)
         if data:
-            socket.unparsed += data
-            socket.account_memory()
+            socket.buffer(data)
         if data or (body is not None and body.is_full):
             socket.transport.pause_reading()
         if responder.state in (SKIPPING, LINGERING) and body is not None and body.ended:
@@ -125,9 +123,8 @@ class Connection:
             return
         if len(responder.pending) > PENDING_MAX // 2:
             return  # Starting many at once lets them share a batch.
-        unparsed, socket.unparsed = socket.unparsed, b""
-        self._parser.parse(unparsed)
-        socket.unparsed_since = now  # the time until now does not count against the client
+        self._parser.parse(socket.take_unparsed())
+        socket.restart_input_timer(now)
         if responder.state is READY or (responder.state is TASK and not socket.unparsed):
             socket.transport.resume_reading()
 
@@ -135,7 +132,7 @@ class Connection:
         """Handles EOF. Returns True to keep the write side open for pending responses. That is impossible
         with TLS, where asyncio closes both directions at once."""
         socket, responder = self._socket, self._responder
-        socket.client_ended = True
+        socket.note_eof()
         if responder.state is TASK and responder.body is not None:
             responder.body.feed_eof()
         elif responder.state is READY and socket.unparsed:

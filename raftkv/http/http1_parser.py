@@ -34,8 +34,6 @@ PENDING_MAX: Final = 64
 PLAIN_BYTES_MAX: Final = 48 << 10
 # How long the rest of such a request may take to arrive. Then a task reads it, with a deadline of its own.
 UNFINISHED_S = 1.0
-# Memory that a connection is not charged for: enough for the head of a typical request.
-FREE_BYTES: Final = 4 << 10
 
 
 class Parser:
@@ -108,14 +106,11 @@ class Parser:
 
     def _buffer_rest(self, data: bytes, at: int) -> None:
         """Replaces the buffered bytes with those from `at` on."""
-        socket = self._socket
-        if at or not socket.unparsed:
-            socket.unparsed_since = socket.active_at  # the held bytes now belong to another request
-        socket.unparsed = data[at:] if self._responder.state not in (CLOSING, CLOSED) else b""
-        if socket.unparsed and self._responder.state is not READY:
+        socket, state = self._socket, self._responder.state
+        rest = b"" if state in (CLOSING, CLOSED) else data[at:]
+        if rest and state is not READY:
             socket.transport.pause_reading()
-        if len(socket.unparsed) > FREE_BYTES or socket.memory is not None:
-            socket.account_memory()
+        socket.replace_unparsed(rest, is_new_request=at > 0 or not socket.unparsed)
 
     def _parse_one(self, data: bytes, at: int) -> int:
         """Starts the request at `at` and returns its length, or 0 if it is incomplete, must wait, or is

@@ -102,6 +102,10 @@ class Responder:
         # Keeps a response from calling `flush` while `flush` itself is producing that response.
         self._in_deferred_step = False
 
+    def connected(self, address: str, certificate: Certificate | None) -> None:
+        self.who = address
+        self.certificate = certificate
+
     def enter(self, state: State) -> None:
         assert state in MAY_FOLLOW[self.state], f"{self.state.name} -> {state.name}"
         self.state = state
@@ -126,6 +130,7 @@ class Responder:
         self._pipeline.fast_path.fail(request, error)
 
     def responded(self, request: Request) -> None:
+        """Writes the response, unless it has to wait for an earlier one, or can share a write."""
         requests = self.pending
         if self.state is PARSING or self._in_deferred_step:
             return  # A caller further up the stack will flush.
@@ -267,7 +272,7 @@ class Responder:
             self._end_task()
             self._loop.call_soon(self._owner.resume)
         else:  # See `restart_in_task`. The transfer does not count against the reads that have waited for it.
-            self._socket.active_at = monotonic()
+            self._socket.note_activity()
             for later in self.pending:
                 later.restart_deadline(later.timeout_s)
             self.flush()
@@ -277,7 +282,8 @@ class Responder:
         socket = self._socket
         body = self.body
         assert body is not None
-        socket.active_at = socket.unparsed_since = monotonic()
+        socket.note_activity()
+        socket.restart_input_timer(socket.active_at)
         if body.ended:
             self.body = None
             self.enter(WAITING)

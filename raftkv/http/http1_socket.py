@@ -16,13 +16,16 @@ from raftkv.http.connection import Server, Stall
 from raftkv.net.tls.transports import bytes_taken, secured, unsent_mark
 
 JOINED_BYTES_MAX: Final = 64 << 10  # of responses that are joined into one write
+# Memory that a connection is not charged for: enough for the head of a typical request.
+FREE_BYTES: Final = 4 << 10
 
 
 class ClientSocket:
     """Writes to a client as fast as it reads, and charges the budgets for what the connection holds.
 
-    `holder` is the connection, which the budgets ask before they evict it. The connection's other parts use
-    the public fields directly, because accessors would cost each request several calls.
+    `holder` is the connection, which the budgets ask before they evict it. The connection's other parts read
+    the public fields. Only `Connection.data_received` and `Responder.flush` also write to them, since those
+    run for every request.
     """
 
     __slots__ = (
@@ -73,6 +76,36 @@ class ClientSocket:
         self._charged_to = ""  # a token's id or an address, from `take_slot` on
         self._slot: Part | None = None  # None if the connection has not been admitted
         self.memory: Part | None = None  # the charge for `unparsed` and `_unsent_bytes`, while there is one
+
+    def attach(self, transport: asyncio.Transport) -> None:
+        self.transport = transport
+
+    def buffer(self, data: bytes) -> None:
+        """Keeps bytes that can't be parsed yet, and charges for them."""
+        self.unparsed += data
+        self.account_memory()
+
+    def take_unparsed(self) -> bytes:
+        unparsed, self.unparsed = self.unparsed, b""
+        return unparsed
+
+    def replace_unparsed(self, data: bytes, *, is_new_request: bool) -> None:
+        """Keeps what the parser has left over. Each request has its own time to become complete."""
+        if is_new_request:
+            self.unparsed_since = self.active_at
+        self.unparsed = data
+        if len(data) > FREE_BYTES or self.memory is not None:
+            self.account_memory()
+
+    def restart_input_timer(self, now: float) -> None:
+        """The time in which the server did not read does not count against the client."""
+        self.unparsed_since = now
+
+    def note_activity(self) -> None:
+        self.active_at = monotonic()
+
+    def note_eof(self) -> None:
+        self.client_ended = True
 
     def take_slot(self, slots: Budget, address: str) -> bool:
         """Admits the connection. Returns False if there is no room for it."""
