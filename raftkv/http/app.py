@@ -31,7 +31,7 @@ from raftkv.api.telemetry.samples import access_samples, http_samples, samples, 
 from raftkv.budget import Budget
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady
-from raftkv.http.connection import AnyConnection
+from raftkv.http.connection import RETIRED, SERVING, STOP_ANNOUNCED, AnyConnection
 from raftkv.http.flusher import Flusher
 from raftkv.http.http1_connection import Connection
 from raftkv.http.http2_connection import Http2Connection
@@ -83,7 +83,6 @@ class ApiServer:
         "admission",
         "bytes_received",
         "bytes_sent",
-        "closing",
         "connections",
         "connections_accepted",
         "download_memory",
@@ -92,7 +91,6 @@ class ApiServer:
         "guard",
         "hasher",
         "heads",
-        "keeps_alive",
         "last_client",
         "limits",
         "listeners",
@@ -102,6 +100,7 @@ class ApiServer:
         "ops_port",
         "ops_slots",
         "pauses",
+        "phase",
         "pipeline",
         "planned",
         "port",
@@ -153,9 +152,7 @@ class ApiServer:
         self.port = 0  # `open` sets both ports to those that it has bound.
         self.ops_port: int | None = None
         self.listeners = Listeners(limits)
-        # Each changes once, in this order, when the server stops.
-        self.keeps_alive = True  # until `announce_stop`
-        self.closing = False  # until `retire`
+        self.phase = SERVING
 
         # State shared by all connections.
         self.connections: MutableSet[AnyConnection] = set()
@@ -267,14 +264,14 @@ class ApiServer:
         Streams, waiters and HTTP/2 connections stay. Until a load balancer has noticed, it would only send
         them back here, and gRPC fails a call that is turned away twice."""
         self.service.retiring = True
-        self.keeps_alive = False
+        self.phase = max(self.phase, STOP_ANNOUNCED)
 
     def retire(self) -> None:
         """Like `announce_stop`, but sends all clients to other nodes. The node still serves their
         requests."""
         self.announce_stop()
         self.service.retire()
-        self.closing = True
+        self.phase = RETIRED
 
     async def see_off(self, timeout_s: float) -> None:
         """Stops listening, and serves the open connections until their clients have left or are silent.

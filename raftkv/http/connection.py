@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, MutableSet
 from contextlib import aclosing
+from enum import IntEnum, auto
 from ipaddress import IPv6Address
 from time import monotonic
 from typing import Final, Protocol, cast
@@ -28,6 +29,17 @@ log = logging.getLogger("raftkv.http")
 # would otherwise hold its socket for a minute.
 EVICTION_S: Final = 0.1
 LINGER_S: Final = 5.0  # to read the rest of a rejected body, since a reset could destroy the response
+
+
+class Phase(IntEnum):
+    """How far the server has come in stopping. It never goes back."""
+
+    SERVING = auto()
+    STOP_ANNOUNCED = auto()  # Each HTTP/1.1 connection ends with its next response.
+    RETIRED = auto()  # HTTP/2 clients are sent away too.
+
+
+SERVING, STOP_ANNOUNCED, RETIRED = Phase  # A global is read faster than an attribute of an enum.
 
 
 class AnyConnection(Protocol):
@@ -60,8 +72,7 @@ class Server(BodyServer, Protocol):
     last_client: str | None  # of the last request on the fast path, for the scheduler
     bytes_received: int
     bytes_sent: int
-    keeps_alive: bool  # If not, each HTTP/1.1 connection ends with its next response.
-    closing: bool  # If so, HTTP/2 clients are sent away too.
+    phase: Phase
     flusher: Flusher
     pauses: PauseDetector
     heads: Heads

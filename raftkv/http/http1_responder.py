@@ -22,7 +22,7 @@ from raftkv.access.certificates import Certificate
 from raftkv.api.request import Request, Streamed
 from raftkv.budget import Holder
 from raftkv.errors import Overloaded, RaftkvError
-from raftkv.http.connection import Server
+from raftkv.http.connection import SERVING, Server
 from raftkv.http.http1_socket import JOINED_BYTES_MAX, ClientSocket
 from raftkv.http.http1_states import (
     CLOSED,
@@ -187,7 +187,7 @@ class Responder:
 
     def _has_last_request(self) -> bool:
         """Returns whether no more requests will follow those already started."""
-        return not self.server.keeps_alive or (self._socket.client_ended and not self._socket.unparsed)
+        return self.server.phase is not SERVING or (self._socket.client_ended and not self._socket.unparsed)
 
     def _run_deferred(self, request: Request) -> Response | None:
         """Runs the step that was deferred until this request is first in line. Returns the response, if

@@ -21,7 +21,7 @@ from time import monotonic
 from typing import Final, cast
 
 from raftkv.budget import Part
-from raftkv.http.connection import EVICTION_S, LINGER_S, Stall
+from raftkv.http.connection import EVICTION_S, LINGER_S, RETIRED, Stall
 from raftkv.http.http2_dispatcher import FREE_CALLS_MAX, Dispatcher, Server
 from raftkv.http.http2_receiver import Receiver
 from raftkv.http.http2_session import CONNECTION_WINDOW_BYTES, DEFAULT_WINDOW_BYTES, Session
@@ -156,7 +156,7 @@ class Http2Connection:
             self._fail(Broken(ENHANCE_YOUR_CALM, "a frame or a header block took too long"))
         else:
             self._check_silence(now)
-        if self._server.closing:
+        if self._server.phase is RETIRED:
             session.leave()  # It can't wait for the last response, since some streams never end.
         self._check_streams(now)
 

@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol
 
 from raftkv.budget import Part
 from raftkv.http import connection
+from raftkv.http.connection import RETIRED
 from raftkv.http.http2_requests import RequestStream
 from raftkv.http.http2_session import CREDIT_PER_RESPONSE, Session
 from raftkv.net.throttled_log import ThrottledLog
@@ -147,7 +148,7 @@ class Dispatcher:
         stream.task = None
         self._session.tasks -= 1
         slot.release()
-        if self._server.closing:
+        if self._server.phase is RETIRED:
             self._server.flusher.flush_soon(self._session)  # GOAWAY may have waited for this task.
 
     async def _serve(self, stream: Stream) -> None:

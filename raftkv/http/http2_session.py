@@ -16,7 +16,7 @@ from time import monotonic
 from typing import Final
 
 from raftkv.access.certificates import Certificate
-from raftkv.http.connection import Server, address_of, certificate_of
+from raftkv.http.connection import RETIRED, Server, address_of, certificate_of
 from raftkv.http.http2_states import CLOSED, MAY_FOLLOW, OPENING, PARSING, State
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.frames import ENHANCE_YOUR_CALM, FLOW_CONTROL_ERROR, NO_ERROR, WINDOW_MAX, Broken
@@ -113,7 +113,7 @@ class Session(Link):
         """Writes the queued frames. If the server is closing, GOAWAY follows the last response, because
         some clients, such as the Python package `h2`, accept none after it. The connection stays open for
         now: a request that is on its way would cause a reset, which could overtake the GOAWAY."""
-        if self._server.closing and self.newest > 0 and self.has_no_requests:
+        if self._server.phase is RETIRED and self.newest > 0 and self.has_no_requests:
             self.leave()
         if self._out:
             if self._ping_acks:
@@ -200,7 +200,7 @@ class Session(Link):
         if stream.client_ended:
             self.forget(stream.number)
             others_may_join = bool(self.streams) or self.state is PARSING
-            if not (others_may_join or stream.lost or self._server.closing):
+            if not (others_may_join or stream.lost or self._server.phase is RETIRED):
                 self.flush()  # Waiting for the scheduled flush would only add latency.
         else:
             stream.moved_at = monotonic()  # the rest of its body may still arrive
