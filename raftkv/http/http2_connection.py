@@ -259,18 +259,17 @@ class Http2Connection:
             self._parse(unparsed)
 
     def pause_writing(self) -> None:
-        self._session.paused = True
+        self._session.pause_writing()
         self._stalled = Stall(unsent_mark(self._transport))
         self._transport.pause_reading()
 
     def resume_writing(self) -> None:
         session = self._session
-        session.paused = False
         if session.state is CLOSED:
             return  # `check_timeouts` monitors the rest of the shutdown
         self._stalled = None
         self._transport.resume_reading()
-        session.push_waiting()
+        session.resume_writing()
         self._resume()
 
 

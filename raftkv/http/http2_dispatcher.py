@@ -19,7 +19,6 @@ from typing import Any, Final, Protocol
 
 from raftkv.budget import Part
 from raftkv.http import connection
-from raftkv.http.connection import RETIRED
 from raftkv.http.http2_requests import RequestStream
 from raftkv.http.http2_session import CREDIT_PER_RESPONSE, Session
 from raftkv.net.throttled_log import ThrottledLog
@@ -124,7 +123,7 @@ class Dispatcher:
         session = self._session
         capacity, flag = self._slots.capacity, self._server.limits.flag("connections_max")
         _refusals.note(session.who, "stream_refused client=%s limit=%d flag=%s", session.who, capacity, flag)
-        session.control_credit += CREDIT_PER_RESPONSE
+        session.grant_credit(CREDIT_PER_RESPONSE)
         stream = session.streams.get(number)
         if stream is not None:
             stream.lose()
@@ -140,16 +139,14 @@ class Dispatcher:
         if slot is None:
             work.close()
             return
-        self._session.tasks += 1
+        self._session.task_started()
         stream.task = self._server.pipeline.spawn(work)
         stream.task.add_done_callback(partial(self._on_task_done, stream, slot))
 
     def _on_task_done(self, stream: Stream, slot: Part, task: asyncio.Task[None]) -> None:
         stream.task = None
-        self._session.tasks -= 1
         slot.release()
-        if self._server.phase is RETIRED:
-            self._server.flusher.flush_soon(self._session)  # GOAWAY may have waited for this task.
+        self._session.task_ended()
 
     async def _serve(self, stream: Stream) -> None:
         """Runs the handler of a gRPC request."""
@@ -186,5 +183,5 @@ class Dispatcher:
         if streams_max != self._announced and not session.goaway_sent:
             self._announced = streams_max
             self._announced_max = max(self._announced_max, streams_max)
-            session.control_credit += 1  # for the acknowledgement
+            session.grant_credit(1)  # for the acknowledgement
             session.send(frames.settings({frames.STREAMS_MAX: streams_max}))

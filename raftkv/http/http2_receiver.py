@@ -191,10 +191,7 @@ class Receiver:
         if not increment:
             raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame has an increment of 0", stream_id)
         if not stream_id:
-            session.send_window += increment
-            if session.send_window > WINDOW_MAX:
-                raise Broken(FLOW_CONTROL_ERROR, "the window of the connection is too large")
-            session.push_waiting()
+            session.widen_send_window(increment)
             return
         if stream_id > session.newest:
             raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame is on a stream that is not open")
@@ -237,7 +234,7 @@ class Receiver:
         stream = session.streams.get(stream_id)
         if stream is not None:
             if session.active_at - stream.began > RAPID_RESET_S:
-                session.refund_credit()
+                session.grant_credit(1)  # This frame has turned out to be harmless.
             stream.lose()
             session.forget(stream_id)
 

@@ -83,6 +83,14 @@ class Session(Link):
     def has_no_requests(self) -> bool:
         return not self.streams and not self.tasks
 
+    def task_started(self) -> None:
+        self.tasks += 1
+
+    def task_ended(self) -> None:
+        self.tasks -= 1
+        if self._server.phase is RETIRED:
+            self._server.flusher.flush_soon(self)  # GOAWAY may have waited for this task.
+
     def leave(self) -> None:
         """Sends GOAWAY. Open streams continue."""
         if not self.goaway_sent:
@@ -146,9 +154,8 @@ class Session(Link):
         if self.control_credit < 0:
             raise Broken(ENHANCE_YOUR_CALM, "too many frames carry no request")
 
-    def refund_credit(self) -> None:
-        """Undoes `spend_credit` for a frame that has turned out to be harmless."""
-        self.control_credit += 1
+    def grant_credit(self, control_frames: int) -> None:
+        self.control_credit += control_frames
 
     def renew_credit(self) -> None:
         """Call this once a second."""
@@ -164,10 +171,23 @@ class Session(Link):
             if stream.send_window > WINDOW_MAX:
                 raise Broken(FLOW_CONTROL_ERROR, "the window of a stream is too large")
 
+    def widen_send_window(self, increment: int) -> None:
+        self.send_window += increment
+        if self.send_window > WINDOW_MAX:
+            raise Broken(FLOW_CONTROL_ERROR, "the window of the connection is too large")
+        self._push_waiting()
+
+    def pause_writing(self) -> None:
+        self.paused = True
+
+    def resume_writing(self) -> None:
+        self.paused = False
+        self._push_waiting()
+
     def wait_for_window(self, stream: Stream) -> None:
         self._waiting[stream] = None
 
-    def push_waiting(self) -> None:
+    def _push_waiting(self) -> None:
         """Resumes blocked streams round-robin: one that blocks again goes to the back of the queue."""
         for stream in list(self._waiting):
             if self.send_window <= 0 or self.paused:
