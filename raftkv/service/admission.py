@@ -13,6 +13,10 @@ writes bound the node's memory when clients send faster than the cluster commits
 A follower that forwards a write applies only the first check. Of several commands, only the leading ones are
 ever admitted, which keeps them in order.
 
+There are two exceptions. Renewals of leases are always admitted, because a lease that is renewed in time must
+survive an overload. And while nothing else is in flight, a write may exceed the limits on bytes in flight, or
+it would be told to retry for ever.
+
 This is the hot path, and it is compiled.
 """
 
@@ -21,17 +25,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import takewhile
 
-from raftkv.errors import (
-    BadRequest,
-    Overloaded,
-)
+from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.kv.operations import Command, Idempotency, Put, RangeTransaction, RenewLeases
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
 from raftkv.levels import WITH_UNLIMITED_KEYS
+from raftkv.model import Applied
+from raftkv.raft.proposals import Done
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
-from raftkv.service.idempotency import IdempotencyKeys
+from raftkv.service.idempotency import IdempotencyKeys, keys_of
 
 
 class Admission:
@@ -52,7 +55,7 @@ class Admission:
         response_bytes_max: int,
         expects_room: Callable[[], bool],
     ) -> None:
-        # Sums over the writes in flight. `writes.py` updates them directly, which saves two calls per write.
+        # Sums over all `Admitted` writes that have not been released.
         self.in_flight = 0  # commands
         self.bytes_in_flight = 0
         self.response_bytes_in_flight = 0  # of the items that their responses will hold
@@ -63,40 +66,82 @@ class Admission:
         self.etcd_response_bytes_max = max(response_bytes_max, min(bytes_in_flight_max, RESPONSE_BYTES_MAX))
 
         self._consensus = consensus
-        self._keys = keys
+        self.keys = keys
         self._capacity = capacity
         self._expects_room = expects_room
 
-    def count_admitted(
-        self, commands: Sequence[Command], size_bytes: int, owner: str, keys: Sequence[Idempotency]
-    ) -> int:
-        """Returns how many leading commands fit. Raises Overloaded or NoRoom if none does.
+    def admit(
+        self,
+        commands: Sequence[Command],
+        keys: Sequence[Idempotency],
+        size_bytes: int,
+        owner: str,
+        done: Done,
+    ) -> Admitted:
+        """Puts as many leading commands in flight as pass all checks. Raises if the first one does not.
 
-        `size_bytes` is their total size, `keys` their idempotency keys, and `owner` the id of their token.
+        `keys` are the commands' idempotency keys, `size_bytes` is their total size, and `owner` is the id of
+        their token. `done` will get the outcome of those that were admitted.
         """
-        if type(commands[0]) is RenewLeases:  # a lease that is renewed in time must survive an overload
-            return 1
-        free = self.free_slots(size_bytes)
-        admitted = commands if len(commands) <= free else commands[:free]
-        if keys and self._keys.has_no_room_for(owner):
-            admitted = list(takewhile(lambda command: command.idempotency is None, admitted))
-            if not admitted:
-                raise self._keys.refusal()
+        first = commands[0]
+        if type(first) is RenewLeases:
+            count = 1
+        else:
+            count = self._count_with_slots(len(commands), size_bytes)
+            if keys or self._capacity.bounded:
+                count = self._count_with_space(commands[:count], keys, size_bytes, owner)
+        response_bytes = 0
+        is_plain_put = count == 1 and type(first) is Put and not first.return_previous
+        if not is_plain_put:  # That is the common case, and its response holds no item.
+            count, response_bytes = self._responses_that_fit(commands[:count])
+        if count < len(commands):
+            keys, size_bytes = keys_of(commands[:count]), size_of(commands[:count])
+        return self._reserve(Admitted(self, done, count, size_bytes, response_bytes, keys))
+
+    def admit_to_forward(self, command: Command, size_bytes: int, done: Done) -> Admitted:
+        """Puts a follower's command in flight, or raises Overloaded. The leader makes the other checks."""
+        if type(command) is not RenewLeases:
+            self._count_with_slots(1, size_bytes)
+        return self._reserve(Admitted(self, done, count=1, size_bytes=size_bytes, response_bytes=0, keys=()))
+
+    def release(self, writes: Admitted) -> None:
+        """Frees what the writes have taken of the limits, and their idempotency keys."""
+        self.in_flight -= writes.count
+        self.bytes_in_flight -= writes.size_bytes
+        self.response_bytes_in_flight -= writes.response_bytes
+        if writes.keys:
+            self.keys.end(writes.keys)
+
+    def _reserve(self, writes: Admitted) -> Admitted:
+        self.in_flight += writes.count
+        self.bytes_in_flight += writes.size_bytes
+        self.response_bytes_in_flight += writes.response_bytes
+        if writes.keys:
+            self.keys.begin(writes.keys)
+        return writes
+
+    def _count_with_space(
+        self, commands: Sequence[Command], keys: Sequence[Idempotency], size_bytes: int, owner: str
+    ) -> int:
+        """Returns how many leading commands have space for their outcomes and their data. Raises Overloaded
+        or NoRoom if none has."""
+        if keys and self.keys.has_no_room_for(owner):
+            commands = list(takewhile(lambda command: command.idempotency is None, commands))
+            if not commands:
+                raise self.keys.refusal()
         capacity = self._capacity
         if not capacity.bounded:
-            return len(admitted)
+            return len(commands)
         machine = self._consensus.machine
-        count = capacity.fits(admitted, machine, self.bytes_in_flight, size_bytes)
+        count = capacity.fits(commands, machine, self.bytes_in_flight, size_bytes)
         if not count:
             raise capacity.refusal(
-                admitted[0], machine, self.bytes_in_flight, values_leave=self._expects_room()
+                commands[0], machine, self.bytes_in_flight, values_leave=self._expects_room()
             )
         return count
 
-    def free_slots(self, size_bytes: int) -> int:
-        """Returns how many more writes may be in flight. Raises Overloaded if none may.
-
-        A lone write always passes, or one above the limit on bytes would be told to retry for ever."""
+    def _count_with_slots(self, count: int, size_bytes: int) -> int:
+        """Returns how many of `count` further writes may be in flight. Raises Overloaded if none may."""
         free = self._in_flight_max - self.in_flight
         if free <= 0:
             raise Overloaded(
@@ -108,9 +153,9 @@ class Admission:
                 f"writes of {self.bytes_in_flight} bytes are already waiting to be committed "
                 f"(--write-bytes-in-flight-max {self.bytes_in_flight_max}); try again shortly"
             )
-        return free
+        return count if count < free else free
 
-    def responses_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
+    def _responses_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
         """Returns how many leading commands have responses that fit together, and their size in bytes. The
         size is computed before anything is built. Raises BadRequest or Overloaded."""
         limit, total = self._response_bytes_max, 0
@@ -127,7 +172,7 @@ class Admission:
                 return number, total
             total += size
         exceeds_limit = total > 0 and self.response_bytes_in_flight + total > self.bytes_in_flight_max
-        if exceeds_limit and self.in_flight:  # A lone write passes, as in `free_slots`.
+        if exceeds_limit and self.in_flight:
             raise Overloaded(
                 f"the responses to uncommitted writes take {self.response_bytes_in_flight} bytes "
                 f"already (--write-bytes-in-flight-max {self.bytes_in_flight_max}); try again shortly"
@@ -143,6 +188,48 @@ class Admission:
         limit = self.etcd_response_bytes_max if is_from_etcd else self._response_bytes_max
         if size_bytes > limit:
             raise response_too_large(limit)
+
+
+class Admitted:
+    """`count` writes in flight that succeed or fail together.
+
+    Pass `ended` to consensus as their callback. If consensus raises instead, call `Admission.release`."""
+
+    __slots__ = ("_admission", "_done", "count", "keys", "response_bytes", "size_bytes")
+
+    def __init__(
+        self,
+        admission: Admission,
+        done: Done,
+        count: int,
+        size_bytes: int,
+        response_bytes: int,
+        keys: Sequence[Idempotency],
+    ) -> None:
+        self._admission = admission
+        self._done = done
+        self.count = count
+        self.size_bytes = size_bytes
+        self.response_bytes = response_bytes
+        self.keys = keys
+
+    def ended(self, outcome: Sequence[Applied] | RaftkvError) -> None:
+        """Reports the outcome, and then resumes the writes that have waited for the same keys."""
+        self._admission.release(self)
+        if not self.keys:
+            self._done(outcome)
+            return
+        known_keys = self._admission.keys
+        if isinstance(outcome, RaftkvError):
+            if outcome.outcome == "unknown":
+                known_keys.note_doubt(self.keys)
+            outcome = known_keys.error_to_report(outcome, self.keys)
+        self._done(outcome)
+        known_keys.wake(self.keys)
+
+
+def size_of(commands: Sequence[Command]) -> int:
+    return sum([command.size_bytes for command in commands])
 
 
 def response_too_large(limit: int) -> BadRequest:

@@ -140,13 +140,13 @@ class Throttle:
         # The responses that are held back, each with the timer that sends it at the latest.
         self._delayed: dict[Callable[[], None], asyncio.TimerHandle] = {}
 
-    def applies(self, command: Command) -> bool:
-        """Whether memory is short, and the command is large enough for the mover to make room for it."""
-        return (
-            self._is_stalled()
-            and type(command) is not WithValues
-            and command.size_bytes >= mover.VALUE_BYTES_MIN
-        )
+    def delaying(self, command: Command, done: Done, deadline: Deadline) -> Done:
+        """Returns the callback to use for the command. It holds the response back if memory is short, and
+        the command is large enough for the mover to make room for it."""
+        is_retry = type(command) is WithValues  # Its callback is that of the first attempt.
+        if self._is_stalled() and not is_retry and command.size_bytes >= mover.VALUE_BYTES_MIN:
+            return partial(self.hold, done, deadline)
+        return done
 
     def _is_stalled(self) -> bool:
         machine = self._machine()

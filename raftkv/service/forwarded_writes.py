@@ -13,7 +13,7 @@ from raftkv.kv.operations import Command
 from raftkv.kv.operations.values import WithValues
 from raftkv.raft.forward_receiver import ForwardedWrites
 from raftkv.service.consensus import Consensus
-from raftkv.service.writes import NODE_OWNER, Outcome, Writes
+from raftkv.service.writes import NODE_OWNER, Origin, Outcome, Writes
 from raftkv.system.clock import deadline_in
 
 Authorize = Callable[[str, Command], None]  # raises unless the token with that id may run the command
@@ -61,7 +61,7 @@ class ForwardedIntake:
             deadline=deadline_in(batch.timeout_s),
             size_bytes=sum(batch.sizes[start:end]),
             owner=batch.owner,
-            origin=(batch.session, first),
+            origin=Origin(batch.session, first),
         )
 
     def _defer_retry(self, batch: ForwardedWrites, at: int) -> bool:

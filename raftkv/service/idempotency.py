@@ -138,7 +138,21 @@ class IdempotencyKeys:
             return _in_doubt_error(error)
         return error
 
-    def reject_later(
+    def defer_rejection(self, error: RaftkvError, command: Command, done: Done, deadline: Deadline) -> bool:
+        """Returns False if `error` may be reported for the command now.
+
+        A rejection says "not applied", which must also be true of earlier attempts under the command's key.
+        If that will be known soon, this returns True, and `done` gets the error then. Otherwise it raises
+        InFlight."""
+        keys = keys_of((command,))
+        reported = self.error_to_report(error, keys)
+        if reported is error:
+            return False
+        if self._reject_later(error, keys[0], done, deadline):
+            return True
+        raise reported from error
+
+    def _reject_later(
         self, error: RaftkvError, idempotency: Idempotency, done: Done, deadline: Deadline
     ) -> bool:
         """Holds a rejection on a new leader until it has applied the entries of earlier terms, and returns

@@ -106,7 +106,7 @@ class KVService:
             expects_room=lambda: self.stored_values.makes_room(),
         )
         self.writes = Writes(
-            consensus, keys, self.admission, name=name, resolver=self.resolver, stall_bytes=marks.stall
+            consensus, self.admission, name=name, resolver=self.resolver, stall_bytes=marks.stall
         )
         self.stored_values: StoredValues = StoredValues(
             consensus, self.writes, self.capacity, values, name=name, marks=marks
@@ -304,6 +304,4 @@ class KVService:
     def drain(self) -> None:
         """Rejects new writes. Those in flight still get their responses. Idempotent."""
         self.retire()
-        if not self.writes.draining:
-            self.writes.draining = True
-            self.consensus.drain()
+        self.writes.drain()

@@ -10,8 +10,6 @@ Every write enters through `Writes.write_soon`, and takes one of three paths:
     _replay     Its idempotency key has an outcome already, which is the response.
     _propose    The leader admits it and hands it to consensus, with as many of the next ones as fit.
 
-A write is *in flight* from then until its outcome is known or its deadline passes (`_Pending`).
-
 This is the hot path, and it is compiled. It uses callbacks and plain arguments, so that a write costs no task
 and few objects.
 """
@@ -24,21 +22,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, takewhile
 
-from raftkv.errors import (
-    Draining,
-    InternalErrorOnWrite,
-    NoLeader,
-    NotLeader,
-    RaftkvError,
-)
-from raftkv.kv.operations import Command, Forwarded, Idempotency, Put, RenewLeases
+from raftkv.errors import Draining, InternalErrorOnWrite, NoLeader, NotLeader, RaftkvError
+from raftkv.kv.operations import Command, Forwarded, Idempotency
 from raftkv.model import Applied
 from raftkv.raft.proposals import Done
-from raftkv.raft.status import Leadership
-from raftkv.service.admission import Admission
+from raftkv.service.admission import Admission, Admitted, size_of
 from raftkv.service.cold_writes import Attempt, ColdWrites, Throttle, may_need_values
 from raftkv.service.consensus import Consensus
-from raftkv.service.idempotency import IdempotencyKeys, keys_of
+from raftkv.service.idempotency import keys_of
 from raftkv.system.clock import Deadline, deadline_in
 from raftkv.values.resolver import Resolver
 
@@ -52,48 +43,65 @@ log = logging.getLogger("raftkv.service")
 
 Outcome = Sequence[Applied] | RaftkvError
 GroupDone = Callable[[int, int, Outcome], None]  # the offset of a group of commands, its size, its outcome
-Origin = tuple[int, int]  # of forwarded commands: their session, and the number of the first one
+
+
+class Origin:
+    """Identifies forwarded commands: the follower's `session`, and the number that the `first` has in it."""
+
+    __slots__ = ("_first", "_session")
+
+    def __init__(self, session: int, first: int) -> None:
+        self._session = session
+        self._first = first
+
+    def after(self, count: int) -> Origin:
+        """Returns the origin of the commands that follow the first `count`."""
+        return Origin(self._session, self._first + count)
+
+    def mark(self, commands: Sequence[Command]) -> Sequence[Command]:
+        """Prepends the marker by which the follower recognizes its own commands in the log."""
+        return [Forwarded(self._session, self._first, len(commands)), *commands]
 
 
 class Writes:
-    """Takes each write of a node to its outcome. `name` is the node's name. `resolver` and `stall_bytes`
-    matter only while values are in the store: see `cold_writes.py`."""
+    """Takes each write of the node `name` to its outcome.
+
+    While values are in the store, `resolver` fetches those that a command needs, and responses are delayed
+    while the data in memory exceeds `stall_bytes` (`cold_writes.py`)."""
 
     def __init__(
-        self,
-        consensus: Consensus,
-        keys: IdempotencyKeys,
-        admission: Admission,
-        *,
-        name: str,
-        resolver: Resolver,
-        stall_bytes: int,
+        self, consensus: Consensus, admission: Admission, *, name: str, resolver: Resolver, stall_bytes: int
     ) -> None:
-        self.draining = False  # Once set, this node proposes nothing new. It still forwards.
-        self.keys = keys
-        self.admission = admission
+        self.draining = False  # set for good by `drain`
+        self.keys = admission.keys
+        self._admission = admission
         self._consensus = consensus
         self._name = name
         self.cold = ColdWrites(
-            lambda: consensus.machine, keys, resolver, bytes_max=admission.bytes_in_flight_max
+            lambda: consensus.machine, self.keys, resolver, bytes_max=admission.bytes_in_flight_max
         )
         self.throttle = Throttle(lambda: consensus.machine, stall_bytes)
         consensus.on_applied(self.throttle.applied)
 
     @property
     def in_flight(self) -> int:
-        return self.admission.in_flight
+        return self._admission.in_flight
 
     @property
     def bytes_in_flight(self) -> int:
-        return self.admission.bytes_in_flight
+        return self._admission.bytes_in_flight
+
+    def drain(self) -> None:
+        """Stops proposing writes. Those in flight still end, and a follower still forwards. Idempotent."""
+        if not self.draining:
+            self.draining = True
+            self._consensus.drain()
 
     def check_leads(self, *, keyed: bool = False) -> None:
         """Checks a write before its body is read. Raises NotLeader with the leader's URL, NoLeader or
         Draining. A `keyed` write passes while draining, because this node may have its outcome."""
-        leadership = self._consensus.leadership
-        if leadership.role != "leader":
-            raise not_leading(leadership, self._name, lambda: self._consensus.status().ready_reason)
+        if self._consensus.leadership.role != "leader":
+            raise self._not_leading()
         if self.draining and not keyed:
             raise _draining()
 
@@ -121,42 +129,44 @@ class Writes:
 
         `done` is called once and must not raise. It gets the results in order, or one error for all of them:
         CommitTimeout, LeaderChanged, InFlight (unknown), NotLeader, NoLeader, Overloaded (not applied). On a
-        new leader, it may also get a rejection that had to wait: see `IdempotencyKeys.reject_later`.
+        new leader, it may also get a rejection that had to wait for the entries of earlier terms.
 
         Raises if the first command is rejected immediately: NotLeader, NoLeader, NotReady, Overloaded,
         Draining, NoRoom, BadRequest (not applied), or InFlight (unknown)."""
         # Cold values are handled by the node that has the client, so not again after forwarding.
         if origin is None and self._consensus.machine.objects.mode != "off":
             if not pipelined and any(map(may_need_values, commands)):
-                commands, done = self._isolate_cold(commands, done, deadline, owner, forward)
-                size_bytes = sum(command.size_bytes for command in commands)
-            if self.throttle.applies(commands[0]):
-                done = partial(self.throttle.hold, done, deadline)
+                return self._write_cold(commands, done, deadline, owner=owner, forward=forward)
+            done = self.throttle.delaying(commands[0], done, deadline)
         if forward and self._consensus.forwards_writes:
             self._forward(commands[0], done, deadline, size_bytes, owner)
             return 1
         if self._consensus.leadership.role != "leader":
-            self.check_leads()  # raises
-        if len(commands) == 1 and commands[0].idempotency is None:  # the common case
-            return self._propose(commands, (), done, deadline, size_bytes, owner, origin)
-        new_count = self.keys.count_new(commands)
-        if new_count == 0 and self._replay(commands[0], done, deadline, origin):
+            raise self._not_leading()
+        keys: Sequence[Idempotency] = ()
+        if len(commands) > 1 or commands[0].idempotency is not None:
+            new_count = self.keys.count_new(commands)
+            if new_count == 0 and self._replay(commands[0], done, deadline, origin):
+                return 1
+            if new_count < len(commands) or (new_count > 1 and size_bytes > TOGETHER_BYTES_MAX):
+                commands, size_bytes = _first_batch(commands, new_count)
+            keys = keys_of(commands)
+        try:
+            if self.draining:
+                raise _draining()
+            admitted = self._admission.admit(commands, keys, size_bytes, owner, done)
+            self._propose(commands[: admitted.count], admitted, deadline, owner, origin)
+        except RaftkvError as error:
+            if not self.keys.defer_rejection(error, commands[0], done, deadline):
+                raise
             return 1
-        if new_count < len(commands):
-            # If the first key is not new, it is in doubt. It is proposed again, alone, and the log decides.
-            commands = commands[: max(new_count, 1)]
-            size_bytes = sum(command.size_bytes for command in commands)
-        if size_bytes > TOGETHER_BYTES_MAX and len(commands) > 1:
-            commands, size_bytes = _leading_within(commands, TOGETHER_BYTES_MAX)
-        return self._propose(commands, keys_of(commands), done, deadline, size_bytes, owner, origin)
+        return admitted.count
 
     def write_own(self, command: Command, done: Done, deadline: Deadline | None = None) -> None:
         """Proposes or forwards a command on this node's own authority. `done` also gets a rejection."""
-        deadline = deadline or deadline_in(OWN_WRITE_S)
-        size = command.size_bytes
         try:
-            self.write_soon(
-                (command,), done, deadline=deadline, size_bytes=size, owner=NODE_OWNER, forward=True
+            self._write_one(
+                command, done, deadline or deadline_in(OWN_WRITE_S), owner=NODE_OWNER, forward=True
             )
         except RaftkvError as error:
             done(error)
@@ -186,7 +196,7 @@ class Writes:
                     size_bytes=commands[start].size_bytes if alone else size_bytes,
                     owner=owner,
                     forward=forward,
-                    origin=_advanced(origin, start) if origin and start else origin,
+                    origin=origin,
                     pipelined=pipelined,
                 )
             except RaftkvError as error:
@@ -196,7 +206,9 @@ class Writes:
                 group.ended(InternalErrorOnWrite("the write hit a bug; the node's log has the details"))
             end = start + group.count
             if end < len(commands):
-                size_bytes -= sum([command.size_bytes for command in commands[start:end]])
+                size_bytes -= size_of(commands[start:end])
+                if origin is not None:
+                    origin = origin.after(group.count)
             start = end
 
     def _replay(self, command: Command, done: Done, deadline: Deadline, origin: Origin | None) -> bool:
@@ -209,22 +221,32 @@ class Writes:
         if origin is None:
             done((outcome,))
         else:  # The follower reads results from the log, where the outcome is replayed.
-            self._consensus.propose_soon(_marked((command,), origin), done, deadline=deadline)
+            self._consensus.propose_soon(origin.mark((command,)), done, deadline=deadline)
         return True
 
-    def _isolate_cold(
-        self, commands: Sequence[Command], done: Done, deadline: Deadline, owner: str, forward: bool
-    ) -> tuple[Sequence[Command], Done]:
-        """Returns the commands to propose now, and their callback. A command that needs cold values has to be
-        proposed again, so any that may need some goes alone, after those before it."""
-        before = list(takewhile(lambda command: not may_need_values(command), commands))
-        if before:
-            return before, done
-        submit = partial(self._retry_write, owner, forward)
-        return commands[:1], partial(self.cold.ended, Attempt(commands[0], done, deadline, submit))
+    def _write_cold(
+        self, commands: Sequence[Command], done: Done, deadline: Deadline, *, owner: str, forward: bool
+    ) -> int:
+        """Like `write_soon`, for commands of which some may need cold values. Such a command may have to be
+        proposed a second time, so it goes alone, after those before it."""
+        batch = list(takewhile(lambda command: not may_need_values(command), commands))
+        if not batch:
+            batch = [commands[0]]
+            retry = partial(self._write_one, owner=owner, forward=forward)
+            done = partial(self.cold.ended, Attempt(commands[0], done, deadline, retry))
+        # `pipelined` keeps the batch from coming back here.
+        return self.write_soon(
+            batch,
+            done,
+            deadline=deadline,
+            size_bytes=size_of(batch),
+            owner=owner,
+            forward=forward,
+            pipelined=True,
+        )
 
-    def _retry_write(
-        self, owner: str, forward: bool, command: Command, done: Done, deadline: Deadline
+    def _write_one(
+        self, command: Command, done: Done, deadline: Deadline, *, owner: str, forward: bool
     ) -> None:
         size = command.size_bytes
         self.write_soon((command,), done, deadline=deadline, size_bytes=size, owner=owner, forward=forward)
@@ -236,92 +258,53 @@ class Writes:
         if outcome is not None:
             done((outcome,))
             return
-        if type(command) is not RenewLeases:  # as in `Admission.count_admitted`
-            self.admission.free_slots(size_bytes)  # raises Overloaded
-        pending = _Pending(self, (), 1, size_bytes, 0, done)
-        pending.begin()
+        admitted = self._admission.admit_to_forward(command, size_bytes, done)
         try:
-            self._consensus.forward_soon(command, pending.ended, deadline=deadline, owner=owner)
+            self._consensus.forward_soon(command, admitted.ended, deadline=deadline, owner=owner)
         except BaseException:
-            pending.release()
+            self._admission.release(admitted)
             raise
 
     def _propose(
         self,
         commands: Sequence[Command],
-        keys: Sequence[Idempotency],
-        done: Done,
+        admitted: Admitted,
         deadline: Deadline,
-        size_bytes: int,
         owner: str,
         origin: Origin | None,
-    ) -> int:
-        """Proposes as many leading commands as there is capacity for. They count as in flight until they
-        complete. `keys` are their idempotency keys. Raises if the first one is rejected."""
+    ) -> None:
+        """Hands the admitted commands to consensus, and charges their owner for storing the outcomes."""
         try:
-            if self.draining:
-                raise _draining()
-            count = self.admission.count_admitted(commands, size_bytes, owner, keys)
-            first, response_bytes = commands[0], 0
-            # The response to a plain put, the common case, holds no item.
-            if count > 1 or type(first) is not Put or first.return_previous:
-                count, response_bytes = self.admission.responses_that_fit(commands[:count])
-            if count < len(commands):
-                commands = commands[:count]
-                keys = keys_of(commands)
-                size_bytes = sum(command.size_bytes for command in commands)
-            pending = _Pending(self, keys, count, size_bytes, response_bytes, done)
-            pending.begin()
-            try:
-                proposed = commands if origin is None else _marked(commands, origin)
-                self._consensus.propose_soon(proposed, pending.ended, deadline=deadline)
-            except BaseException:
-                pending.release()
-                raise
-            if keys and owner:
-                self.keys.charge(owner, keys, response_bytes)
-        except RaftkvError as error:
-            # The rejection says "not applied". That must also be true of earlier attempts with this key. If
-            # that is uncertain, the rejection waits until it is known, or reports an unknown outcome.
-            keys = keys_of(commands[:1])
-            reported = self.keys.error_to_report(error, keys)
-            if reported is error:
-                raise
-            if not self.keys.reject_later(error, keys[0], done, deadline):
-                raise reported from error
-            return 1
-        return count
+            proposed = commands if origin is None else origin.mark(commands)
+            self._consensus.propose_soon(proposed, admitted.ended, deadline=deadline)
+        except BaseException:
+            self._admission.release(admitted)
+            raise
+        if admitted.keys and owner:
+            self.keys.charge(owner, admitted.keys, admitted.response_bytes)
+
+    def _not_leading(self) -> NoLeader | NotLeader:
+        """Returns the error for a write on a node that does not lead."""
+        leadership = self._consensus.leadership
+        leader, url = leadership.leader, leadership.leader_url
+        if leader is None or url is None or leader == self._name:
+            reason = self._consensus.status().ready_reason or "no leader is known to this node"
+            return NoLeader(f"{reason}. The request was not applied; try again shortly")
+        return NotLeader(f"{leader} is the leader; send writes to {url}", leader=leader, leader_url=url)
 
 
-def _leading_within(commands: Sequence[Command], bytes_max: int) -> tuple[Sequence[Command], int]:
-    """Returns the leading commands that fit into `bytes_max`, at least one, and their size."""
-    sizes = list(accumulate(command.size_bytes for command in commands))
-    count = max(1, bisect_right(sizes, bytes_max))
+def _first_batch(commands: Sequence[Command], new_count: int) -> tuple[Sequence[Command], int]:
+    """Returns the leading commands that can share a log entry, at least one, and their size.
+
+    The first `new_count` commands have no known idempotency key. If that is 0, the first command's key is in
+    doubt. It is then proposed again, alone, and the log decides."""
+    sizes = list(accumulate(command.size_bytes for command in commands[: max(new_count, 1)]))
+    count = max(1, bisect_right(sizes, TOGETHER_BYTES_MAX))
     return commands[:count], sizes[count - 1]
 
 
 def _draining() -> Draining:
     return Draining("this node is shutting down and accepts no more writes; try another node")
-
-
-def _advanced(origin: Origin, count: int) -> Origin:
-    """Returns the origin of the commands that follow the first `count`."""
-    session, first = origin
-    return session, first + count
-
-
-def _marked(commands: Sequence[Command], origin: Origin) -> Sequence[Command]:
-    """Prepends the marker by which a follower recognizes its own commands in the log."""
-    return [Forwarded(*origin, len(commands)), *commands]
-
-
-def not_leading(leadership: Leadership, name: str, explain: Callable[[], str]) -> NoLeader | NotLeader:
-    """Returns the error for a write on the non-leader `name`. `explain` may say why there is no leader."""
-    leader, url = leadership.leader, leadership.leader_url
-    if leader is None or url is None or leader == name:
-        reason = explain() or "no leader is known to this node"
-        return NoLeader(f"{reason}. The request was not applied; try again shortly")
-    return NotLeader(f"{leader} is the leader; send writes to {url}", leader=leader, leader_url=url)
 
 
 class _Group:
@@ -336,54 +319,3 @@ class _Group:
 
     def ended(self, outcome: Outcome) -> None:
         self._done(self._start, self.count, outcome)
-
-
-class _Pending:
-    """Writes that succeed or fail together. They are in flight until they complete or time out."""
-
-    __slots__ = ("count", "done", "keys", "response_bytes", "size_bytes", "writes")
-
-    def __init__(
-        self,
-        writes: Writes,
-        keys: Sequence[Idempotency],
-        count: int,
-        size_bytes: int,
-        response_bytes: int,
-        done: Done,
-    ) -> None:
-        self.writes = writes
-        self.keys = keys
-        self.count = count
-        self.size_bytes = size_bytes
-        self.response_bytes = response_bytes
-        self.done = done
-
-    def begin(self) -> None:
-        """Counts the writes and their keys as in flight. Exactly one `ended` or `release` must follow."""
-        admission = self.writes.admission
-        admission.in_flight += self.count
-        admission.bytes_in_flight += self.size_bytes
-        admission.response_bytes_in_flight += self.response_bytes
-        if self.keys:
-            self.writes.keys.begin(self.keys)
-
-    def ended(self, outcome: Outcome) -> None:
-        """Reports the outcome, and then resumes the writes that have waited for the same keys."""
-        self.release()
-        if self.keys and isinstance(outcome, RaftkvError):
-            if outcome.outcome == "unknown":
-                self.writes.keys.note_doubt(self.keys)
-            outcome = self.writes.keys.error_to_report(outcome, self.keys)
-        self.done(outcome)
-        if self.keys:
-            self.writes.keys.wake(self.keys)
-
-    def release(self) -> None:
-        """Undoes `begin`."""
-        admission = self.writes.admission
-        admission.in_flight -= self.count
-        admission.bytes_in_flight -= self.size_bytes
-        admission.response_bytes_in_flight -= self.response_bytes
-        if self.keys:
-            self.writes.keys.end(self.keys)
