@@ -42,9 +42,10 @@ from raftkv.etcd.messages_pb2 import WatchCreateRequest, WatchRequest, WatchResp
 from raftkv.etcd.watch_queue import ALL_WATCHES, QUEUED_RESPONSES_MAX, WatchQueue
 from raftkv.etcd.watch_requests import Form, first_position, form_of, watched_range
 from raftkv.kv.operations import GetRange
-from raftkv.service.feeds import Feed, Range, Taken
+from raftkv.service.feeds import Feed, Range
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_kept
+from raftkv.service.watchers import Taken
 
 RECHECK_S: Final = 1.0  # how often an idle stream checks that its caller is still there and still authorized
 WATCHES_PER_SLOT: Final = 32  # this many watches take as much memory as a connection
@@ -333,4 +334,4 @@ class WatchStream:
         return True
 
     def _has_caught_up(self) -> bool:
-        return all(watch in watch.feed.waiting for watch in self._watches.values())
+        return all(watch in watch.feed.watchers.waiting for watch in self._watches.values())

@@ -31,8 +31,9 @@ from raftkv.kv.history import Change
 from raftkv.kv.record import Record
 from raftkv.net.tls.transports import secured
 from raftkv.rest.history import change_body
-from raftkv.service.feeds import Range, Revision, Taken
+from raftkv.service.feeds import Range, Revision
 from raftkv.service.kv_service import KVService
+from raftkv.service.watchers import Taken
 from raftkv.values.resolver import records_of
 from raftkv.wire.responses import encode_json
 

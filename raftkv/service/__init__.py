@@ -20,6 +20,7 @@ read the state machine directly once `reads.py` has found it fresh enough.
     exports.py           limits the number of concurrent exports
     past.py              reads at an earlier revision
     watches.py           schedules watchers and reports their progress; `feeds.py` encodes their messages
+    watchers.py          the states of a watcher
     feed_index.py        finds the feeds that a changed key belongs to
     first_change.py      the watcher of a caller that only waits for a change
     leases.py            renews leases in batches

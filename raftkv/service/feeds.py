@@ -13,16 +13,18 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from enum import Enum, auto
+from dataclasses import dataclass, field
 from itertools import accumulate, groupby
+from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
-from raftkv.errors import Compacted, RaftkvError, ValueNotInline
+from raftkv.errors import Compacted, ValueNotInline
 from raftkv.kv.history import Change
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record
 from raftkv.kv.segment import Segment
 from raftkv.model import Reference
+from raftkv.service.watchers import Roster
 from raftkv.values.cache import Values
 from raftkv.values.resolver import BATCH_BYTES, cold_references, filled_change
 
@@ -61,57 +63,31 @@ class EventBatch(NamedTuple):
     message: bytes
 
 
-Steps = Generator[list[Reference] | None, None, EventBatch]  # see `Feed._build`
+# Builds one batch. After each step it yields the cold values that it needs, if any, and is then sent them.
+Steps = Generator[Sequence[Reference], Values, EventBatch]
+_revision_of: Final = attrgetter("revision")
 
 
-class WatcherState(Enum):
-    """`watches.py` has the transitions."""
+@dataclass(slots=True)
+class _Unfinished:
+    """A batch between two steps. It can continue once it `needs` nothing."""
 
-    DUE = auto()  # It may have something to take, and is queued for its turn.
-    WAITING = auto()  # It has caught up. Its position is not kept current, or every write would move it.
-    BLOCKED = auto()  # Its next message needs cold values, which are being fetched.
-    PAUSED = auto()  # It gets no further turn until it asks for one, usually because its client is slow.
-
-
-class Taken(Enum):
-    """The result of a watcher's turn."""
-
-    MORE = auto()  # It needs another turn.
-    CAUGHT_UP = auto()
-    NOT_READING = auto()  # It has ended, or asks for its next turn itself once its client reads again.
-
-
-class Watcher(Protocol):
-    """A cursor into the history: it has every change up to `position`. No method may raise."""
-
-    position: int
-
-    def take(self, *, last: bool) -> Taken:
-        """Takes one batch from the feed. With `last`, the watcher must end once it has caught up."""
-
-    def progress(self, revision: int) -> None:
-        """Tells the client that it has every change up to `revision`, and that this node is up to date."""
-
-    def fail(self, error: RaftkvError) -> None:
-        """Ends the watch with an error."""
+    steps: Steps
+    needs: Sequence[Reference]
+    fetched: Values = field(default_factory=dict)
 
 
 class Feed:
-    """The messages for all watchers with the same ranges and form. `Watches` creates the feed, and maintains
-    `watchers`, `waiting` and `blocked`."""
+    """The messages for all watchers with the same ranges and form."""
 
     def __init__(self, machine: Callable[[], Machine], ranges: tuple[Range, ...], form: Form) -> None:
         self.ranges = ranges
         self.form = form
-        self.watchers: dict[Watcher, WatcherState] = {}
-        self.waiting: dict[Watcher, None] = {}  # exactly those that are WAITING, so that a write finds them
-        self.blocked: dict[int, dict[Watcher, None]] = {}  # exactly those that are BLOCKED, by position
-        self.needs: dict[int, list[Reference]] = {}  # the cold values that the batch at a position waits for
+        self.watchers = Roster()
         self.work = 0.0  # spent on encoding and sending, since the start
         self._machine = machine
         self._batches: dict[int, EventBatch] = {}  # by the position that they follow, for other watchers
-        self._unfinished: dict[int, Steps] = {}  # Every position in `needs` has one.
-        self._fetched: dict[int, Values] = {}  # for the unfinished batch at a position
+        self._unfinished: dict[int, _Unfinished] = {}  # also by the position that they follow
         self._read_ahead: Values = {}  # the values that were fetched last
 
     def after(self, position: int) -> EventBatch:
@@ -119,7 +95,7 @@ class Feed:
 
         One call does a bounded amount of work. If a revision needs more, or needs cold values, the batch is
         empty and stays at `position`, and a later call continues."""
-        if position in self.needs:
+        if self._unfinished and self.needs(position):
             return EventBatch(position, b"")
         batch = self._batches.get(position) or self._continue(position)
         self.work += len(batch.message) // BYTES_SENT_PER_WORK_UNIT
@@ -147,29 +123,33 @@ class Feed:
     def forget(self) -> None:
         """Drops the cached batches. Call it when no watcher has anything to take."""
         self._batches.clear()
-        self._unfinished = {position: self._unfinished[position] for position in self.needs}
-        self._fetched.clear()
+        self._unfinished = {position: batch for position, batch in self._unfinished.items() if batch.needs}
         self._read_ahead = {}
 
-    def supply(self, position: int, values: Values | None) -> None:
-        """Provides the values in `needs`. None means that they could not be fetched."""
-        del self.needs[position]
-        if values is None:
-            del self._unfinished[position]
-        else:
-            self._fetched[position] = self._read_ahead = values
+    def needs(self, position: int) -> Sequence[Reference]:
+        """Returns the cold values that the batch after `position` waits for."""
+        unfinished = self._unfinished.get(position)
+        return () if unfinished is None else unfinished.needs
+
+    def supply(self, position: int, values: Values) -> None:
+        """Provides the values that the batch after `position` needs."""
+        self._unfinished[position] = _Unfinished(self._unfinished[position].steps, needs=(), fetched=values)
+        self._read_ahead = values
+
+    def abandon(self, position: int) -> None:
+        """Drops the batch after `position`, because the values that it needs could not be fetched."""
+        del self._unfinished[position]
 
     def _continue(self, position: int) -> EventBatch:
         """Runs one step of the batch after `position`. Returns an empty batch if more steps are needed."""
-        steps = self._unfinished.pop(position, None) or self._build(position)
+        unfinished = self._unfinished.pop(position, None)
+        steps = self._build(position) if unfinished is None else unfinished.steps
         try:
-            needs = next(steps)
+            needs = next(steps) if unfinished is None else steps.send(unfinished.fetched)
         except StopIteration as finished:
             batch: EventBatch = finished.value
         else:
-            self._unfinished[position] = steps
-            if needs is not None:
-                self.needs[position] = needs
+            self._unfinished[position] = _Unfinished(steps, needs)
             return EventBatch(position, b"")
         # A cached empty batch would hide later changes.
         if len(self.watchers) > 1 and batch.position > position:
@@ -181,56 +161,53 @@ class Feed:
     def _build(self, position: int) -> Steps:
         """Builds the batch after `position`, which always ends between two revisions.
 
-        It yields None if a step's work is used up in the middle of a revision, and a list of references if it
-        needs their values.
+        It ends once it has `PIECE_BYTES`, or has used up the work of one step. Further steps only serve to
+        complete a revision that spans several segments of the history, or to wait for cold values.
         """
         machine = self._machine()
         history, newest = machine.history, machine.revision
         segments = history.for_watchers(position)
         if segments is None:
             raise Compacted(position, oldest_revision=history.floor)
-        revisions: list[Revision] = []
-        size = 0  # of all encoded parts
+        parts: dict[int, list[bytes]] = {}  # the encoded changes, by revision
+        size = 0  # of all parts
         scanned = position  # The last revision of the previous segment. It may continue in the next one.
-        work_max = self.work + STEP_WORK
-        overdue = False  # A batch that has taken more than one step ends as soon as its revision does.
-        latest = 0  # the last one in `revisions`, to which the next segment may add parts
-        parts: list[bytes] = []  # of that revision
+        batch_work_max = step_work_max = self.work + STEP_WORK
         for segment in segments:
-            is_step_over = self.work >= work_max
-            if (is_step_over or overdue) and segment.revisions[0] != scanned:  # between two revisions
-                return self._make_batch(scanned, revisions)
-            if is_step_over:
-                yield None
-                overdue, work_max = True, self.work + STEP_WORK
-            for revision, group in groupby(self._matching(segment), lambda change: change.revision):
-                continues = revision == latest
-                if size >= PIECE_BYTES and not continues:
-                    return self._make_batch(latest, revisions)
-                changes = list(group)
-                if machine.objects.count and (cold := self._cold(changes)):
-                    _check_size(revision, size + sum(reference.length for reference in cold))
-                    values = yield from self._values_for(cold, position, segment, revision)
-                    changes = [filled_change(change, values) for change in changes]
-                part = self._encode(changes)
-                size += len(part)
-                if part and continues:
-                    parts.append(part)
-                elif part:
-                    latest, parts = revision, [part]
-                    revisions.append((latest, parts))
+            if self.work >= batch_work_max and segment.revisions[0] != scanned:
+                return self._make_batch(scanned, parts)
+            if self.work >= step_work_max:
+                yield ()
+                step_work_max = self.work + STEP_WORK
             scanned = segment.revisions[-1]
-        return self._make_batch(max(newest, position), revisions)
+            if not self._may_match(segment):
+                self.work += 1 / SEGMENTS_SKIPPED_PER_WORK_UNIT
+                continue
+            for revision, group in groupby(self._search(segment), _revision_of):
+                if size >= PIECE_BYTES and revision not in parts:
+                    return self._make_batch(max(parts), parts)
+                changes = list(group)
+                if machine.objects.count:
+                    changes = yield from self._with_cold_values(changes, segment, size)
+                part = self._encode(changes)
+                if part:
+                    parts.setdefault(revision, []).append(part)
+                    size += len(part)
+        return self._make_batch(max(newest, position), parts)
 
-    def _values_for(
-        self, cold: list[Reference], position: int, segment: Segment, revision: int
-    ) -> Generator[list[Reference], None, Values]:
-        """Returns these cold values. Unless the last fetch has read them ahead, it suspends the batch at
-        `position` until `supply` has provided them."""
-        if all(reference.digest in self._read_ahead for reference in cold):
-            return self._read_ahead
-        yield cold + self._cold_after(segment, revision)
-        return self._fetched.pop(position)
+    def _with_cold_values(
+        self, changes: list[Change], segment: Segment, batch_bytes: int
+    ) -> Generator[Sequence[Reference], Values, list[Change]]:
+        """Returns these changes of one revision with their cold values. Unless the last fetch has read those
+        ahead, the step ends here. Raises ValueNotInline if they don't fit into a batch of `batch_bytes`."""
+        cold, revision = self._cold(changes), changes[0].revision
+        if not cold:
+            return changes
+        _check_size(revision, batch_bytes + sum(reference.length for reference in cold))
+        values = self._read_ahead
+        if any(reference.digest not in values for reference in cold):
+            values = yield cold + self._cold_after(segment, revision)
+        return [filled_change(change, values) for change in changes]
 
     def _cold(self, changes: Iterable[Change]) -> list[Reference]:
         return cold_references([data for change in changes for data in self.form.records(change)])
@@ -238,7 +215,7 @@ class Feed:
     def _cold_after(self, segment: Segment, revision: int) -> list[Reference]:
         """Returns what the next batches need, so that a watcher does not wait for the store at each
         change."""
-        cold = self._cold(change for change in self._matching(segment) if change.revision > revision)
+        cold = self._cold(change for change in self._search(segment) if change.revision > revision)
         total_bytes = list(accumulate(reference.length for reference in cold))
         return cold[: bisect_right(total_bytes, BATCH_BYTES)]
 
@@ -246,26 +223,24 @@ class Feed:
         self.work += len(changes) / CHANGES_ENCODED_PER_WORK_UNIT
         return self.form.encode(changes)
 
-    def _make_batch(self, position: int, revisions: Sequence[Revision]) -> EventBatch:
-        return EventBatch(position, self.form.changes(revisions) if revisions else b"")
+    def _make_batch(self, position: int, parts: dict[int, list[bytes]]) -> EventBatch:
+        return EventBatch(position, self.form.changes(list(parts.items())) if parts else b"")
 
-    def _matching(self, segment: Segment) -> Iterator[Change]:
-        """Returns the segment's changes to this feed's keys, and counts the search as work."""
-        for start, end in self.ranges:  # `any` would make a generator for each segment that is skipped.
+    def _may_match(self, segment: Segment) -> bool:
+        for start, end in self.ranges:  # noqa: SIM110  # `any` would make a generator for each segment
             if segment.may_have(start, end):
-                break
-        else:
-            self.work += 1 / SEGMENTS_SKIPPED_PER_WORK_UNIT
-            return iter(())
+                return True
+        return False
+
+    def _search(self, segment: Segment) -> Iterator[Change]:
+        """Returns the segment's changes to this feed's keys, and counts the search as work."""
         keys = segment.keys
         self.work += len(keys) / CHANGES_SCANNED_PER_WORK_UNIT
         if len(self.ranges) == 1:
-            positions = segment.within(*self.ranges[0])
+            rows = segment.within(*self.ranges[0])
         else:
-            positions = [at for at, key in enumerate(keys) if self.has(key)]
-        return (
-            Change(segment.revisions[at], keys[at], segment.olds[at], segment.news[at]) for at in positions
-        )
+            rows = [at for at, key in enumerate(keys) if self.has(key)]
+        return (Change(segment.revisions[at], keys[at], segment.olds[at], segment.news[at]) for at in rows)
 
 
 def _check_size(revision: int, size_bytes: int) -> None:

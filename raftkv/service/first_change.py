@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from raftkv.errors import Compacted, RaftkvError
 from raftkv.kv.history import Change
-from raftkv.service.feeds import Feed, Revision, Taken
+from raftkv.service.feeds import Feed, Revision
+from raftkv.service.watchers import Taken, Watcher
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,14 +27,13 @@ class AnyChange:
 
 
 class FirstChange:
-    """A watcher that ends with the first change."""
+    """A watcher that ends with the first change. `follow` starts it, and returns its feed."""
 
-    feed: Feed  # what `Watches.follow` returns, before the first turn
-
-    def __init__(self, after: int, *, outlasts_close: bool) -> None:
+    def __init__(self, after: int, follow: Callable[[Watcher], Feed], *, outlasts_close: bool) -> None:
         self.position = after
         self._outlasts_close = outlasts_close
         self.changed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self.feed = follow(self)
 
     def take(self, *, last: bool) -> Taken:
         if self.changed.done():

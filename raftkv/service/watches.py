@@ -1,18 +1,8 @@
 """Schedules a node's watchers, reports their progress, and ends them when the node falls behind.
 
 A watcher is a cursor into the history (`kv/history.py`). It holds no changes, so a slow reader costs nothing
-here; it gets Compacted once the history's window has passed it. From `follow` to `leave`, a watcher is in
-exactly one `WatcherState`, at first DUE:
-
-    from      when                                       to
-    DUE       its turn leaves more to take               DUE, at the end of the queue
-              its turn has taken everything              WAITING
-              its next message needs cold values         BLOCKED
-              its client is not reading                  PAUSED
-    WAITING   one of its keys changes, or on `close`     DUE
-    BLOCKED   the values have arrived                    DUE
-              they can't be fetched, so the watch fails  PAUSED
-    PAUSED    it calls `resume`                          DUE
+here; it gets Compacted once the history's window has passed it. A watcher that has caught up *waits* until
+one of its keys changes, and is then *due* for a turn. `watchers.py` has all states and their transitions.
 
 **Turns.** In its turn, a watcher takes one batch from its feed (`feeds.py`). Watchers that are due take turns
 round robin. After a bounded amount of work the scheduler yields to the event loop, so that a write with
@@ -40,14 +30,15 @@ from raftkv.kv.history import History
 from raftkv.kv.machine import Machine
 from raftkv.kv.segment import Segment
 from raftkv.service.feed_index import FeedIndex
-from raftkv.service.feeds import Feed, Form, Range, Taken, Watcher, WatcherState
+from raftkv.service.feeds import Feed, Form, Range
 from raftkv.service.first_change import AnyChange, FirstChange
+from raftkv.service.watchers import Watcher, WatcherState
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
 from raftkv.values.resolver import Resolver
 
 log = logging.getLogger("raftkv.service")
 
-# Work is counted as in `feeds.py`.
+# The unit of work is one write to a socket, as in `feeds.py`.
 TURN_WORK: Final = 125  # then other tasks on the loop may run
 FIRST_WORK: Final = 32  # done before responding to the writes that were just applied
 LOOKUPS_MAX: Final = 8 << 10  # above this many changed keys, each feed searches for its keys instead
@@ -117,10 +108,7 @@ class Watches:
     def leave(self, feed: Feed, watcher: Watcher) -> None:
         """Ends a watcher, in any state. Call it exactly once for each."""
         self.count -= 1
-        del feed.watchers[watcher]
-        feed.waiting.pop(watcher, None)
-        for blocked in feed.blocked.values():
-            blocked.pop(watcher, None)
+        feed.watchers.remove(watcher)
         self._progress.remove(watcher)
         if not feed.watchers:
             del self._feeds[feed.ranges, feed.form]
@@ -128,14 +116,14 @@ class Watches:
 
     def resume(self, feed: Feed, watcher: Watcher) -> None:
         """Queues a watcher whose client is reading again."""
-        if feed.watchers.get(watcher) is WatcherState.PAUSED:
+        if feed.watchers.states.get(watcher) is WatcherState.PAUSED:
             self._queue(feed, watcher)
             self._next_round.request()
 
     def reached(self, feed: Feed, watcher: Watcher) -> int | None:
         """Returns the revision that the watcher may report as its progress. Returns None while it has changes
         to take, or while this node does not know that it is up to date."""
-        is_caught_up = feed.watchers.get(watcher) is WatcherState.WAITING
+        is_caught_up = watcher in feed.watchers.waiting
         is_node_current = self._unconfirmed_ticks <= 1
         return self._machine().revision if is_caught_up and is_node_current else None
 
@@ -145,8 +133,8 @@ class Watches:
         """Returns True as soon as a key in the ranges has changed after that revision, and False when the
         time is up or, unless it `outlasts_close`, the node is about to stop. Raises Compacted, and NoLeader
         if the node is cut off."""
-        waiter = FirstChange(after, outlasts_close=outlasts_close)
-        waiter.feed = self.follow(waiter, ranges, AnyChange())
+        follow = partial(self.follow, ranges=ranges, form=AnyChange())
+        waiter = FirstChange(after, follow, outlasts_close=outlasts_close)
         try:
             async with asyncio.timeout(max(seconds_until(deadline), WAIT_S_MIN)):
                 return await waiter.changed
@@ -205,18 +193,16 @@ class Watches:
         for segment in segments:
             for revision, key in zip(segment.revisions, segment.keys, strict=True):
                 for feed in feeds_at(key):
-                    if feed.waiting:
+                    if feed.watchers.waiting:
                         self._wake(feed, revision - 1)
 
     def _wake(self, feed: Feed, position: int) -> None:
         """Queues the feed's waiting watchers. None of their keys has changed up to `position`."""
-        waiting, feed.waiting = feed.waiting, {}
-        for watcher in waiting:
-            watcher.position = max(watcher.position, position)
-            self._queue(feed, watcher)
+        for watcher in feed.watchers.wake(position):
+            self._due.append((feed, watcher))
 
     def _queue(self, feed: Feed, watcher: Watcher) -> None:
-        feed.watchers[watcher] = WatcherState.DUE
+        feed.watchers.make_due(watcher)
         self._due.append((feed, watcher))
 
     def _tick(self) -> None:
@@ -257,14 +243,13 @@ class Watches:
                 f"this node has not been in step with a leader for {STALE_S} s and may be missing changes; "
                 "resume the watch on another node"
             )
-            waiting = [watcher for feed in self._feeds.values() for watcher in feed.waiting]
+            waiting = [watcher for feed in self._feeds.values() for watcher in feed.watchers.waiting]
             for watcher in waiting:  # a copy, because a watcher that fails may leave at once
                 watcher.fail(stale)
 
     def _run_round(self) -> None:
         """Sends some of the progress messages that are due, and gives some watchers their turn."""
-        for _ in range(min(len(self._progress.due), TURN_WORK)):
-            watcher, feed = self._progress.due.popleft()
+        for watcher, feed in self._progress.take_due(TURN_WORK):
             revision = self.reached(feed, watcher)
             if revision is not None:
                 watcher.progress(revision)
@@ -279,8 +264,11 @@ class Watches:
         while due and work < work_max:
             feed, watcher = due.popleft()
             before = feed.work
-            if feed.watchers.get(watcher) is WatcherState.DUE:
-                self._give_turn(feed, watcher)
+            needs_more = feed.watchers.give_turn(watcher, last=self.closing)
+            if needs_more and feed.needs(watcher.position):
+                self._block(feed, watcher)
+            elif needs_more:
+                self._queue(feed, watcher)
             work += 1 + feed.work - before  # the write to the socket, and what the feed did for it
             in_use[feed] = None
         if due:
@@ -290,34 +278,17 @@ class Watches:
             feed.forget()
         in_use.clear()
 
-    def _give_turn(self, feed: Feed, watcher: Watcher) -> None:
-        states = feed.watchers
-        states[watcher] = WatcherState.PAUSED  # stays if it is not reading, and lets it call `resume`
-        taken = watcher.take(last=self.closing)
-        if states.get(watcher) is not WatcherState.PAUSED:
-            return  # It has called `leave` or `resume` during its turn.
-        if taken is Taken.CAUGHT_UP:
-            states[watcher] = WatcherState.WAITING
-            feed.waiting[watcher] = None
-        elif taken is Taken.MORE and watcher.position in feed.needs:
-            self._block(feed, watcher)
-        elif taken is Taken.MORE:
-            self._queue(feed, watcher)
-
     def _block(self, feed: Feed, watcher: Watcher) -> None:
         """Parks the watcher until its cold values arrive. Watchers at one position share the fetch."""
-        feed.watchers[watcher] = WatcherState.BLOCKED
-        position = watcher.position
-        if position not in feed.blocked:
-            feed.blocked[position] = {}
-            task = asyncio.create_task(self._fetch(feed, position))
+        is_first = feed.watchers.block(watcher)
+        if is_first:
+            task = asyncio.create_task(self._fetch(feed, watcher.position))
             self._fetches.add(task)
             task.add_done_callback(self._fetches.discard)
-        feed.blocked[position][watcher] = None
 
     async def _fetch(self, feed: Feed, position: int) -> None:
         try:
-            values = await self._resolver.fetch(feed.needs[position], deadline_in(STALE_S), keep=False)
+            values = await self._resolver.fetch(feed.needs(position), deadline_in(STALE_S), keep=False)
         except RaftkvError as error:
             self._fail_blocked(feed, position, error)
         except Exception:  # a blocked watcher must not wait forever
@@ -327,14 +298,12 @@ class Watches:
             feed.supply(position, values)
             self._feeds_in_use[feed] = None  # so that it drops the values even if their watchers have left
             self._next_round.request()
-            for watcher in feed.blocked.pop(position):
+            for watcher in feed.watchers.unblock(position):
                 self._queue(feed, watcher)
 
     def _fail_blocked(self, feed: Feed, position: int, error: RaftkvError) -> None:
-        feed.supply(position, None)
-        failed = feed.blocked.pop(position)
-        feed.watchers.update(dict.fromkeys(failed, WatcherState.PAUSED))
-        for watcher in failed:
+        feed.abandon(position)
+        for watcher in feed.watchers.unblock(position):
             watcher.fail(error)
 
 
@@ -371,6 +340,10 @@ class _ProgressQueue:
         for group in self._groups:
             group.pop(watcher, None)
 
+    def take_due(self, count_max: int) -> list[tuple[Watcher, Feed]]:
+        return [self.due.popleft() for _ in range(min(len(self.due), count_max))]
+
     def advance(self) -> None:
+        """Makes the next group due. Call it once for each tick."""
         self.due += self._groups[0].items()
         self._groups.rotate(-1)

@@ -69,7 +69,7 @@ async def write(node: Node, *commands: Any) -> None:
 
 def all_caught_up(node: Node) -> bool:
     hub = node.service.watches
-    return sum(len(feed.waiting) for feed in hub._feeds.values()) == hub.count
+    return sum(len(feed.watchers.waiting) for feed in hub._feeds.values()) == hub.count
 
 
 async def test_a_watch_gets_no_progress_before_its_start_revision(node: Node) -> None:

@@ -41,7 +41,8 @@ from raftkv.model import Applied, Membership
 from raftkv.node.startup import found
 from raftkv.raft import lease_deadlines, replication, tenure
 from raftkv.service import feeds, watches
-from raftkv.service.feeds import Revision, Taken
+from raftkv.service.feeds import Revision
+from raftkv.service.watchers import Taken
 from raftkv.service.watches import Watches
 from tests.sim import mutants
 from tests.sim.invariants import Violation
@@ -461,8 +462,8 @@ MUTANTS = tuple(
         (
             "half-a-revision",
             "a message ends in the middle of a revision",
-            (feeds.Feed, "_build", "if size >= PIECE_BYTES and not continues:", "if size:"),
-            (feeds.Feed, "_build", "self._make_batch(latest, ", "self._make_batch(revision, "),
+            (feeds.Feed, "_build", "if size >= PIECE_BYTES and revision not in parts:", "if size:"),
+            (feeds.Feed, "_build", "self._make_batch(max(parts), ", "self._make_batch(revision, "),
         ),
     )
 )

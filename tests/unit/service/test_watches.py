@@ -19,7 +19,8 @@ from raftkv.kv.operations import Adopt, Compact, Delete, DeletePrefix, KeepHisto
 from raftkv.kv.prefixes import prefix_end
 from raftkv.service import feeds, watches
 from raftkv.service.feed_index import FeedIndex
-from raftkv.service.feeds import Feed, Range, Revision, Taken
+from raftkv.service.feeds import Feed, Range, Revision
+from raftkv.service.watchers import Taken
 from raftkv.service.watches import Watches
 
 KEEP = KeepHistory(1_000, 1 << 20, 3_600_000, 0)
