@@ -42,7 +42,7 @@ async def check_work(
     if keys <= limit or not isinstance(transaction, Transaction):
         return keys
     await request.service.read_barrier(freshness, deadline=request.deadline)
-    visited = await request.service.visited_keys(transaction, limit, request.deadline)
+    visited = await request.service.queries.visited_keys(transaction, limit, request.deadline)
     if visited > limit:
         raise BadRequest(
             f"the ranges of this transaction count as at least {visited} keys, and the limit is {limit} "

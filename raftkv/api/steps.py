@@ -31,7 +31,7 @@ async def lookup_in_turn(request: Request, plan: Lookup) -> Response | Steps:
         await turns.take(request)
     if not plan.needs_value:
         return encode_record(request, plan, request.service.machine.lookup(plan.key))
-    return encode_record(request, plan, await request.service.lookup(plan.key, request.deadline))
+    return encode_record(request, plan, await request.service.queries.lookup(plan.key, request.deadline))
 
 
 def encode_record(request: Request, plan: Lookup, record: Record | None) -> Response | Steps:

@@ -80,7 +80,7 @@ async def read_only(request: Request, command: Command, freshness: Freshness) ->
     await request.service.read_barrier(freshness, deadline=request.deadline)
     await costs.check_work(request, command, costs.many_range_keys(request, command), freshness)
     await turns.take(request)
-    result = await request.service.read(command, request.deadline)
+    result = await request.service.queries.run(command, request.deadline)
     request.admission.recheck_token(request.caller)
     return result_of(request, Applied(index=0, result=result))
 

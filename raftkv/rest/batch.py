@@ -202,7 +202,7 @@ class Batch:
         try:
             await service.read_barrier(LINEARIZABLE, deadline=self._deadline())
             self._request.admission.recheck_token(self._request.caller)
-            stored = await service.lookup(key, self._request.deadline)
+            stored = await service.queries.lookup(key, self._request.deadline)
             self._audit(Get(key), 404 if stored is None else 200)
             if stored is None:
                 raise KeyNotFound(f"no key {quoted(key)} at revision {service.machine.revision}")

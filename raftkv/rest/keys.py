@@ -116,7 +116,7 @@ def _encode_item(
     if not as_json:
         return _encode_raw(request, item)
     body = envelope(item)
-    remaining_ms = request.service.lease_left_ms(item.lease) if item.lease and revision is None else None
+    remaining_ms = request.service.leases.left_ms(item.lease) if item.lease and revision is None else None
     if remaining_ms is not None:
         body["expires_in_ms"] = remaining_ms
     return json_response(200, body, ("ETag", f'"{item.mod_revision}"'))

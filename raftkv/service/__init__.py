@@ -9,6 +9,7 @@ read the state machine directly once `reads.py` has found it fresh enough.
 
     kv_service.py        `KVService` connects the parts; `consensus.py` is what it needs from the node
     reads.py             waits until this node's data is fresh enough for a read
+    queries.py           lookups and read-only transactions that wait for the store or for a thread
     writes.py            proposes or forwards a write and reports its outcome; `admission.py` has the limits
     forwarded_writes.py  authorizes and admits the writes that followers send to the leader
     idempotency.py       tracks the idempotency keys of writes in flight

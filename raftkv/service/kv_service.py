@@ -1,9 +1,9 @@
 """`KVService` combines the parts of this package into the operations that a node offers to clients.
 
-Both APIs get one `KVService`. It builds the parts, and exposes them as fields: `writes`, `reads`, `leases`,
-`watches` and `exports`. Its own methods are those that need several parts, mostly because a result may refer
-to a *cold* value, which is in the store and must be fetched first. They skip that work if the state machine
-has no objects in the store.
+Both APIs get one `KVService`. It builds the parts, and exposes them as fields: `writes`, `reads`, `queries`,
+`leases`, `watches` and `exports`. Its own methods concern the node as a whole, such as its membership and its
+readiness, or need several parts. For example, the result of a write may refer to a *cold* value, which is in
+the store and must be fetched first.
 
 A node stops in two stages. After `retire` it reports that it is not ready, so that clients move away. After
 `drain` it also rejects new writes.
@@ -18,14 +18,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from raftkv.errors import Draining, NoSuchMember, NotReady, RaftkvError
-from raftkv.kv import work
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Command, MakeHistoryLast, Transaction
-from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
-from raftkv.kv.operations.values import WithValues
-from raftkv.kv.record import Key, Record, cold_bytes
-from raftkv.levels import WITH_LASTING_HISTORY, WITH_UNLIMITED_KEYS
-from raftkv.model import Applied, Result
+from raftkv.kv.operations import Command, MakeHistoryLast
+from raftkv.kv.record import Key, cold_bytes
+from raftkv.levels import WITH_LASTING_HISTORY
+from raftkv.model import Applied
 from raftkv.raft.membership import Change
 from raftkv.raft.quorum import Quorum, quorum_of
 from raftkv.raft.status import Leadership
@@ -35,15 +32,15 @@ from raftkv.service.consensus import Consensus
 from raftkv.service.exports import Exports
 from raftkv.service.idempotency import IdempotencyKeys
 from raftkv.service.leases import Leases
+from raftkv.service.queries import Queries
 from raftkv.service.reads import LINEARIZABLE, Reads
-from raftkv.service.scans import copy_of_items, read_transaction
 from raftkv.service.stored_values import StoredValues
 from raftkv.service.watches import Watches
 from raftkv.service.writes import GroupDone, Outcome, Writes
 from raftkv.system.clock import Deadline, deadline_in
 from raftkv.system.futures import callback_for
 from raftkv.values.mover import NO_MARKS, Marks
-from raftkv.values.resolver import Resolver, cold_references, filled, has_cold_value
+from raftkv.values.resolver import Resolver, has_cold_value
 from raftkv.values.store import ValueStore
 
 LONG_BYTES = 64 << 10  # a larger value or transaction takes more than 0.1 ms
@@ -89,7 +86,6 @@ class KVService:
         self.retiring = False  # Once set, the node reports that it is not ready, but still serves.
         self.has_peer_tls = has_peer_tls
         self.list_bytes_max = list_bytes_max
-        self._long_read = asyncio.Lock()  # held by the one read that runs in a thread
         self._requires_token = requires_token
         self._extends_history = False  # whether a `MakeHistoryLast` is in flight
         self.capacity = capacity or Capacity()
@@ -103,6 +99,7 @@ class KVService:
             in_flight_max=writes_in_flight_max,
             bytes_in_flight_max=write_bytes_in_flight_max,
             response_bytes_max=response_bytes_max,
+            # `StoredValues` makes writes of its own, so it can only be built further down.
             expects_room=lambda: self.stored_values.makes_room(),
         )
         self.writes = Writes(
@@ -113,6 +110,7 @@ class KVService:
         )
         self.holds = self.stored_values.holds
         self.reads = Reads(consensus, in_flight_max=reads_in_flight_max)
+        self.queries = Queries(consensus, self.admission, self.writes.cold, self.resolver)
         self.leases = Leases(consensus, self.writes, self.reads)
         self.exports = Exports(lambda: consensus.machine, self.holds, count_max=exports_max)
         self.watches = Watches(
@@ -126,7 +124,6 @@ class KVService:
         consensus.on_applied(self.watches.applied)
         # Nearly every request calls these, so they are bound here instead of being wrapped.
         self.check_leads = self.writes.check_leads
-        self.write_soon = self.writes.write_soon
         self.read_barrier = self.reads.read_barrier
 
     @property
@@ -159,7 +156,7 @@ class KVService:
         be applied."""
         future: asyncio.Future[Sequence[Applied]] = asyncio.get_running_loop().create_future()
         done = callback_for(future)
-        self.write_soon(
+        self.writes.write_soon(
             (command,), done, deadline=deadline, size_bytes=size_bytes, owner=owner, forward=forward
         )
         (applied,) = await future
@@ -167,40 +164,12 @@ class KVService:
             return await self.resolver.committed(applied, deadline)
         return applied
 
-    async def read(self, command: Command, deadline: Deadline) -> Result:
-        """Runs a command that only reads on this node's state, without the log. Pass a read barrier first."""
-        machine = self.machine
-        self.admission.check_response_size(command, command.response_bytes(Incoming(machine)))
-        if machine.level < WITH_UNLIMITED_KEYS or command.range_keys(machine) <= RANGE_KEYS_MAX:
-            command = await self._with_cold_values(command, deadline)
-            result = command.apply(self.machine, self.machine.revision)  # A snapshot may have replaced it.
-        else:
-            async with self._long_read:  # one at a time, since each holds its whole result in memory
-                command = await self._with_cold_values(command, deadline)
-                result = (await read_transaction(self.machine, command)).result
-        return await self.resolver.items(result, deadline) if self.machine.objects.count else result
-
-    async def visited_keys(self, transaction: Transaction, limit: int, deadline: Deadline) -> int:
-        """Runs `work.visited_keys` on this node's state, in a thread. Pass a read barrier first."""
-        async with self._long_read:
-            command = await self._with_cold_values(transaction, deadline)
-            copy = copy_of_items(self.machine)
-            copy.attached = dict(command.values) if isinstance(command, WithValues) else {}
-            return await asyncio.to_thread(work.visited_keys, transaction, copy, limit)
-
-    async def _with_cold_values(self, command: Command, deadline: Deadline) -> Command:
-        return await self.writes.cold.attach(command, deadline) if self.machine.objects.count else command
-
     def resolving(self, done: GroupDone, deadline: Deadline) -> GroupDone:
         """Wraps a callback of `Writes.write_all`, so that its results have their cold values. Only the writes
         with such results wait for the store."""
 
         def resolve(start: int, count: int, outcome: Outcome) -> None:
-            if (
-                isinstance(outcome, RaftkvError)
-                or not self.machine.objects.count
-                or not any(has_cold_value(entry.result) for entry in outcome)
-            ):
+            if isinstance(outcome, RaftkvError) or not self._has_cold_values(outcome):
                 done(start, count, outcome)
                 return
             for at, applied in enumerate(outcome, start):
@@ -211,17 +180,8 @@ class KVService:
 
         return done if self.values is None else resolve
 
-    async def lookup(self, key: Key, deadline: Deadline) -> Record | None:
-        """Returns the key's record as it is when this returns, with its value if that is cold.
-
-        Raises StoreUnavailable or ValueLost."""
-        stored = self.machine.lookup(key)
-        while stored is not None and (cold := cold_references((stored,))):
-            values = await self.resolver.fetch(cold, deadline)
-            stored = self.machine.lookup(key)  # It may have changed during the fetch.
-            if stored is not None:
-                stored = filled(stored, values)
-        return stored
+    def _has_cold_values(self, outcome: Sequence[Applied]) -> bool:
+        return self.machine.objects.count > 0 and any(has_cold_value(applied.result) for applied in outcome)
 
     def make_history_last(self) -> None:
         """Asks the cluster, in the background, to keep its history as long as etcd's clients expect."""
@@ -239,14 +199,6 @@ class KVService:
         """Whether the value is so large that a read has to wait for its turn."""
         stored = self.machine.lookup(key)
         return stored is not None and len(stored) + cold_bytes(stored) > LONG_BYTES
-
-    def lease_left_ms(self, lease: int) -> int | None:
-        """Returns the lease's remaining time, or None if this node can't tell. Only the leader knows which
-        leases were renewed, but a single key's own lease is rarely renewed, so any node reports those."""
-        entry = self.machine.leases.get(lease)
-        if entry is None or not (entry.own or self.leads):
-            return None
-        return self.consensus.lease_left_ms(lease)
 
     async def change_membership(self, change: Change, *, dry_run: bool, deadline: Deadline) -> Changed:
         """Changes the membership. `dry_run` runs the same checks but changes nothing.

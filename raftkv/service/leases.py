@@ -88,6 +88,14 @@ class Leases:
             ttls_ms.append(batch.outcome[lease])
         return ttls_ms
 
+    def left_ms(self, lease: int) -> int | None:
+        """Returns the lease's remaining time, or None if this node can't tell. Only the leader knows which
+        leases were renewed, but a single key's own lease is rarely renewed, so any node reports those."""
+        entry = self._consensus.machine.leases.get(lease)
+        if entry is None or not (entry.own or self._consensus.leadership.role == "leader"):
+            return None
+        return self._consensus.lease_left_ms(lease)
+
     def _add(self, lease: int, deadline: Deadline) -> _Batch:
         """Adds the lease to an open batch. A new batch is submitted in the loop's next iteration."""
         step = int(deadline / DEADLINE_STEP_S)

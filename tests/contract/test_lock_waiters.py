@@ -306,7 +306,7 @@ async def test_a_waiter_whose_token_is_revoked_does_not_get_the_lock(node: Node)
 def requeue(node: Node, lease: int) -> None:
     """Deletes a claim and makes it again in one entry, so that no waiter sees it missing."""
     key = b"jobs/%x" % lease
-    node.service.write_soon(
+    node.service.writes.write_soon(
         [Delete(key), LeasedPut(key, b"", lease=lease)], lambda _: None, deadline=deadline_in(20)
     )
 

@@ -18,7 +18,7 @@ from raftkv.etcd.errors import Code
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, GetRange, Put, operation, transaction
 from raftkv.kv.operations import delete as delete_operations
-from raftkv.service import kv_service, scans
+from raftkv.service import queries, scans
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
@@ -90,7 +90,7 @@ async def reach_level_5(node: Node) -> None:
 async def test_at_level_5_ranges_of_any_size_are_read_compared_and_deleted_atomically(
     node: Node, client: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (keys, transaction, operation, kv_service):
+    for module in (keys, transaction, operation, queries):
         monkeypatch.setattr(module, "RANGE_KEYS_MAX", 5)
     for module in (keys, scans):
         monkeypatch.setattr(module, "KEYS_PER_STEP", 2)

@@ -84,7 +84,7 @@ class Cluster(Trio):
     ) -> list[Any]:
         outcome: list[Any] = []
         service = self.services[node or self.follower]
-        service.write_soon(
+        service.writes.write_soon(
             (command,), outcome.append, deadline=deadline_in(timeout_s), owner=owner, forward=True
         )
         return outcome

@@ -242,7 +242,9 @@ def write_all(service: KVService, commands: Sequence[Command]) -> tuple[int, lis
     """Returns the number of accepted writes, and a list that receives their outcomes."""
     outcomes: list[object] = []
     size = sum(len(command.value) for command in commands if isinstance(command, Put))
-    return service.write_soon(commands, outcomes.append, deadline=deadline_in(5), size_bytes=size), outcomes
+    return service.writes.write_soon(
+        commands, outcomes.append, deadline=deadline_in(5), size_bytes=size
+    ), outcomes
 
 
 async def wait_for_outcomes(outcomes: list[object]) -> None:

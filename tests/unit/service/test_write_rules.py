@@ -69,7 +69,7 @@ async def test_a_new_leader_does_not_delay_a_rejection_after_which_a_follower_re
     consensus, service = make_service()
     consensus.inherited_index, consensus.propose_error = 9, error
     with pytest.raises(InFlight):
-        service.write_soon([keyed(PUT, b"key")], lambda _: None, deadline=deadline_in(60))
+        service.writes.write_soon([keyed(PUT, b"key")], lambda _: None, deadline=deadline_in(60))
 
 
 @pytest.mark.parametrize("forwards", [False, True], ids=["leader", "follower"])
