@@ -20,7 +20,8 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     leader_wait.py   streams that open between two leaders
     leases.py        leases; `locks.py`: locks and elections
     members.py       membership
-    snapshots.py     snapshots in etcd's format, with `snapshot_file.py`, `revision_order.py` and `bbolt.py`
+    snapshots.py     snapshots in etcd's format, with `snapshot_file.py`, `snapshot_writer.py`,
+                     `revision_order.py` and `bbolt.py`
     cluster.py       status and hashes; `alarms.py`: alarms
     auth.py          users, roles, sign-in and `auth enable`; `stored_auth.py`: the same in snapshots
     probes.py        health probes; `metrics.py`: metrics under etcd's names

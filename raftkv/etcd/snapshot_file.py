@@ -1,4 +1,4 @@
-"""Converts between the state machine and etcd's snapshot file, as `etcdctl snapshot save` writes it.
+"""The format of the file that `etcdctl snapshot save` writes, and how it is loaded into a state machine.
 
 The file is a bbolt database, followed by its SHA-256. These buckets matter:
 
@@ -10,206 +10,51 @@ The file is a bbolt database, followed by its SHA-256. These buckets matter:
     auth, authUsers, authRoles   the users and roles again, for etcd: see `stored_auth.py`
 
 A file from raftkv is compacted at its revision: it has the current version of each key, and no history.
-Content types and idempotency keys have no place in it.
+Content types and idempotency keys have no place in it. `snapshot_writer.py` writes it.
 """
 
 from __future__ import annotations
 
 import hashlib
-import math
 import mmap
 import struct
-from collections import deque
-from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
+from collections.abc import Container
 from dataclasses import dataclass
-from itertools import compress
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from raftkv.errors import ValueNotInline
 from raftkv.etcd import bbolt, stored_auth
-from raftkv.etcd.conversions import signed, unsigned
-from raftkv.etcd.encoding import message_sizes, messages
+from raftkv.etcd.conversions import unsigned
 from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
-from raftkv.etcd.revision_order import POSITION, Batch, deal, positions, sorted_batches
+from raftkv.etcd.revision_order import POSITION
 from raftkv.kv import record
 from raftkv.kv.bounds import Window
-from raftkv.kv.changes import is_gone
-from raftkv.kv.collector import release
-from raftkv.kv.image import PAGE_RECORDS, MachineState, Page, Section
-from raftkv.kv.leases import LeaseTable
+from raftkv.kv.image import MachineState, Page, Section
 from raftkv.kv.machine import Machine
 from raftkv.kv.state_hash import HASH_BYTES
-from raftkv.kv.table import Table
 from raftkv.kv.tokens import RECORDS_MAX, TokenTable
 from raftkv.levels import FIRST_LEVEL, WITH_LOGGED_LEASES
 from raftkv.model import DEFAULT_CONTENT_TYPE
-from raftkv.values.resolver import Resolver, blank, stream_deadline
-from raftkv.wire.parsing import quoted
 
-CHUNK_BYTES: Final = 128 << 10
 SOURCE: Final = "etcd"  # stands in for the old cluster's id in a restored state
 # A backup whose log begins at entry 2 is taken to begin with an empty state, so this must be higher than 1.
 _RESTORED_INDEX: Final = 2
 _DIGEST_BYTES: Final = 32
-_SECTOR_BYTES: Final = 512
-_ANY_POSITION: Final = bytes(POSITION.size)
-_TOMBSTONE: Final = b"t"
-_ACCESS_BUCKET: Final = b"raftkvAccess"
-_LEVEL_KEY: Final = b"raftkvLevel"
-_COMPACTION_KEYS: Final = (b"finishedCompactRev", b"scheduledCompactRev")
-# etcd expects these to exist, and `etcdutl snapshot restore` fills them.
-_EMPTY_BUCKETS: Final = (b"alarm", b"cluster", b"members", b"members_removed")
-
-
-class SnapshotFile:
-    """The machine at the moment when this object is created. It shares the records, and copies no value.
-
-    Exhaust `prepare`, then send what `chunks` yields, and call `close` in any case. Both generators do little
-    work in each step, so that they can run on the event loop while writes go on. `prepare` raises
-    ValueNotInline for a large value.
-
-    `tokens_required` means that the node runs with `--auth tokens`. `level` is the protocol level.
-    """
-
-    def __init__(self, machine: Machine, *, tokens_required: bool = False, level: int = FIRST_LEVEL) -> None:
-        self.revision = max(machine.revision, 1)
-        # What `prepare` reads. Later writes to the machine change none of it.
-        self._items = Table()
-        self._items.copy_from(machine.items)
-        self._lease_view = machine.leases.leases.view()
-        history = machine.history
-        self._last_changes = history.after(self.revision - 1) if history.has(self.revision - 1) else iter(())
-        # What `prepare` fills, and `chunks` sends.
-        self._batches: deque[Batch] = deque()  # the keys that are yet to be sent, by revision
-        self._last_position = _ANY_POSITION  # of the newest key
-        self._leases = LeaseTable()
-        self._deleted: list[bytes] = []  # the keys that the last revision deleted
-        self._small_buckets = _small_buckets(
-            machine.tokens, self.revision, level, tokens_required=tokens_required
-        )
-        # The file begins with its size and the place of its root, which are known only at its end. So
-        # `prepare` lays it out once without the values, and `chunks` then streams the same layout.
-        self._dry_run = bbolt.Writer()
-
-    @property
-    def database_bytes(self) -> int:
-        """The size of the file without its hash."""
-        return self._dry_run.size_bytes
-
-    def prepare(self) -> Iterator[None]:
-        """Sorts the keys by revision, as etcd stores them, and computes the layout. Yields between steps."""
-        piles = yield from deal(self._items)
-        self._items = Table()  # The piles have all items now, so the copy can be freed.
-        while not self._lease_view.is_over:
-            self._leases.leases.extend(*self._lease_view.read(PAGE_RECORDS))
-            yield
-        for segment in self._last_changes:
-            self._deleted += compress(segment.keys, map(is_gone, segment.news))
-            yield
-        while piles:
-            for batch in sorted_batches(piles.popleft()):
-                self._batches.append(batch)
-                records = _measurable(batch) if batch.has_references else batch.records
-                self._dry_run.skip([_ANY_POSITION] * len(records), message_sizes(batch.keys, records))
-                yield
-        if self._batches:
-            self._last_position = positions(self._batches[-1])[-1]
-        for _ in self._pages_after_keys(self._dry_run):
-            yield
-
-    async def chunks(self, resolver: Resolver) -> AsyncIterator[bytes]:
-        """Yields the file, once. The last chunk is the hash."""
-        digest, chunk = hashlib.sha256(), bytearray()
-        async for pages in self._pages(resolver):
-            chunk += pages
-            digest.update(pages)
-            while len(chunk) > CHUNK_BYTES:
-                yield bytes(chunk[:CHUNK_BYTES])
-                del chunk[:CHUNK_BYTES]
-        yield bytes(chunk)
-        yield digest.digest()
-
-    def close(self) -> None:
-        """Frees whatever has not been sent."""
-        self._items = Table()
-        self._lease_view.close()
-        unsent = list(self._batches)
-        self._batches.clear()
-        release(unsent, sum(len(batch.keys) for batch in unsent))
-
-    async def _pages(self, resolver: Resolver) -> AsyncIterator[bytes]:
-        yield self._dry_run.head()
-        writer = bbolt.Writer()
-        while self._batches:  # Releasing millions of keys at the end would block the loop.
-            batch = self._batches.popleft()
-            records: Sequence[record.Record] = batch.records
-            if batch.has_references:
-                records = await resolver.records(list(records), stream_deadline(), keep=False)
-            yield writer.add(positions(batch), messages(batch.keys, records))
-        for pages in self._pages_after_keys(writer):
-            yield pages
-
-    def _pages_after_keys(self, writer: bbolt.Writer) -> Iterator[bytes]:
-        """Yields the pages that follow those of the existing keys."""
-        yield from writer.bucket(b"key", self._tombstones())
-        yield from writer.bucket(b"lease", self._lease_bucket())
-        for name, pairs in self._small_buckets.items():
-            yield from writer.bucket(name, pairs)
-        yield from writer.finish()
-
-    def _tombstones(self) -> Iterator[bbolt.Pair]:
-        """As in etcd, the last revision's deletions stay: `etcdutl` reports the last key's revision."""
-        revision, _, sub = POSITION.unpack(self._last_position)
-        first = sub + 1 if revision == self.revision else 0
-        for sub, key in enumerate(self._deleted, first):
-            yield POSITION.pack(self.revision, b"_", sub) + _TOMBSTONE, KeyValue(key=key).SerializeToString()
-
-    def _lease_bucket(self) -> Iterator[bbolt.Pair]:
-        for lease in self._leases:
-            message = StoredLease(ID=signed(lease.id), TTL=math.ceil(lease.ttl_ms / 1000))
-            yield lease.id.to_bytes(8, "big"), message.SerializeToString()
-
-
-def _small_buckets(
-    tokens: TokenTable, revision: int, level: int, *, tokens_required: bool
-) -> dict[bytes, Iterable[bbolt.Pair]]:
-    """Returns all buckets except those of the keys and the leases."""
-    compaction = POSITION.pack(revision, b"_", 0)
-    meta = dict.fromkeys(_COMPACTION_KEYS, compaction) | {_LEVEL_KEY: b"%d" % level}
-    return {
-        **dict.fromkeys(_EMPTY_BUCKETS, ()),
-        **stored_auth.buckets(tokens, protected=tokens_required or tokens.enabled),
-        _ACCESS_BUCKET: _token_records(tokens),
-        b"meta": sorted(meta.items()),
-    }
-
-
-def _token_records(tokens: TokenTable) -> list[bbolt.Pair]:
-    keys, records, _ = tokens.table.read(b"", None, RECORDS_MAX)
-    return list(zip(keys, records, strict=True))
-
-
-def _measurable(batch: Batch) -> list[record.Record]:
-    """Returns the records with zeros in place of cold values. Raises ValueNotInline for a large one."""
-    records = list(map(blank, batch.records))
-    for key, data in zip(batch.keys, records, strict=True):
-        if record.is_reference(data):
-            raise ValueNotInline(
-                f"raftkv: the value of key {quoted(key)} has {record.value_length(data)} bytes, which is too "
-                "large for an etcd snapshot; delete the key, or use `raftkv snapshot create`"
-            )
-    return records
+_SECTOR_BYTES: Final = 512  # divides every page size
+TOMBSTONE: Final = b"t"
+ACCESS_BUCKET: Final = b"raftkvAccess"
+LEVEL_KEY: Final = b"raftkvLevel"
+COMPACTION_KEYS: Final = (b"finishedCompactRev", b"scheduledCompactRev")
 
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """`verified` is False for a database without a hash, such as a copy of `member/snap/db`."""
+    """The state in a file, and what else the file says about its cluster."""
 
     machine: Machine
-    verified: bool
-    had_auth: bool
+    verified: bool  # False for a database without a hash, such as a copy of `member/snap/db`
+    had_auth: bool  # whether authentication was enabled
     level: int | None  # of the raftkv cluster that saved the file, 1 if unknown, or None if etcd saved it
 
 
@@ -233,6 +78,12 @@ def load(data: bytes | mmap.mmap) -> Loaded:
     )
 
 
+def token_records(tokens: TokenTable) -> list[bbolt.Pair]:
+    """Returns the contents of `ACCESS_BUCKET`."""
+    keys, records, _ = tokens.table.read(b"", None, RECORDS_MAX)
+    return list(zip(keys, records, strict=True))
+
+
 def _was_saved_by_etcd(database: bbolt.Reader) -> bool:
     """Only etcd fills `members`. Its file may still have raftkv's level and tokens, because an etcd that was
     restored from a raftkv file keeps them forever."""
@@ -242,15 +93,15 @@ def _was_saved_by_etcd(database: bbolt.Reader) -> bool:
 def _level(database: bbolt.Reader) -> int | None:
     if _was_saved_by_etcd(database):
         return None
-    return int(dict(database.items(b"meta")).get(_LEVEL_KEY, FIRST_LEVEL))
+    return int(dict(database.items(b"meta")).get(LEVEL_KEY, FIRST_LEVEL))
 
 
 def _access_pages(database: bbolt.Reader) -> list[Page]:
     """Returns the pages of tokens. In a file from etcd its own users count, because any tokens that are left
     over from raftkv may have been revoked long ago."""
-    access = dict(database.items(_ACCESS_BUCKET))
+    access = dict(database.items(ACCESS_BUCKET))
     if not access or _was_saved_by_etcd(database):
-        access = dict(_token_records(stored_auth.load(database)))
+        access = dict(token_records(stored_auth.load(database)))
     return [Page(Section.TOKENS, list(access), list(access.values()))] if access else []
 
 
@@ -284,16 +135,18 @@ def _revision_of(position: bytes) -> int:
 def _newest_records(
     database: bbolt.Reader, leases: Container[int]
 ) -> tuple[dict[record.Key, record.Record], int]:
-    """Replays etcd's history. Returns the keys that exist at its end, and the revision there."""
+    """Replays etcd's history. Returns the keys that exist at its end, and the revision there.
+
+    A key whose lease is not among `leases` is kept, without a lease."""
     records: dict[record.Key, record.Record] = {}
     revision = 1
     for name, value in database.items(b"meta"):
-        if name in _COMPACTION_KEYS:
+        if name in COMPACTION_KEYS:
             revision = max(revision, _revision_of(value))
     for position, value in database.items(b"key"):
         revision = max(revision, _revision_of(position))
         item = KeyValue.FromString(value)
-        if position[POSITION.size :] == _TOMBSTONE:
+        if position[POSITION.size :] == TOMBSTONE:
             records.pop(item.key, None)
         elif item.key:  # `etcdutl snapshot restore --bump-revision` leaves an empty record
             lease = unsigned(item.lease) if unsigned(item.lease) in leases else 0

@@ -10,7 +10,7 @@ from raftkv.api.request import Request
 from raftkv.etcd.cluster import SERIES
 from raftkv.etcd.conversions import header
 from raftkv.etcd.messages_pb2 import SnapshotRequest, SnapshotResponse
-from raftkv.etcd.snapshot_file import SnapshotFile
+from raftkv.etcd.snapshot_writer import SnapshotWriter
 
 
 async def save(request: Request, message: SnapshotRequest) -> AsyncGenerator[SnapshotResponse, None]:
@@ -20,7 +20,7 @@ async def save(request: Request, message: SnapshotRequest) -> AsyncGenerator[Sna
     with (
         service.exports.slot(request.connection.who, request.connection),
         closing(
-            SnapshotFile(service.machine, tokens_required=request.admission.required, level=level)
+            SnapshotWriter(service.machine, tokens_required=request.admission.required, level=level)
         ) as file,
     ):
         for _ in file.prepare():

@@ -5,7 +5,7 @@ import gc
 from contextlib import closing
 from functools import partial
 
-from raftkv.etcd.snapshot_file import SnapshotFile
+from raftkv.etcd.snapshot_writer import SnapshotWriter
 from raftkv.kv.operations import Put
 from raftkv.service import scans
 from tests.etcd.test_snapshot_file import machine_of
@@ -24,7 +24,7 @@ async def test_a_long_selection_is_hidden_from_the_collector():
 
 
 def test_the_keys_of_a_snapshot_are_hidden_from_the_collector():
-    with closing(SnapshotFile(filled())) as file:
+    with closing(SnapshotWriter(filled())) as file:
         list(file.prepare())
         columns = [column for batch in file._batches for column in (batch.keys, batch.records)]
     assert {gc.is_tracked(column) for column in columns} == {False}

@@ -21,7 +21,7 @@ from raftkv.errors import ConfigError
 from raftkv.etcd import bbolt, encoding, revision_order, snapshot_file
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import key_value
-from raftkv.etcd.snapshot_file import SnapshotFile
+from raftkv.etcd.snapshot_writer import SnapshotWriter
 from raftkv.kv import record
 from raftkv.kv.bounds import Window
 from raftkv.kv.machine import Machine
@@ -58,7 +58,7 @@ async def collect(chunks):
 
 
 def saved(machine, meanwhile=lambda: None, **options):
-    with closing(SnapshotFile(machine, **options)) as file:
+    with closing(SnapshotWriter(machine, **options)) as file:
         meanwhile()
         list(file.prepare())
         data = b"".join(asyncio.run(collect(file.chunks(Resolver()))))
