@@ -7,13 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from raftkv.etcd.conversions import compacted
 from raftkv.etcd.encoding import watch_event
-from raftkv.etcd.errors import (
-    EMPTY_WATCH,
-    Refused,
-)
+from raftkv.etcd.errors import EMPTY_WATCH, Refused
 from raftkv.etcd.messages_pb2 import WatchCreateRequest
 from raftkv.etcd.ranges import bounds
 from raftkv.kv.changes import is_gone
@@ -50,6 +48,30 @@ class Form:
         return b"".join([part for _, parts in revisions for part in parts])
 
 
+class WatchSpec(NamedTuple):
+    """A watch that has been accepted."""
+
+    id: int
+    keys: Range
+    form: Form
+    first_position: int  # Its events begin after this revision.
+    start_revision: int  # as requested; 0 means from now on
+    progress_notify: bool  # It is told the revision while it has no events.
+    fragment: bool  # A large response may be split into several messages.
+
+
+def spec_of(message: WatchCreateRequest, watch_id: int, keys: Range, machine: Machine) -> WatchSpec:
+    return WatchSpec(
+        watch_id,
+        keys,
+        _form_of(message, machine),
+        _first_position(message, machine),
+        message.start_revision,
+        message.progress_notify,
+        message.fragment,
+    )
+
+
 def watched_range(message: WatchCreateRequest) -> Range:
     """Returns the keys to watch. An empty key stands for the lowest one. Raises Refused if there are none."""
     start, end = bounds(message.key or b"\0", message.range_end)
@@ -58,7 +80,7 @@ def watched_range(message: WatchCreateRequest) -> Range:
     return start, end
 
 
-def first_position(message: WatchCreateRequest, machine: Machine) -> int:
+def _first_position(message: WatchCreateRequest, machine: Machine) -> int:
     """Returns the revision after which the events begin. No start revision means from now on."""
     start, history = message.start_revision, machine.history
     if any(start == gap.after for gap in history.gaps):  # A restore began here, and changed no key.
@@ -68,7 +90,7 @@ def first_position(message: WatchCreateRequest, machine: Machine) -> int:
     return max(position, history.floor) if history.is_whole else position
 
 
-def form_of(message: WatchCreateRequest, machine: Machine) -> Form:
+def _form_of(message: WatchCreateRequest, machine: Machine) -> Form:
     start = message.start_revision
     filters = message.filters[:]  # A list is faster to search than protobuf's container.
     return Form(

@@ -31,69 +31,67 @@ from raftkv.errors import (
     ValueLost,
     ValueNotInline,
 )
-from raftkv.etcd.errors import (
-    COMPACTED,
-    CREDENTIALS_CHANGED,
-    DUPLICATE_WATCH,
-    STALE_MEMBER,
-    Refused,
-)
+from raftkv.etcd.errors import COMPACTED, CREDENTIALS_CHANGED, DUPLICATE_WATCH, STALE_MEMBER, Refused
 from raftkv.etcd.messages_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from raftkv.etcd.watch_queue import ALL_WATCHES, QUEUED_RESPONSES_MAX, WatchQueue
-from raftkv.etcd.watch_requests import Form, first_position, form_of, watched_range
+from raftkv.etcd.watch_requests import WatchSpec, spec_of, watched_range
 from raftkv.kv.operations import GetRange
 from raftkv.service.feeds import Feed, Range
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_kept
 from raftkv.service.watchers import Taken
+from raftkv.service.watches import Watches
 
 RECHECK_S: Final = 1.0  # how often an idle stream checks that its caller is still there and still authorized
 WATCHES_PER_SLOT: Final = 32  # this many watches take as much memory as a connection
 
 
 class Watch:
-    """One watch of a stream. It implements `service.feeds.Watcher`."""
+    """A running watch, which moves events from its feed to its stream's queue. It is a `Watcher`."""
 
-    __slots__ = (
-        "_stream",
-        "feed",
-        "fragment",
-        "id",
-        "id_field",
-        "position",
-        "progress_notify",
-        "start_revision",
-    )
+    __slots__ = ("_id_field", "_stream", "feed", "position", "spec")
 
-    feed: Feed  # set when the watch starts: see `_State`
-
-    def __init__(self, stream: WatchStream, id: int, position: int, message: WatchCreateRequest) -> None:
-        self.id = id
-        self.id_field = WatchResponse(watch_id=id).SerializeToString()  # encoded once, for all its responses
-        self.position = position
-        self.start_revision = message.start_revision
-        self.progress_notify = message.progress_notify  # It is told the revision while it has no events.
-        self.fragment = message.fragment  # A large response may be split into several messages.
+    def __init__(self, stream: WatchStream, spec: WatchSpec, scheduler: Watches) -> None:
+        self.spec = spec
+        self.position = spec.first_position
         self._stream = stream
+        self._id_field = WatchResponse(watch_id=spec.id).SerializeToString()  # the same in all responses
+        self.feed: Feed = scheduler.follow(self, (spec.keys,), spec.form)
 
     def take(self, *, last: bool) -> Taken:
-        return self._stream.take(self)
+        """Queues the next batch of events. `last` is ignored, since the stream ends all watches together."""
+        stream, spec = self._stream, self.spec
+        if not stream.begin_turn(self):
+            return Taken.NOT_READING
+        try:
+            batch = self.feed.after(self.position)
+        except Compacted:
+            stream.remove(spec.id)
+            stream.queue.add_compacted(spec.id, self.position)
+            return Taken.NOT_READING
+        except ValueNotInline as error:
+            stream.cancel(spec.id, str(error))
+            return Taken.NOT_READING
+        self.position = batch.position
+        if batch.message:
+            stream.queue.add_events(self._id_field, batch.position, batch.message, may_split=spec.fragment)
+        return Taken.CAUGHT_UP if self.feed.is_caught_up(batch.position) else Taken.MORE
 
     def progress(self, revision: int) -> None:
         # A client resumes after the last revision that it received, which must not lie before its start.
-        if self.progress_notify and revision >= self.start_revision:
-            self._stream.send_progress(self.id, revision)
+        if self.spec.progress_notify and revision >= self.spec.start_revision:
+            self._stream.send_progress(self.spec.id, revision)
 
     def fail(self, error: RaftkvError) -> None:
         if isinstance(error, ValueLost):  # resuming would not help, and the stream's other watches are fine
-            self._stream.cancel(self, str(error))
+            self._stream.cancel(self.spec.id, str(error))
         else:
             self._stream.fail(error)
 
 
 class _State(Enum):
     NEW = auto()  # Its watches don't start yet, because only `responses` would end them.
-    RESPONDING = auto()  # `responses` runs, and each watch has a feed.
+    RESPONDING = auto()  # `responses` runs, and so does each watch.
     CLOSED = auto()  # `responses` has ended, and with it all watches.
 
 
@@ -137,26 +135,25 @@ class WatchStream:
         self._recheck_token = recheck_token
         self._reserve_slots = reserve_slots
         self._wants_leader = wants_leader
-        self._watches: dict[int, Watch] = {}
         self._state = _State.NEW
-        self._unstarted: dict[Watch, tuple[Range, Form]] = {}  # all watches while NEW, and none afterwards
+        self._specs: dict[int, WatchSpec] = {}  # the watches that were accepted and have not ended, by id
+        self._running: dict[int, Watch] = {}  # all of those while RESPONDING, and otherwise none
         self._next_id = 0  # for a watch whose client does not choose one
-        self._blocked: dict[Watch, None] = {}  # the watches that found the queue full, in that order
+        self._paused: dict[Watch, None] = {}  # the watches that found the queue full, in that order
         self._woken = asyncio.Event()  # wakes `responses`
         self.queue = WatchQueue(service, added=self._woken)
         self._progress_requested = False  # until all watches have caught up
         self._error: RaftkvError | None = None  # ends `responses` once the queue is empty
 
     def handle(self, message: WatchRequest) -> None:
+        """Acts on one request of the client, and queues its response. A stream that is ending ignores it."""
         if self._error is not None or self._state is _State.CLOSED:
             return
         match message.WhichOneof("request_union"):
             case "create_request":
                 self._create(message.create_request)
-            case "cancel_request":
-                watch = self._watches.get(message.cancel_request.watch_id)
-                if watch is not None:
-                    self.cancel(watch)
+            case "cancel_request" if message.cancel_request.watch_id in self._specs:
+                self.cancel(message.cancel_request.watch_id)
             case "progress_request":
                 self._progress_requested = True
                 self._woken.set()
@@ -179,83 +176,62 @@ class WatchStream:
             self.queue.add_rejected(error)
             return
         service.make_history_last()
-        machine = service.machine
-        watch = Watch(
-            self, message.watch_id or self._allocate_id(), first_position(message, machine), message
-        )
-        self.queue.add_created(watch.id)
-        if not machine.history.has(watch.position):
-            self.queue.add_compacted(watch.id, watch.position)
+        spec = spec_of(message, message.watch_id or self._allocate_id(), keys, service.machine)
+        self.queue.add_created(spec.id)
+        if not service.machine.history.has(spec.first_position):
+            self.queue.add_compacted(spec.id, spec.first_position)
             return
-        form = form_of(message, machine)
-        self._watches[watch.id] = watch
+        self._specs[spec.id] = spec
         if self._state is _State.RESPONDING:
-            self._start(watch, keys, form)
-        else:
-            self._unstarted[watch] = keys, form
+            self._start(spec)
 
-    def _start(self, watch: Watch, keys: Range, form: Form) -> None:
-        watch.feed = self._service.watches.follow(watch, (keys,), form)
+    def _start(self, spec: WatchSpec) -> None:
+        self._running[spec.id] = Watch(self, spec, self._service.watches)
 
     def _admit(self, message: WatchCreateRequest) -> Range:
         """Returns the range to watch, or raises the reason for rejecting the watch."""
         if message.start_revision < 0:
             raise Refused(COMPACTED)
         start, end = watched_range(message)
-        if message.watch_id and message.watch_id in self._watches:
+        if message.watch_id and message.watch_id in self._specs:
             raise Refused(DUPLICATE_WATCH)
         self._permit(GetRange(start, end, limit=1, bytes_max=1))
         check_kept(self._service.machine)
-        if not self._reserve_slots(1 + len(self._watches) // WATCHES_PER_SLOT):
+        if not self._reserve_slots(1 + len(self._specs) // WATCHES_PER_SLOT):
             raise Overloaded("too many connections and watches are open")
         return start, end
 
     def _allocate_id(self) -> int:
         """Never reuses an id, because responses for a cancelled watch may still be in flight."""
-        while self._next_id in self._watches:
+        while self._next_id in self._specs:
             self._next_id += 1
         allocated = self._next_id
         self._next_id += 1
         return allocated
 
-    def _leave(self, watch: Watch) -> None:
-        del self._watches[watch.id]
-        self._blocked.pop(watch, None)
-        if self._state is _State.NEW:
-            del self._unstarted[watch]
-        else:
+    def begin_turn(self, watch: Watch) -> bool:
+        """Returns whether the watch may take events now. If not, it is resumed once the queue has drained."""
+        self._woken.set()  # A progress request or a shutdown may be waiting for this watch to catch up.
+        if self.queue.is_full() and not watch.feed.is_caught_up(watch.position):
+            self._paused[watch] = None
+            return False
+        return True
+
+    def remove(self, watch_id: int) -> None:
+        """Ends one watch without telling the client."""
+        del self._specs[watch_id]
+        watch = self._running.pop(watch_id, None)
+        if watch is not None:
+            self._paused.pop(watch, None)
             self._service.watches.leave(watch.feed, watch)
 
-    def take(self, watch: Watch) -> Taken:
-        """Queues the watch's next batch of events, and advances its position. If the queue is full, the watch
-        is blocked instead, until `_unblock` resumes it."""
-        if self._watches.get(watch.id) is not watch:  # It has ended, and another may have its id by now.
-            return Taken.NOT_READING
-        self._woken.set()
-        if self.queue.is_full() and not watch.feed.is_caught_up(watch.position):
-            self._blocked[watch] = None
-            return Taken.NOT_READING
-        try:
-            batch = watch.feed.after(watch.position)
-        except Compacted:
-            self._leave(watch)
-            self.queue.add_compacted(watch.id, watch.position)
-            return Taken.NOT_READING
-        except ValueNotInline as error:
-            self.cancel(watch, str(error))
-            return Taken.NOT_READING
-        watch.position = batch.position
-        if batch.message:
-            self.queue.add_events(watch.id_field, watch.position, batch.message, may_split=watch.fragment)
-        return Taken.CAUGHT_UP if watch.feed.is_caught_up(batch.position) else Taken.MORE
-
-    def cancel(self, watch: Watch, reason: str = "") -> None:
+    def cancel(self, watch_id: int, reason: str = "") -> None:
         """Ends one watch for good, and tells the client."""
-        self._leave(watch)
-        self.queue.add_cancelled(watch.id, reason)
+        self.remove(watch_id)
+        self.queue.add_cancelled(watch_id, reason)
 
     def send_progress(self, watch_id: int, revision: int) -> None:
-        if len(self.queue) <= len(self._watches):  # a client that does not read must not grow the queue
+        if len(self.queue) <= len(self._specs):  # a client that does not read must not grow the queue
             self.queue.add_progress(watch_id, revision)
 
     def fail(self, error: RaftkvError) -> None:
@@ -270,11 +246,10 @@ class WatchStream:
         Raises if the node is about to stop or is cut off, a request is malformed, or the caller's token is no
         longer valid."""
         self._state = _State.RESPONDING
-        unstarted, self._unstarted = self._unstarted, {}
         ticker = _Ticker(self._woken)
         try:
-            for watch, (keys, form) in unstarted.items():
-                self._start(watch, keys, form)
+            for spec in self._specs.values():
+                self._start(spec)
             while True:
                 self._woken.clear()
                 self._recheck_token()
@@ -282,12 +257,8 @@ class WatchStream:
                     yield response
                     del response  # It may be large, and an idle stream would keep it.
                     self._recheck_token()
-                if self._error is not None:
-                    raise self._error
-                if self._service.watches.closing and self._has_caught_up():
-                    raise Draining("this node is shutting down; resume the watch on another node")
-                self._check_leader()
-                self._unblock()
+                self._raise_if_over()
+                self._resume_paused()
                 if self._progress_requested:
                     self._report_progress()
                 await self._woken.wait()
@@ -299,39 +270,43 @@ class WatchStream:
         finally:
             ticker.stop()
             self._state = _State.CLOSED
-            for watch in list(self._watches.values()):
-                self._leave(watch)
+            for watch_id in list(self._specs):
+                self.remove(watch_id)
 
-    def _check_leader(self) -> None:
-        """A stream learns from its watches that the leader is lost (`fail`). One without any has to ask."""
-        if self._wants_leader and not self._watches and not self._service.consensus.expects_leader:
+    def _raise_if_over(self) -> None:
+        """Raises the error that ends the stream, if there is one. Call it when the queue is empty."""
+        if self._error is not None:
+            raise self._error
+        if self._service.watches.closing and self._has_caught_up():
+            raise Draining("this node is shutting down; resume the watch on another node")
+        # A stream learns from its watches that the leader is lost (`fail`). One without any has to ask.
+        if self._wants_leader and not self._specs and not self._service.consensus.expects_leader:
             raise NoLeader("the stream requires a leader")
 
-    def _unblock(self) -> None:
-        """Resumes as many of the blocked watches as the empty queue can take."""
+    def _resume_paused(self) -> None:
+        """Resumes as many of the paused watches as the empty queue can take."""
         self.queue.offer_room()
-        for watch in list(islice(self._blocked, QUEUED_RESPONSES_MAX)):
-            del self._blocked[watch]
+        for watch in list(islice(self._paused, QUEUED_RESPONSES_MAX)):
+            del self._paused[watch]
             self._service.watches.resume(watch.feed, watch)
 
     def _report_progress(self) -> None:
         """Responds to a progress request once every watch has caught up. As in etcd, the request is dropped
         if a watch starts in the future."""
-        watches, revision = self._watches.values(), self._service.machine.revision
+        watches, revision = self._running.values(), self._service.machine.revision
         reached = self._service.watches.reached
         if all(reached(each.feed, each) is not None for each in watches):
             self._progress_requested = False
-            if all(revision >= each.start_revision for each in watches):
+            if all(revision >= each.spec.start_revision for each in watches):
                 self.send_progress(ALL_WATCHES, revision)
 
     def _may_watch_all(self, caller: Caller) -> bool:
         try:
-            for watch in self._watches.values():
-                for start, end in watch.feed.ranges:
-                    caller.check_between("read", start, end)
+            for spec in self._specs.values():
+                caller.check_between("read", *spec.keys)
         except Forbidden:
             return False
         return True
 
     def _has_caught_up(self) -> bool:
-        return all(watch in watch.feed.watchers.waiting for watch in self._watches.values())
+        return all(watch in watch.feed.watchers.waiting for watch in self._running.values())

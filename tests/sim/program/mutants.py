@@ -132,12 +132,19 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "progress-below-start",
         "a node that lags reports progress below the revision where a watch starts",
-        (Edit(watching.WatchStream, "_report_progress", "revision >= each.start_revision", "True"),),
+        (Edit(watching.WatchStream, "_report_progress", "revision >= each.spec.start_revision", "True"),),
     ),
     Mutant(
         "restart-ends-watches",
         "a node that stops ends etcd's watch streams with OK",
-        (Edit(watching.WatchStream, "responses", "raise Draining(", "return; Draining("),),
+        (
+            Edit(
+                watching.WatchStream,
+                "responses",
+                "except Superseded as",
+                "except Draining: return\n    except Superseded as",
+            ),
+        ),
         exposed_by=lambda shape: shape.scenario in ("faults", "members"),
     ),
     Mutant(
