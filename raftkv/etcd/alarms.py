@@ -25,7 +25,7 @@ def local_alarms(service: KVService) -> list[Alarm]:
     capacity, state_bytes = service.capacity, service.machine.bytes
     member = member_id(service, service.name)
     alarms = []
-    if capacity.refusing(state_bytes) or capacity.has_rejected(state_bytes):
+    if capacity.refusing(state_bytes) or capacity.quota.has_rejected(state_bytes):
         alarms.append(Alarm(member, pb.NOSPACE))
     if service.consensus.status().agreement.divergence is not None:
         alarms.append(Alarm(member, pb.CORRUPT))
@@ -77,7 +77,7 @@ class Alarms:
         was_raised = alarm in self._all(service)
         self._raised.pop(alarm, None)
         if alarm == Alarm(member_id(service, service.name), pb.NOSPACE):
-            service.capacity.forget_rejection()
+            service.capacity.quota.forget_rejection()
         return [alarm] if was_raised and alarm not in self._all(service) else []
 
 

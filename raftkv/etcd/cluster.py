@@ -48,7 +48,7 @@ async def status(request: Request, message: pb.StatusRequest) -> pb.StatusRespon
         errors=errors,
         isLearner=node_status.role == "learner",
         storageVersion=SERIES,
-        dbSizeQuota=service.capacity.quota_bytes,
+        dbSizeQuota=service.capacity.quota.limit_bytes,
         downgradeInfo=pb.DowngradeInfo(),
     )
 

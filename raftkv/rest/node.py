@@ -108,7 +108,7 @@ class NodeHandlers:
             "alarms": list(alarms(service, node_status, self._security, request.admission.audit)),
             "room": {
                 "refusing": list(cast(Iterable[schemas.Resource], refusing)),
-                "quota_bytes": capacity.quota_bytes,
+                "quota_bytes": capacity.quota.limit_bytes,
                 "disk_free_bytes": capacity.reading.disk_free,
                 "disk_free_bytes_min": capacity.disks.free_bytes_min,
                 "memory_available_bytes": capacity.reading.memory_available,

@@ -45,7 +45,7 @@ class CapacityCheck:
         """Returns the seconds until the next check. A hung disk blocks only an executor thread."""
         service, capacity, space = self._service, self._service.capacity, self._raft.disk_space
         await self._measure(space)
-        capacity.update_quota(service.machine.bytes)
+        capacity.quota.update(service.machine.bytes)
         if space is not None:
             self._check_history(space)
         self._outcome_expiry.check(self._raft.log_time_ms())

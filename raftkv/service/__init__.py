@@ -29,6 +29,7 @@ read the state machine directly once `reads.py` has found it fresh enough.
     lock_claims.py       writes and removes a request's key in the queue of a lock
     capacity.py          rejects writes that add data when space is short; `resources.py` measures that space
     readings.py          the measurements, from which `disks.py` and `memory.py` decide what is short
+    quota.py             the limit on the size of the data
     history_cut.py       shortens the history while the disk is low
     outcome_expiry.py    expires the outcomes of keyed writes while no other writes do
     older/               what differs while the cluster has members of an earlier release

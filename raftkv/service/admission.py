@@ -135,7 +135,7 @@ class Admission:
         machine = self._consensus.machine
         count = capacity.fits(commands, machine, self.bytes_in_flight, size_bytes)
         if not count:
-            raise capacity.refusal(
+            raise capacity.reject(
                 commands[0], machine, self.bytes_in_flight, values_leave=self._expects_room()
             )
         return count

@@ -5,7 +5,7 @@ Deletes are always accepted, so a client can always get back below the quota. So
 except on the last megabytes of the disk, because they too take space in the journal and the history.
 
 A *reading* is a periodic measurement of disk and memory. From it, `disks.py` and `memory.py` decide whether
-either is short. This module adds the quota, and applies all three to writes.
+either is short. `quota.py` does the same for the quota, and this module applies all three to writes.
 
 Only the leader checks, when it admits a write. Nodes must agree on a command's effect, but their disks
 differ, so nothing is checked when a command is applied. Writes in flight can therefore slightly exceed the
@@ -14,27 +14,19 @@ quota.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 
-from raftkv.errors import DiskSpaceLow, MemoryLow, NoRoom, Overloaded, QuotaExceeded
+from raftkv.errors import DiskSpaceLow, MemoryLow, NoRoom, Overloaded
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.operation import Sizes
 from raftkv.raft import disk_stages
-from raftkv.raft.disk_stages import (
-    Stage,
-)
+from raftkv.raft.disk_stages import Stage
 from raftkv.service.disks import FOLLOWERS_ARE_LOW, Disks
 from raftkv.service.memory import Memory
+from raftkv.service.quota import Quota
 from raftkv.service.readings import TIGHT_FACTOR, Reading, log_shortage
 
-log = logging.getLogger("raftkv.service.capacity")
-
-# The data never reaches the quota, because the write that would get it there is rejected. So the quota counts
-# as full once a large value no longer fits, or, if the quota is small, when a 64th of it is left.
-FULL_ROOM_BYTES = 2 << 20
-FULL_ROOM_DIVISOR = 64
 OVERHEAD_BYTES_MAX = 4096 + 1024  # a command's key and content type
 
 
@@ -53,8 +45,7 @@ class Capacity:
         memory_available_bytes_min: int = 0,
         full_near_quota: bool = True,
     ) -> None:
-        self._full_near_quota = full_near_quota
-        self.quota_bytes = quota_bytes
+        self.quota = Quota(quota_bytes, has_margin=full_near_quota)
         self.disks = Disks(disk_free_bytes_min)
         self._memory = Memory()
         self.memory_available_bytes_min = memory_available_bytes_min
@@ -63,16 +54,12 @@ class Capacity:
         self.bounded = quota_bytes > 0
         self.reading = Reading()  # the latest
 
-        # The quota itself needs no state. These serve only the log and the alarm.
-        self._over_quota = False  # as last logged
-        self._rejected_at_bytes: int | None = None  # the size of the state when the quota rejected a write
-
     def read(self, reading: Reading, data_bytes: int = 0) -> None:
         """Records the current free disk space and memory. `data_bytes` is the state's `memory_of`."""
         self.reading = reading
         self.disks.read(reading, data_bytes)
         self._read_memory(reading, data_bytes)
-        self.bounded = self.quota_bytes > 0 or self.disks.may_run_short or self._stops_growth
+        self.bounded = self.quota.limit_bytes > 0 or self.disks.may_run_short or self._stops_growth
 
     @property
     def _stops_growth(self) -> bool:
@@ -80,7 +67,7 @@ class Capacity:
 
     def successor_room_bytes_min(self, state_bytes: int) -> int | None:
         """The room on disk that makes another member a better leader, if that is all that this one lacks."""
-        if self.disks.own_stage is not Stage.LOW or self._memory.is_low or self._quota_is_full(state_bytes):
+        if self.disks.own_stage is not Stage.LOW or self._memory.is_low or self.quota.is_full(state_bytes):
             return None
         return disk_stages.successor_room_bytes_min(self.disks.own_disk())
 
@@ -106,17 +93,6 @@ class Capacity:
         )
         log_shortage("memory", memory.left_bytes, minimum, was_low=was_low, is_low=memory.is_low)
 
-    def update_quota(self, state_bytes: int) -> None:
-        """Logs when the state reaches the quota, and when it is below it again."""
-        if not self.has_rejected(state_bytes):
-            self.forget_rejection()
-        exceeded = self._quota_is_full(state_bytes)
-        if exceeded and not self._over_quota:
-            log.warning("room_low what=quota bytes=%d quota=%d", state_bytes, self.quota_bytes)
-        elif self._over_quota and not exceeded:
-            log.info("room_again what=quota bytes=%d quota=%d", state_bytes, self.quota_bytes)
-        self._over_quota = exceeded
-
     def refusing(self, state_bytes: int) -> dict[str, str]:
         """Returns a message for each reason why writes that grow the state are currently rejected."""
         reasons = self.own_shortages(state_bytes)
@@ -127,30 +103,13 @@ class Capacity:
     def own_shortages(self, state_bytes: int) -> dict[str, str]:
         """Like `refusing`, without what any other leader would lack as well: the followers' disks."""
         reasons: dict[str, str] = {}
-        if self._quota_is_full(state_bytes):
-            reasons["quota"] = str(self._quota_error(state_bytes))
+        if self.quota.is_full(state_bytes):
+            reasons["quota"] = str(self.quota.error(state_bytes))
         if self.disks.own_stage >= Stage.LOW:
             reasons["disk"] = self.disks.describe_shortage()
         if self._memory.is_low:
             reasons["memory"] = self._memory.describe_shortage()
         return reasons
-
-    def _quota_is_full(self, state_bytes: int) -> bool:
-        """Whether the quota is reported as full. Small writes may still fit: see FULL_ROOM_BYTES."""
-        if not self.quota_bytes:
-            return False
-        margin = min(FULL_ROOM_BYTES, self.quota_bytes // FULL_ROOM_DIVISOR) if self._full_near_quota else 0
-        return state_bytes + margin >= self.quota_bytes
-
-    def _exceeds_quota(self, state_bytes: int) -> bool:
-        return self.quota_bytes != 0 and state_bytes > self.quota_bytes
-
-    def has_rejected(self, state_bytes: int) -> bool:
-        """Whether the quota has rejected a write here, and no space has been freed since."""
-        return self._rejected_at_bytes is not None and state_bytes >= self._rejected_at_bytes
-
-    def forget_rejection(self) -> None:
-        self._rejected_at_bytes = None
 
     def fits(
         self, commands: Sequence[Command], machine: Machine, in_flight_bytes: int, size_bytes: int
@@ -160,7 +119,7 @@ class Capacity:
         already."""
         used_bytes = machine.bytes + in_flight_bytes
         used_bytes_max = used_bytes + size_bytes + OVERHEAD_BYTES_MAX * len(commands)
-        may_exceed_quota = self.quota_bytes != 0 and used_bytes_max > self.quota_bytes
+        may_exceed_quota = self.quota.limit_bytes != 0 and used_bytes_max > self.quota.limit_bytes
         self.disks.notice_burst()
         only_deletes = not self.disks.hold(in_flight_bytes + size_bytes)
         is_low = self._stops_growth
@@ -171,19 +130,19 @@ class Capacity:
             growth = command.growth(sizes)
             if only_deletes and _stores_bytes(command, sizes):
                 return number
-            if growth > 0 and (is_low or self._exceeds_quota(used_bytes + growth)):
+            if growth > 0 and (is_low or self.quota.is_exceeded_by(used_bytes + growth)):
                 return number
             used_bytes += max(growth, 0)
         return len(commands)
 
-    def refusal(
+    def reject(
         self, command: Command, machine: Machine, in_flight_bytes: int = 0, *, values_leave: bool = False
     ) -> NoRoom | Overloaded:
-        """Returns the error for a command that did not fit: Overloaded if the obstacle goes away by itself.
-        `values_leave` says that values are moving from memory to the store."""
+        """Records that a command did not fit, and returns its error: Overloaded if the obstacle goes away by
+        itself. `values_leave` says that values are moving from memory to the store."""
         if values_leave and self.disks.stage < Stage.RECLAIMING:
             return Overloaded("memory is full until more values have moved to the store; try again shortly")
-        error = self._lasting_refusal(command, machine, in_flight_bytes)
+        error = self._reject_for_good(command, machine, in_flight_bytes)
         if error is None:
             return Overloaded(
                 "writes arrive faster than a nearly full disk is cleared of its journal and history; try "
@@ -192,7 +151,7 @@ class Capacity:
         self.refused += 1
         return error
 
-    def _lasting_refusal(self, command: Command, machine: Machine, in_flight_bytes: int) -> NoRoom | None:
+    def _reject_for_good(self, command: Command, machine: Machine, in_flight_bytes: int) -> NoRoom | None:
         """Returns the error for a shortage that somebody must resolve, or None if it ends by itself."""
         if self.disks.own_stage >= Stage.LOW:
             return DiskSpaceLow(self.disks.describe_shortage())
@@ -208,21 +167,9 @@ class Capacity:
                 "some space, or delete keys"
             )
         growth = command.growth(Sizes(machine))
-        if growth <= 0 or not self._exceeds_quota(machine.bytes + in_flight_bytes + growth):
+        if growth <= 0 or not self.quota.is_exceeded_by(machine.bytes + in_flight_bytes + growth):
             return None
-        # Below half of the quota, the write was too large, and space is not short.
-        if self._full_near_quota and machine.bytes >= self.quota_bytes // 2:
-            self._rejected_at_bytes = machine.bytes
-        return self._quota_error(machine.bytes)
-
-    def _quota_error(self, state_bytes: int) -> QuotaExceeded:
-        return QuotaExceeded(
-            f"keys and values have {state_bytes} bytes; with this write they would have more than the quota "
-            f"of {self.quota_bytes} (--quota-bytes): delete keys, which is always allowed, or raise it",
-            limit=self.quota_bytes,
-            size=state_bytes,
-            flag="--quota-bytes",
-        )
+        return self.quota.reject(machine.bytes)
 
 
 def _stores_bytes(command: Command, sizes: Sizes) -> bool:

@@ -106,12 +106,11 @@ class StoredValues:
                 "them first"
             )
         size = machine.bytes + objects.live_bytes
-        exceeds_quota = capacity.quota_bytes > 0 and size > capacity.quota_bytes
-        if objects.live_bytes and exceeds_quota:
+        if objects.live_bytes and capacity.quota.is_exceeded_by(size):
             raise QuotaExceeded(
-                f"the data would take {size} bytes in memory, and the quota is {capacity.quota_bytes} "
-                "(--quota-bytes): delete keys, or raise it",
-                limit=capacity.quota_bytes,
+                f"the data would take {size} bytes in memory, and the quota is "
+                f"{capacity.quota.limit_bytes} (--quota-bytes): delete keys, or raise it",
+                limit=capacity.quota.limit_bytes,
                 size=size,
                 flag="--quota-bytes",
             )

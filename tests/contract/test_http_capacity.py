@@ -17,7 +17,7 @@ async def full_node(request: pytest.FixtureRequest) -> AsyncIterator[Node]:
     """Provides a node that has used its entire quota of 100 bytes."""
     node = await start_node(Limits(), tasks_only=request.param)
     assert (await node.http("PUT", "/v1/kv/a", b"v" * 99)).status == 201
-    node.service.capacity.quota_bytes = 100
+    node.service.capacity.quota.limit_bytes = 100
     node.service.capacity.bounded = True
     yield node
     await node.api.close()
@@ -72,7 +72,7 @@ async def test_the_alarm_clears_automatically(full_node: Node) -> None:
 
 
 async def test_rejecting_a_large_write_raises_the_quota_alarm_early(full_node: Node) -> None:
-    full_node.service.capacity.quota_bytes = 110
+    full_node.service.capacity.quota.limit_bytes = 110
     assert (await full_node.http("PUT", "/v1/kv/b", b"v" * 20)).json["code"] == "quota_exceeded"
     (alarm,) = (await full_node.http("GET", "/v1/status")).json["alarms"]
     assert alarm["name"] == "quota_near"
@@ -97,7 +97,7 @@ async def test_each_batch_line_is_checked_separately(full_node: Node) -> None:
 
 async def test_the_error_names_the_exhausted_resource(full_node: Node) -> None:
     capacity = full_node.service.capacity
-    capacity.quota_bytes = 0
+    capacity.quota.limit_bytes = 0
     capacity.disks.free_bytes_min = capacity.memory_available_bytes_min = 100
     for reading, code, flag in (
         (Reading(disk_free=9, memory_available=999), "disk_space_low", "--disk-free-bytes-min"),

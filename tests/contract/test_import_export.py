@@ -155,7 +155,7 @@ def test_a_file_that_fits_into_a_transaction_is_written_at_one_revision(kv, clie
 
 
 async def test_a_file_that_exceeds_the_quota_halfway_writes_nothing(node):
-    node.service.capacity.quota_bytes = 100
+    node.service.capacity.quota.limit_bytes = 100
     node.service.capacity.bounded = True
     text = "".join(f"k{number}: {'v' * 30}\n" for number in range(5)).encode()
     endpoint = f"http://127.0.0.1:{node.api.port}"

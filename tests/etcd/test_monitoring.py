@@ -121,7 +121,7 @@ async def alarms(caller, **fields):
 @pytest.fixture
 async def limited(node):
     """Provides a client of a node with a quota of 1 MiB."""
-    node.service.capacity.quota_bytes, node.service.capacity.bounded = 1 << 20, True
+    node.service.capacity.quota.limit_bytes, node.service.capacity.bounded = 1 << 20, True
     caller = Caller(node.api.port)
     yield caller
     await caller.close()

@@ -160,7 +160,7 @@ def _capacity_alarms(capacity: Capacity, state_bytes: int, outcome_bytes: int) -
                 "writes return large values, and these expire within 4 minutes"
             )
         yield Alarm("no_room", "; ".join(causes))
-    quota_bytes = capacity.quota_bytes
+    quota_bytes = capacity.quota.limit_bytes
     if quota_bytes * QUOTA_SHARE_MAX < state_bytes < quota_bytes:  # large writes are rejected already
         yield Alarm(
             "quota_near",

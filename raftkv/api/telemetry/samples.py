@@ -267,7 +267,7 @@ def _scrub_samples(status: ScrubStatus) -> Iterable[Sample]:
 
 def _capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterable[Sample]:
     """Yields the quota and memory metrics. `node/measures.py` reports free disk space."""
-    yield _gauge("quota_bytes", "The limit on raftkv_store_bytes, or 0 for none.", capacity.quota_bytes)
+    yield _gauge("quota_bytes", "The limit on raftkv_store_bytes, or 0 for none.", capacity.quota.limit_bytes)
     help = "The memory limit of the container or systemd unit, or else the machine's memory."
     yield _gauge("memory_limit_bytes", help, memory_limit())
     available = capacity.reading.memory_available

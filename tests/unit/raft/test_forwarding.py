@@ -245,7 +245,7 @@ def test_the_leader_applies_its_own_limits_and_tokens(cluster: Cluster) -> None:
             raise Forbidden(f"{owner} may not")
 
     accept_forwarded(cluster.services[cluster.leader], authorize)
-    cluster.capacity.quota_bytes, cluster.capacity.bounded = 100, True
+    cluster.capacity.quota.limit_bytes, cluster.capacity.bounded = 100, True
     commands = [
         Put(b"a", b""),
         Put(b"secret", b""),

@@ -126,7 +126,7 @@ def test_quota_is_enforced_to_the_byte() -> None:
     assert fits(capacity, machine, Put(b"b", b"v" * 9)) == 0
     assert fits(capacity, machine, Put(b"b", b"v" * 8), in_flight=1) == 0
     assert fits(capacity, machine, Put(b"b", b"v" * 3), Put(b"c", b"v" * 3), Put(b"d", b"v")) == 2
-    error = capacity.refusal(Put(b"b", b"v" * 9), machine)
+    error = capacity.reject(Put(b"b", b"v" * 9), machine)
     assert isinstance(error, QuotaExceeded)
     assert (error.limit, error.size, error.flag) == (20, 11, "--quota-bytes")
 
@@ -177,7 +177,7 @@ def test_a_resource_floor_rejects_growth_and_its_alarm_clears_automatically(
     assert capacity.bounded
     assert fits(capacity, machine, Put(b"b", b"v")) == 0
     assert fits(capacity, machine, Delete(b"a"), Put(b"a", b"v" * 10), Put(b"b", b"")) == 2
-    error = capacity.refusal(Put(b"b", b"v" * 9), machine)
+    error = capacity.reject(Put(b"b", b"v" * 9), machine)
     assert isinstance(error, kind)
     assert flag in str(error)
     assert f"until there are {112 if kind is DiskSpaceLow else 56}:" in str(error)
@@ -245,7 +245,7 @@ def test_writes_between_two_readings_count() -> None:
     capacity.read(Reading(room=Room(100 * MIB), gauge=gauge))
     gauge.used_bytes = 37 * MIB
     assert fits(capacity, machine, Put(b"b", b"v")) == 0
-    assert isinstance(capacity.refusal(Put(b"b", b"v" * 9), machine), DiskSpaceLow)
+    assert isinstance(capacity.reject(Put(b"b", b"v" * 9), machine), DiskSpaceLow)
 
 
 def test_a_long_journal_delays_writes_and_raises_the_alarm_only_if_it_stays() -> None:
@@ -253,7 +253,7 @@ def test_a_long_journal_delays_writes_and_raises_the_alarm_only_if_it_stays() ->
     for now, error in ((100, Overloaded), (101, Overloaded), (100 + RECLAIMING_S_MAX, DiskSpaceLow)):
         capacity.read(Reading(room=Room(60 * MIB), gauge=FixedGauge(journal_bytes=50 * MIB), taken_at=now))
         assert not fits(capacity, machine, put)
-        assert type(capacity.refusal(put, machine)) is error
+        assert type(capacity.reject(put, machine)) is error
         assert bool(capacity.refusing(0)) == (error is DiskSpaceLow)
 
 
@@ -262,7 +262,7 @@ def test_a_write_that_would_fit_alone_is_only_delayed(value_mib: int, error: typ
     machine, capacity, put = machine_with(), Capacity(), Put(b"b", bytes(value_mib * MIB))
     capacity.read(Reading(room=Room(10 * MIB)))
     assert not fits(capacity, machine, put, in_flight=2 * MIB)
-    assert type(capacity.refusal(put, machine, 2 * MIB)) is error
+    assert type(capacity.reject(put, machine, 2 * MIB)) is error
 
 
 @pytest.mark.parametrize(
