@@ -67,7 +67,9 @@ class Attempt:
 
 
 class ColdWrites:
-    """At most `bytes_max` of commands and their values wait for the store at a time."""
+    """Fetches the cold values that commands need, and proposes those commands again.
+
+    At most `bytes_max` of commands and their values wait for the store at a time."""
 
     def __init__(
         self, machine: Callable[[], Machine], keys: IdempotencyKeys, resolver: Resolver, *, bytes_max: int
@@ -139,6 +141,10 @@ class Throttle:
         self.stall_bytes = stall_bytes
         # The responses that are held back, each with the timer that sends it at the latest.
         self._delayed: dict[Callable[[], None], asyncio.TimerHandle] = {}
+
+    def stall_at(self, stall_bytes: int) -> None:
+        """Moves the threshold. Responses that are held already see it after the next change."""
+        self.stall_bytes = stall_bytes
 
     def delaying(self, command: Command, done: Done, deadline: Deadline) -> Done:
         """Returns the callback to use for the command. It holds the response back if memory is short, and

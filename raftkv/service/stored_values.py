@@ -63,7 +63,9 @@ class StoredValues:
         self._name = name
         self._marks = marks
         self._mover: Mover | None = None  # once the jobs run
-        self._failures: dict[str, str] = {}  # the code of the last error of each job that is failing
+        self._turning_on = _Job("turn_on")
+        self._moving = _Job("move")
+        self._collecting = _Job("collect")
 
     def propose(self, command: Command, deadline: Deadline | None = None) -> asyncio.Future[Result]:
         """Proposes or forwards a command on this node's own authority. The result may be ignored."""
@@ -129,7 +131,7 @@ class StoredValues:
     ) -> None:
         """Starts the background jobs, each of which returns the seconds until its next round.
 
-        See `Collector` for the arguments."""
+        The garbage collector asks `restorable` which states the backups can still restore."""
         store, consensus = self._store, self._consensus
         if store is None:
             return
@@ -149,7 +151,7 @@ class StoredValues:
             """Polls until the cluster has set the mode. Then it starts the other jobs, and ends."""
             if not consensus.machine.objects.is_configured:
                 if store.enabled and store.ready and consensus.machine.level >= WITH_STORED_VALUES:
-                    await self._attempt("turn_on", lambda: self.turn_on(deadline_in(PROPOSE_S), initial=True))
+                    await self._turning_on.attempt(lambda: self.turn_on(deadline_in(PROPOSE_S), initial=True))
                 return POLL_S if store.enabled else RETRY_S
             supervisor.repeat("hold_objects", self.holds.renew)
             supervisor.repeat("share_marks", partial(self._share_marks, store, mover, announcements))
@@ -166,7 +168,7 @@ class StoredValues:
         own = (self._marks.move, self._marks.stall)
         published = [marks for member in store.members if (marks := objects.marks(member))]
         mover.marks = Marks(*min([own, *published]))
-        self._writes.throttle.stall_bytes = mover.marks.stall
+        self._writes.throttle.stall_at(mover.marks.stall)
         await announcements.announce_marks(self._marks)
         return RETRY_S
 
@@ -176,7 +178,7 @@ class StoredValues:
         if mover is None:
             return False
         should_move = self._is_responsible() and self._consensus.machine.objects.mode == "on"
-        can_move = not mover.is_exhausted and "move" not in self._failures
+        can_move = not mover.is_exhausted and not self._moving.is_failing
         has_work = mover.is_pressed or self._writes.bytes_in_flight > 0
         return should_move and can_move and has_work
 
@@ -189,32 +191,43 @@ class StoredValues:
     async def _move(self, mover: Mover) -> float:
         if not (self._is_responsible() and mover.is_due):
             return POLL_S
-        await self._attempt("move", mover.step)
+        await self._moving.attempt(mover.step)
         return 0
 
     async def _collect(self, collector: Collector, mover: Mover) -> float:
         if self._is_responsible():
-            await self._attempt("collect", collector.collect)
+            await self._collecting.attempt(collector.collect)
             await mover.find_sparse_packs()
         return COLLECT_S
 
-    async def _attempt(self, job: str, work: Callable[[], Awaitable[None]]) -> None:
-        """Logs an expected failure once, and waits before the job is tried again. The supervisor gets any
-        other."""
-        previous_code = self._failures.get(job)
+
+class _Job:
+    """Work that is repeated in the background. A failure is logged when it begins, and when it ends."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._error_code: str | None = None  # of the last attempt, if that failed
+
+    @property
+    def is_failing(self) -> bool:
+        return self._error_code is not None
+
+    async def attempt(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Runs `work`, and pauses if it raises a RaftkvError. Any other error goes on to the supervisor."""
         try:
             await work()
         except RaftkvError as error:
-            if previous_code != error.code:
-                log.warning("values_job_failed job=%s code=%s %s", job, error.code, error)
-            self._failures[job] = error.code
+            if self._error_code != error.code:
+                log.warning("values_job_failed job=%s code=%s %s", self._name, error.code, error)
+            self._error_code = error.code
             await asyncio.sleep(RETRY_S)
         except Exception:
-            self._failures[job] = RaftkvError.code
+            self._error_code = RaftkvError.code
             raise
         else:
-            if self._failures.pop(job, None) is not None:
-                log.info("values_job_recovered job=%s", job)
+            if self.is_failing:
+                log.info("values_job_recovered job=%s", self._name)
+            self._error_code = None
 
 
 def _retrieve_error(future: asyncio.Future[Result]) -> None:
