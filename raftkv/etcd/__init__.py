@@ -13,7 +13,7 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     api.py           assembles the API for the HTTP server
     methods.py       the table of methods: path, handler and required access; `calls.py`: runs one
     ranges.py        reads of one key or a range
-    keys.py          gets, puts, deletes, compaction
+    keys.py          gets, puts, deletes, compaction; `keeping_puts.py`: puts that keep a value or a lease
     transactions.py  transactions, with `transaction_requests.py`, `transaction_responses.py` and
                      `duplicate_keys.py`
     watching.py      all watches of one stream, with `watch_requests.py` and `watch_queue.py`

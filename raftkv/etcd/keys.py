@@ -1,10 +1,8 @@
 """Gets, puts and deletes, and compaction.
 
 Each `plan_` function serves the common form of its request without a task (`api/pipeline.py`). For any other
-form it returns None, and the method's coroutine takes over: see `methods.Method`.
-
-With `ignore_value` or `ignore_lease`, etcd's put **keeps** the key's value or lease. The log has no such
-command. So the node reads the key, and writes a copy on the condition that the key has not changed since.
+form it returns None, and the method's coroutine takes over. For a put, that is in `keeping_puts.py`.
+The translation of a put or delete to an operation, and of its result to a response, also serves transactions.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from raftkv.api.reads import leader_read
 from raftkv.api.request import Lookup, Request, Write
 from raftkv.api.writes import write
 from raftkv.config.limits import Limits
-from raftkv.errors import Compacted, Overloaded
+from raftkv.errors import Compacted
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import compacted, header, inline_value, key_value, unsigned
 from raftkv.etcd.encoding import Piece, add_key_value, varint
@@ -29,7 +27,6 @@ from raftkv.etcd.errors import FUTURE_REVISION, LEASE_PROVIDED, NO_KEY, VALUE_PR
 from raftkv.etcd.ranges import bounds
 from raftkv.etcd.responses import MESSAGE, header_field
 from raftkv.kv.operations import (
-    Command,
     Compact,
     Condition,
     Delete,
@@ -51,17 +48,15 @@ from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Result
 from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.service.scans import KEYS_PER_STEP
 from raftkv.wire.parsing import check_key, value_too_large
-from raftkv.wire.problems import ConditionFailed
 from raftkv.wire.responses import Response
 
-ATTEMPTS_MAX: Final = 100  # to write a key that others change concurrently
 STALE: Final = Freshness("stale")
 _TAG_BYTES: Final = 1  # of any field of a RangeRequest
 _SMALL_FIELD_BYTES: Final = 2  # a tag, and a boolean or a length below 128
 _COUNT_ONE: Final = b"\x20\x01"  # RangeResponse.count
 
-# Looks up the item whose value or lease a put keeps. The flag says whether it keeps the value.
-Find = Callable[[Key, bool], Item | None]
+# Looks up the item whose value or lease a put *keeps*, with `ignore_value` or `ignore_lease`.
+Find = Callable[[pb.PutRequest], Item | None]
 
 
 def plan_get(request: Request, message: pb.RangeRequest) -> Lookup | None:
@@ -97,54 +92,15 @@ def _encode_get(request: Request, key: Key, stored: Record | None) -> Response:
 def plan_put(request: Request, message: pb.PutRequest) -> Write | None:
     """Plans a put that keeps neither the value nor the lease."""
     command = put_command(message, request.pipeline.limits, find_nothing)
-    return Write(command, _encode_put, len(command.value)) if command.condition is None else None
+    return Write(command, encode_put, len(command.value)) if command.condition is None else None
 
 
-def _encode_put(request: Request, result: Written) -> Response:
+def encode_put(request: Request, result: Written) -> Response:
     encoded_header = header_field(request.pipeline.service, result.revision)
     return Response(200, put_response(encoded_header, result), MESSAGE)
 
 
-async def put_keeping(request: Request, message: pb.PutRequest) -> bytes:
-    """A put that keeps the key's value or lease."""
-    make = partial(put_command, message, request.limits)
-    result = await write_keeping(request, make, size_bytes=len(message.value))
-    assert isinstance(result, Written)
-    return _encode_put(request, result).body
-
-
-async def write_keeping(request: Request, make: Callable[[Find], Command], *, size_bytes: int) -> Result:
-    """Writes a command with puts that keep a value or a lease. `make` builds it from the keys' current items,
-    and is called again whenever one of them has changed before the write."""
-    service = request.service
-    for attempt in range(ATTEMPTS_MAX):
-        request.check_writable()
-        await service.read_barrier(LINEARIZABLE, deadline=request.deadline)
-        command = await _make_with_values(request, make)
-        requested = make(find_nothing)
-        try:
-            return await write(request, command, size_bytes=size_bytes, requested=requested, attempt=attempt)
-        except ConditionFailed as failed:
-            if not failed.current:  # the key does not exist
-                raise
-    raise Overloaded("other clients keep changing the key; nothing was written")
-
-
-async def _make_with_values(request: Request, make: Callable[[Find], Command]) -> Command:
-    """Calls `make` once to learn which keys it copies, and again once their cold values are fetched."""
-    items: dict[tuple[Key, bool], Item | None] = {}
-
-    def remember(key: Key, with_value: bool) -> None:
-        items[key, with_value] = request.service.machine.get(key)
-
-    make(remember)
-    copied = [(key, with_value) for key, with_value in items if with_value]
-    resolved = await request.service.resolver.items([items[lookup] for lookup in copied], request.deadline)
-    items.update(zip(copied, resolved, strict=True))
-    return make(lambda key, with_value: items[key, with_value])
-
-
-def find_nothing(key: Key, with_value: bool) -> None:
+def find_nothing(put: pb.PutRequest) -> None:
     """A `Find` for building a command that does not depend on the state. An idempotency key's fingerprint is
     taken from that command, so that it is the same for a retry."""
 
@@ -165,7 +121,7 @@ def put_command(message: pb.PutRequest, limits: Limits, find: Find) -> Put:
         raise value_too_large(limits, len(value))
     content_type, condition = DEFAULT_CONTENT_TYPE, None
     if keeps_value or keeps_lease:
-        existing = find(key, keeps_value)
+        existing = find(message)
         condition = Condition(revision=0 if existing is None else existing.mod_revision, exists=True)
         if existing is not None and keeps_value:
             value, content_type = inline_value(existing), existing.content_type

@@ -17,6 +17,7 @@ from raftkv.api.routes import Access, Effect
 from raftkv.etcd import auth, cluster, keys, leases, locks, members, ranges, snapshots, transactions
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.alarms import Alarms
+from raftkv.etcd.keeping_puts import put_keeping
 from raftkv.etcd.responses import LargeMessage
 
 KV: Final = "etcdserverpb.KV"
@@ -95,7 +96,7 @@ _ROWS: Final[dict[str, tuple[_Row, ...]]] = {
     KV: (
         _Row("Range", "/kv/range", ranges.read_range, "read", "operations", plan=keys.plan_get),
         _Row("RangeStream", "", None, "read", "operations", responses=ranges.range_stream),
-        _Row("Put", "/kv/put", keys.put_keeping, "write", "operations", plan=keys.plan_put),
+        _Row("Put", "/kv/put", put_keeping, "write", "operations", plan=keys.plan_put),
         _Row(
             "DeleteRange", "/kv/deleterange", keys.delete_range, "write", "operations", plan=keys.plan_delete
         ),

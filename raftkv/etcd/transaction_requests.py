@@ -50,7 +50,7 @@ def operations_total_max(limits: Limits) -> int:
 class Translator:
     """Translates one request. Don't reuse it, since it counts the request's operations against their limit.
 
-    `find` supplies the items whose value or lease a put keeps: see `keys.py`."""
+    `find` supplies the items whose value or lease a put keeps (`keeping_puts.py`)."""
 
     __slots__ = ("_find", "_limits", "_may_have_duplicates", "_operations_left", "_prefers_keys")
 

@@ -5,7 +5,7 @@
 Most transactions, such as the compare-and-put of Kubernetes, become a plain `Write`, which the pipeline
 serves without a task. The others need work before or after the log, and run in `_transact`:
 
-- A put that keeps a key's value or lease must read that key first (`keys.write_keeping`).
+- A put that keeps a key's value or lease must read that key first (`keeping_puts.py`).
 - A range at a past revision is read from the history, outside of the transaction.
 - A response with many keys is encoded in a thread.
 - A transaction of serializable reads is answered from this node's state, without a leader.
@@ -24,6 +24,7 @@ from raftkv.errors import Compacted, RaftkvError
 from raftkv.etcd import keys
 from raftkv.etcd.conversions import check_readable
 from raftkv.etcd.errors import Refused
+from raftkv.etcd.keeping_puts import write_keeping
 from raftkv.etcd.messages_pb2 import RequestOp, TxnRequest
 from raftkv.etcd.ranges import select
 from raftkv.etcd.responses import MESSAGE, header_field
@@ -148,7 +149,7 @@ async def _write(request: Request, message: TxnRequest, command: RangeTransactio
     """`command` lacks the values and leases that puts keep, so with such puts each attempt builds its own."""
     size_bytes = message.ByteSize()
     if any(map(_keeps_value_or_lease, _operations(message))):
-        return await keys.write_keeping(
+        return await write_keeping(
             request, lambda find: Translator(request, find).translate(message), size_bytes=size_bytes
         )
     return await write(request, command, size_bytes=size_bytes)
