@@ -28,7 +28,7 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     conversions.py   the parts of a response: headers, items and IDs
     encoding.py      stored records as protobuf, for lists and watches; `responses.py`: whole responses
     errors.py        maps raftkv's errors to etcd's codes and strings; `error_responses.py` applies it
-    gateway.py       the JSON gateway, with `json_requests.py`
+    gateway.py       the JSON gateway, with `json_requests.py` and `json_responses.py`
     grpc.py          the gRPC transport, with `grpc_streams.py` and `grpc_keepalive.py`
     messages.proto   the messages, from which `scripts/generate/messages` generates `messages_pb2.py`
 

@@ -4,19 +4,16 @@
   other call, and its response is converted back. A stream of responses has one JSON object on each line.
 - Protobuf under the method's gRPC path. `grpc.py` sends its calls there, and so does a follower that relays a
   call to the leader over HTTP/1.1.
-
-In JSON, 64-bit integers are strings, bytes are base64, and fields with default values are omitted.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, cast
 
-from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from raftkv.api import turns
@@ -26,11 +23,9 @@ from raftkv.api.request import Handler, Planned, Request, Streamed
 from raftkv.api.routes import Route
 from raftkv.budget import Part
 from raftkv.errors import BadRequest, NoLeader, RaftkvError
-from raftkv.etcd import calls, json_requests, leases, locks
+from raftkv.etcd import calls, json_requests, json_responses, leases, locks
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.cluster import SERIES, VERSION
-from raftkv.etcd.conversions import serialized
-from raftkv.etcd.errors import HTTP_STATUS, grpc_status
 from raftkv.etcd.leader_wait import wait_until_current, wants_leader
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
 from raftkv.etcd.responses import MESSAGE
@@ -40,7 +35,7 @@ from raftkv.kv.operations.parameter import Parameter
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire import grpc
 from raftkv.wire.parsing import body_too_large
-from raftkv.wire.responses import JSON, Response, encode_json, json_response
+from raftkv.wire.responses import JSON, Response, json_response
 
 VERSIONS: Final = ("/v3", "/v3beta", "/v3alpha")
 ANONYMOUS_BODY_BYTES_MAX: Final = 4 << 10  # the body limit without a token
@@ -50,10 +45,10 @@ PARTS_PER_OPERATION: Final = 16
 SECONDS_PER_PART: Final = 3e-6  # to parse it
 INLINE_PARTS_MAX: Final = 4_000  # a body with more is parsed in a thread
 STREAM_REQUESTS_MAX: Final = 4_000  # in one body; they are handled in one step
-INLINE_BYTES_MAX: Final = 16 << 10  # larger messages become JSON in a thread; this size takes up to 5 ms
 
 
 def handlers() -> Iterator[tuple[Route, Handler]]:
+    """Yields each of these endpoints with its handler."""
     for method in methods():
         yield _route(method.path, MESSAGE, method), _message_handler(method)
         in_json = keep_alive if method.streams else partial(_respond_in_json, method)
@@ -103,22 +98,21 @@ async def _respond_in_json(method: Method, request: Request) -> Response | Strea
     response = await request.pipeline.execute(request, calls.plan_call(method, request, message))
     if isinstance(response, Streamed):
         chunks = cast(AsyncGenerator[bytes, None], response.chunks)
-        body = _range_in_json(chunks) if method.responses is None else _lines(method.response, chunks)
+        if method.responses is None:  # The chunks are one message, and only a range can be that large.
+            body = json_responses.large_range(chunks)
+        else:
+            body = json_responses.lines(method.response, chunks)
         return Streamed(Response(200, content_type=JSON), body, holds=response.holds)
     if response.status != 200:
         return response
-    return Response(200, await _in_json(method.response, response.body), JSON)
+    return Response(200, await json_responses.message(method.response, response.body), JSON)
 
 
 async def keep_alive(request: Request) -> Response:
     """Renews the leases of all requests in the body, and responds with a line for each."""
     _apply_metadata(request)
     responses = await leases.keep_alive_batch(request, await _read_stream(request, pb.LeaseKeepAliveRequest))
-
-    def convert() -> bytes:
-        return b"".join([encode_json({"result": _as_json(response)}) + b"\n" for response in responses])
-
-    return Response(200, convert() if len(responses) == 1 else await asyncio.to_thread(convert), JSON)
+    return Response(200, await json_responses.all_lines(responses), JSON)
 
 
 def _apply_metadata(request: Request) -> None:
@@ -172,32 +166,6 @@ async def _read_stream(request: Request, kind: type[Message]) -> list[Any]:
     return messages
 
 
-async def _in_json(kind: type[Message], encoded: bytes, *, wrapped: bool = False) -> bytes:
-    """Converts an encoded message. The messages of a stream are `wrapped` in an object with a `result`."""
-
-    def convert() -> bytes:
-        body = _as_json(kind.FromString(encoded))
-        return encode_json({"result": body} if wrapped else body)
-
-    return convert() if len(encoded) <= INLINE_BYTES_MAX else await asyncio.to_thread(convert)
-
-
-async def _range_in_json(chunks: AsyncGenerator[bytes, None]) -> AsyncIterator[bytes]:
-    """Converts a large `RangeResponse` chunk by chunk. The first has everything but the keys."""
-    async with aclosing(chunks):
-        yield (await _in_json(pb.RangeResponse, await anext(chunks))).removesuffix(b"}") + b',"kvs":['
-        separator = b""
-        async for chunk in chunks:
-            kvs = await _in_json(pb.RangeResponse, chunk)
-            yield separator + kvs.removeprefix(b'{"kvs":[').removesuffix(b"]}")
-            separator = b","
-    yield b"]}"
-
-
-def _as_json(message: Message) -> dict[str, Any]:
-    return MessageToDict(message, preserving_proto_field_name=True)
-
-
 async def opened(request: Request) -> Response:
     """Accepts a gRPC stream. The pipeline has already admitted the caller."""
     return Response(200)
@@ -214,7 +182,7 @@ async def watch(request: Request) -> Streamed:
     for message in messages:
         watching.handle(message)
     responses = _with_slots(request, len(messages) // WATCHES_PER_SLOT, watching.responses())
-    return Streamed(Response(200, content_type=JSON), _lines(pb.WatchResponse, responses))
+    return Streamed(Response(200, content_type=JSON), json_responses.lines(pb.WatchResponse, responses))
 
 
 async def _with_slots(
@@ -243,24 +211,7 @@ async def observe(request: Request) -> Streamed:
     _apply_metadata(request)
     (message,) = await _read_json(request, pb.LeaderRequest)
     leaders = locks.observe(request, message)
-    return Streamed(Response(200, content_type=JSON), _lines(pb.LeaderResponse, leaders))
-
-
-async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> AsyncIterator[bytes]:
-    """Yields a line for each response. An error is the last line, as in etcd's gateway."""
-    try:
-        async with aclosing(responses):
-            async for response in responses:
-                yield await _in_json(kind, serialized(response), wrapped=True) + b"\n"
-    except RaftkvError as error:
-        code, message = grpc_status(error.code, str(error))
-        details = {
-            "grpc_code": int(code),
-            "http_code": HTTP_STATUS[code],
-            "code": int(code),
-            "message": message,
-        }
-        yield encode_json({"error": details}) + b"\n"
+    return Streamed(Response(200, content_type=JSON), json_responses.lines(pb.LeaderResponse, leaders))
 
 
 async def get_version(request: Request) -> Response:
