@@ -81,7 +81,7 @@ class Call:
         assert response is not None
         if response.status == 200:
             self.stream.respond(response.body, GRPC_OK, grpc.PREFIX.pack(0, len(response.body)))
-            self.calls.metrics.handled[request.endpoint.label, _CODE_OK] += 1
+            self.calls.metrics.handled[request.endpoint.label, _CODE_OK] += 1  # `end`, without the call
         else:
             self.calls.end(self.stream, response_status(request, response))
         self.server.pipeline.measure(request, response, monotonic())
@@ -110,7 +110,7 @@ class UnaryCalls:
         self.metrics = metrics
         self.server: Server = server
         self._pipeline = server.pipeline
-        self._heads: dict[str | None, Head] = {}  # by their Authorization
+        self._heads = _Heads(server.pipeline)
 
     def handlers(self) -> dict[str, Unary]:
         return {
@@ -120,7 +120,7 @@ class UnaryCalls:
         }
 
     def end(self, stream: Stream, status: Status) -> None:
-        self.metrics.handled[stream.path, status.code] += 1
+        self.metrics.end(stream.path, status.code)
         send_status(stream, status)
 
     def _on_request(self, endpoint: Endpoint, stream: Stream, body: bytes) -> None:
@@ -159,7 +159,7 @@ class UnaryCalls:
             else:
                 await self._send_streamed(request, stream, response)
         except ConnectionError:  # the client is gone
-            self.metrics.handled[stream.path, Code.CANCELLED] += 1
+            self.metrics.end(stream.path, Code.CANCELLED)
             stream.reset(INTERNAL_ERROR)
         except Exception as error:  # noqa: BLE001  # the edge: the client gets a status in any case
             request.reply(error_response(request, error))
@@ -220,7 +220,7 @@ class UnaryCalls:
             pipeline,
             call,
             endpoint,
-            self._head(received.headers),
+            self._heads.of(received.headers),
             target,
             pipeline.router.no_query,
             self.server.new_request_id(),
@@ -230,7 +230,15 @@ class UnaryCalls:
             message,
         )
 
-    def _head(self, metadata: Mapping[str, str]) -> Head:
+
+class _Heads:
+    """Turns the metadata of calls into the request heads that the pipeline expects."""
+
+    def __init__(self, pipeline: Pipeline) -> None:
+        self._pipeline = pipeline
+        self._heads: dict[str | None, Head] = {}  # by their Authorization
+
+    def of(self, metadata: Mapping[str, str]) -> Head:
         """Returns the metadata that the pipeline reads. etcd's clients send their token as `token`.
 
         Calls with the same token share a cached head, unless they are traced: each trace has its own ids."""
@@ -240,14 +248,14 @@ class UnaryCalls:
         head = None if traced else self._heads.get(authorization)
         if head is not None:
             return head
-        head = self._new_head(authorization, metadata)
+        head = self._build(authorization, metadata)
         if not traced and len(authorization or "") <= TOKEN_BYTES_MAX:
             if len(self._heads) >= HEADS_MAX:
                 self._heads.clear()
             self._heads[authorization] = head
         return head
 
-    def _new_head(self, authorization: str | None, metadata: Mapping[str, str]) -> Head:
+    def _build(self, authorization: str | None, metadata: Mapping[str, str]) -> Head:
         if authorization is not None and not authorization.isprintable():
             raise BadRequest("the token must not contain control characters")
         fields = {"content-type": MESSAGE, "authorization": authorization}

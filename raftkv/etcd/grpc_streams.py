@@ -49,8 +49,16 @@ M = TypeVar("M", bound=Message)
 RENEWALS_MAX: Final = 4_000  # of one stream at once; decoding and encoding them takes 15 ms
 
 
+class _Rejected(Exception):
+    """The pipeline has responded to a message with an error, which ends the stream."""
+
+    def __init__(self, status: Status) -> None:
+        super().__init__(status.message)
+        self.status = status
+
+
 class StreamingCalls:
-    """Serves each stream in a task. The coroutine of a method returns the status that ends its stream."""
+    """Serves each stream in a task. A stream ends with OK unless the coroutine of its method raises."""
 
     def __init__(self, calls: UnaryCalls, pipeline: Pipeline) -> None:
         self._calls = calls
@@ -66,13 +74,16 @@ class StreamingCalls:
         serve = {WATCH: self._watch, OBSERVE: self._observe}.get(stream.path, self._keep_alive)
         status = CANCELLED  # is counted if the client leaves, or the task is cancelled
         try:
-            status = await serve(stream)
+            await serve(stream)
+            status = OK
+        except _Rejected as rejected:
+            status = rejected.status
         except RaftkvError as error:
             status = grpc_status(error.code, str(error))
         except ConnectionError:  # the client is gone
             return
         finally:
-            self._metrics.handled[stream.path, status.code] += 1
+            self._metrics.end(stream.path, status.code)
         send_status(stream, status)
 
     async def _read_requiring_leader(self, stream: Stream) -> bytes:
@@ -84,16 +95,18 @@ class StreamingCalls:
                     return await stream.read()
 
     async def _exchange(self, stream: Stream, message: bytes) -> tuple[Request, Response]:
-        """Runs one message of the stream through the pipeline."""
+        """Runs one message of the stream through the pipeline. Raises _Rejected."""
         request = self._calls.request(
             self._pipeline.router.by_path(stream.path), Call(self._calls, stream), message, monotonic()
         )
         response = await self._pipeline.serve(request)
         assert isinstance(response, Response)
         self._pipeline.measure(request, response, monotonic())
+        if response.status != 200:
+            raise _Rejected(response_status(request, response))
         return request, response
 
-    async def _keep_alive(self, stream: Stream) -> Status:
+    async def _keep_alive(self, stream: Stream) -> None:
         """Renews the leases that arrive together in one batch. One request of each batch goes through the
         pipeline, which authenticates the caller and measures the call. If that one had to be relayed to the
         leader, the next goes through the pipeline too."""
@@ -102,8 +115,6 @@ class StreamingCalls:
         async for batch in _message_batches(stream, read):
             while batch:
                 request, response = await self._exchange(stream, batch.pop(0))
-                if response.status != 200:
-                    return response_status(request, response)
                 if not stream.has_begun:  # as in etcd, the headers come with the first response
                     stream.begin(200, CONTENT)
                 await stream.write(grpc.framed(response.body))
@@ -111,21 +122,16 @@ class StreamingCalls:
                     responses = await _renew_batch(request, batch[:RENEWALS_MAX])
                     del batch[: len(responses)]
                     await stream.write(b"".join(responses))
-        return OK
 
-    async def _open(self, stream: Stream) -> tuple[Request, Status]:
-        """Checks that the caller may open the stream."""
-        request, response = await self._exchange(stream, b"")
-        if response.status != 200:
-            return request, response_status(request, response)
+    async def _open(self, stream: Stream) -> Request:
+        """Begins the response if the caller may open the stream. Raises _Rejected."""
+        request, _ = await self._exchange(stream, b"")
         stream.begin(200, CONTENT)
-        return request, OK
+        return request
 
-    async def _watch(self, stream: Stream) -> Status:
+    async def _watch(self, stream: Stream) -> None:
         """Sends the responses of a watch stream, while a second task reads its requests."""
-        request, status = await self._open(stream)
-        if status is not OK:
-            return status
+        request = await self._open(stream)
         needs_leader = wants_leader(stream.headers.get("hasleader"))
         await wait_until_current(request.service, wants_leader=needs_leader)
 
@@ -152,22 +158,18 @@ class StreamingCalls:
             await _send_responses(watching, stream)
         finally:
             listening.cancel()
-        return OK
 
-    async def _observe(self, stream: Stream) -> Status:
+    async def _observe(self, stream: Stream) -> None:
         """Only its responses are a stream. They begin once the client has finished its one request."""
         payload = b""
         async for message in _messages(stream):
             payload = message
-        request, status = await self._open(stream)
-        if status is not OK:
-            return status
+        request = await self._open(stream)
         request.touched = request.admission.touched(request.route, None, {})
         leaders = locks.observe(request, _decode(LeaderRequest, payload))
         audit_keys(request, 200)
         async for response in leaders:
             await stream.write(grpc.framed(response.SerializeToString()))
-        return OK
 
 
 async def _read_requests(watching: WatchStream, stream: Stream) -> None:
@@ -195,7 +197,7 @@ async def _send_responses(watching: WatchStream, stream: Stream) -> None:
 
 async def _renew_batch(request: Request, batch: list[bytes]) -> list[bytes]:
     """Returns a framed response for each request. Returns none if the requests have to be relayed to the
-    leader one by one, as below level 5."""
+    leader one by one, because the cluster does not log renewals yet."""
     requests = [_decode(LeaseKeepAliveRequest, message) for message in batch]
     request.restart_deadline(request.timeout_s)
     try:

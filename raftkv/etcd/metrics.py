@@ -74,6 +74,9 @@ class EtcdMetrics:
                 version = "unknown"
         self._started[path, version] += 1
 
+    def end(self, path: str, code: Code) -> None:
+        self.handled[path, code] += 1
+
     def derive(self, families: Families) -> Iterator[Metric]:
         """Yields etcd's metrics. `families` has raftkv's own, by name."""
         for alias, name in _ALIASES.items():

@@ -102,13 +102,15 @@ async def read_range(request: Request, message: RangeRequest) -> bytes | LargeMe
     summary, parts, memory_bytes = await _read(request, message)
     encoded_summary = summary.SerializeToString()
     if len(parts) <= BUFFERED_PARTS_MAX:
-        return b"".join(chain([encoded_summary], *[await part.encode(request.deadline) for part in parts]))
+        return b"".join(
+            chain([encoded_summary], *[await part.take_encoded(request.deadline) for part in parts])
+        )
     size_bytes = len(encoded_summary)
     for part in parts:  # gRPC sends a message's length first
         await turns.take_next(request)
         size_bytes += part.size_bytes()
     # If the store is down, fail before the response begins.
-    first_part = b"".join(await parts[0].encode(request.deadline))
+    first_part = b"".join(await parts[0].take_encoded(request.deadline))
 
     async def chunks() -> AsyncIterator[bytes]:
         """Each chunk is a valid `RangeResponse` by itself. The JSON gateway relies on that."""
@@ -120,7 +122,7 @@ async def read_range(request: Request, message: RangeRequest) -> bytes | LargeMe
             for part in parts[1:]:
                 await turns.take_next(request)
                 request.admission.recheck_token(request.caller)
-                yield b"".join(await part.encode(stream_deadline()))
+                yield b"".join(await part.take_encoded(stream_deadline()))
 
     return LargeMessage(size_bytes, chunks(), memory_bytes)
 
@@ -139,11 +141,11 @@ async def range_stream(request: Request, message: RangeRequest) -> AsyncGenerato
             parts[:1] = parts[0].split(FIRST_STREAMED_KEYS)
         deadline = request.deadline  # for the first message
         for part in parts[:-1]:
-            yield range_stream_response(b"".join(await part.encode(deadline)))
+            yield range_stream_response(b"".join(await part.take_encoded(deadline)))
             await turns.take_next(request)
             deadline = stream_deadline()
             request.admission.recheck_token(request.caller)
-        last = await parts[-1].encode(deadline) if parts else []
+        last = await parts[-1].take_encoded(deadline) if parts else []
     yield range_stream_response(b"".join([summary.SerializeToString(), *last]))
 
 
@@ -171,8 +173,8 @@ class _Part(NamedTuple):
             records = list(map(blank, records))
         return key_values_size(self.selection.keys[self.rows], records, keys_only=self.keys_only)
 
-    async def encode(self, deadline: Deadline) -> list[Piece]:
-        """Call it only once, because it releases the rows of a long selection."""
+    async def take_encoded(self, deadline: Deadline) -> list[Piece]:
+        """Encodes the rows, and releases them if the selection is long. So it works only once."""
         keys = self.selection.keys[self.rows]
         records = self.selection.records[self.rows]
         is_only_part = len(records) == len(self.selection.records)  # A long list's values are not cached.
@@ -187,8 +189,14 @@ class _Part(NamedTuple):
         return self.selection.has_references and not self.keys_only
 
 
-async def _read(request: Request, message: RangeRequest) -> tuple[RangeResponse, list[_Part], int]:
-    """Returns the response without its keys, those keys in parts, and the memory that the parts pin."""
+class _Unencoded(NamedTuple):
+    summary: RangeResponse  # the response without its keys
+    parts: list[_Part]
+    memory_bytes: int  # that the parts pin
+
+
+async def _read(request: Request, message: RangeRequest) -> _Unencoded:
+    """Authorizes the request, waits until this node is fresh enough for it, and selects its keys."""
     permit(request, get_range(message))
     service = request.service
     freshness = Freshness("stale" if message.serializable else "linearizable")
@@ -199,17 +207,17 @@ async def _read(request: Request, message: RangeRequest) -> tuple[RangeResponse,
     # Clients watch from the header's revision on, so it must not move while the keys are read.
     header_at_start = header(service)
     selection, count = await select(request, message)
-    keys, records = selection.keys, selection.records
-    more = 0 < message.limit < len(keys)
+    more = 0 < message.limit < len(selection.keys)
     if more:  # `get_range` asked for one key too many
-        del keys[-1], records[-1]
+        selection.drop_last()
 
     parts: list[_Part] = []
     for part in selection.parts(PART_BYTES, keys_only=message.keys_only):
         parts.append(_Part(request, selection, part, message.keys_only))
-        if len(keys) > scans.KEYS_PER_STEP:
+        if len(selection.keys) > scans.KEYS_PER_STEP:
             await turns.take_next(request)
-    return RangeResponse(header=header_at_start, more=more, count=count), parts, selection.memory_bytes
+    summary = RangeResponse(header=header_at_start, more=more, count=count)
+    return _Unencoded(summary, parts, selection.memory_bytes)
 
 
 def range_response(header: ResponseHeader, message: RangeRequest, result: GotRange) -> list[bytes]:

@@ -111,7 +111,7 @@ class _Waiter:
         self._ttl_ms = request.ttl_ms  # the lease's, as of its last renewal
         # Such a client keeps its position if the request fails, so it can be sent to another node.
         self._client_can_move = request.comeback is not Comeback.NEVER
-        self._unavailable_since: float | None = None  # the first failure since the claim or the last renewal
+        self._move_at = math.inf  # when that happens; set by the first failure since the last renewal
 
         # The waiter sleeps until the earliest of these, on the monotonic clock. Infinity means never.
         self._wait_ends = monotonic() + request.wait_s  # then it raises LockHeld
@@ -144,6 +144,7 @@ class _Waiter:
             try:
                 revision = await claim.write()
             except _UNAVAILABLE:
+                self._note_unavailable()
                 if claim.state is ClaimState.ABSENT or self._gives_up():
                     raise
             else:
@@ -207,27 +208,29 @@ class _Waiter:
             else:
                 await service.read_barrier(LINEARIZABLE, deadline=deadline)
         except (*_UNAVAILABLE, Overloaded):
+            self._note_unavailable()
             if self._gives_up():
                 raise
             await asyncio.sleep(RETRY_S)
             return False
         return True
 
+    def _note_unavailable(self) -> None:
+        self._move_at = min(self._move_at, monotonic() + UNAVAILABLE_GRACE_S)
+
     def _gives_up(self) -> bool:
-        """Notes that the cluster is unavailable, and decides whether the request fails now.
+        """Whether the request fails now, because the cluster is unavailable.
 
         This node may be the partitioned one, so a client that can move is sent to another node after a while.
         Any other client would lose its position in the queue, so its request goes on waiting.
         """
         now = monotonic()
-        if self._unavailable_since is None:
-            self._unavailable_since = now
         if now >= self._wait_ends:
             return True
-        return self._client_can_move and now - self._unavailable_since >= UNAVAILABLE_GRACE_S
+        return self._client_can_move and now >= self._move_at
 
     def _note_renewal(self, began: float, ttl_ms: int) -> None:
-        self._unavailable_since = None
+        self._move_at = math.inf
         self._ttl_ms = ttl_ms
         if self._request.manages_lease:
             self._renew_at = began + ttl_ms / 1000 / RENEWALS_PER_TTL

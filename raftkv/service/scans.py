@@ -53,6 +53,9 @@ class Selection:
     following: Key | None = None
     has_references: bool = False  # whether any of its values may be in the store
 
+    def drop_last(self) -> None:
+        del self.keys[-1], self.records[-1]
+
     def release(self, part: slice) -> None:
         """Blanks rows that are no longer needed. Releasing millions at the end would block the loop."""
         self.keys[part] = self.records[part] = [b""] * (part.stop - part.start)
