@@ -158,25 +158,27 @@ class Admission:
     def _responses_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
         """Returns how many leading commands have responses that fit together, and their size in bytes. The
         size is computed before anything is built. Raises BadRequest or Overloaded."""
-        limit, total = self._response_bytes_max, 0
+        total = 0
         for number, command in enumerate(commands):
             if type(command) is Put and not command.return_previous:  # the common case
                 continue
             size = command.response_bytes(Incoming(self._consensus.machine))
-            if size > limit and number == 0:  # If it may be that large at all, it goes alone.
-                self.check_response_size(command, size)
-                total = size
-                commands = commands[:1]
-                break
-            if total + size > limit:
+            if not size:
+                continue
+            in_flight_bytes = self.response_bytes_in_flight + total + size
+            exceeds_in_flight = self.in_flight > 0 and in_flight_bytes > self.bytes_in_flight_max
+            if total + size <= self._response_bytes_max and not exceeds_in_flight:
+                total += size
+                continue
+            if number > 0:
                 return number, total
-            total += size
-        exceeds_limit = total > 0 and self.response_bytes_in_flight + total > self.bytes_in_flight_max
-        if exceeds_limit and self.in_flight:
-            raise Overloaded(
-                f"the responses to uncommitted writes take {self.response_bytes_in_flight} bytes "
-                f"already (--write-bytes-in-flight-max {self.bytes_in_flight_max}); try again shortly"
-            )
+            self.check_response_size(command, size)
+            if exceeds_in_flight:
+                raise Overloaded(
+                    f"the responses to uncommitted writes take {self.response_bytes_in_flight} bytes "
+                    f"already (--write-bytes-in-flight-max {self.bytes_in_flight_max}); try again shortly"
+                )
+            return 1, size  # A transaction from etcd's API may be this large, but it goes alone.
         return len(commands), total
 
     def check_response_size(self, command: Command, size_bytes: int) -> None:

@@ -117,3 +117,19 @@ async def test_backpressure_never_holds_a_response_until_its_deadline() -> None:
     asyncio.get_running_loop().call_later(0.01, events.append, "deadline")  # Timers fire in their order.
     await until(lambda: len(events) == 2)
     assert events == ["response", "deadline"]
+
+
+async def test_every_group_of_a_batch_counts_toward_the_responses_in_flight() -> None:
+    """Two responses fit into a group, and five in flight. The plain put needs no such room."""
+    consensus, service = make_service(response_bytes_max=25_000, write_bytes_in_flight_max=55_000)
+    await service.write(Put(b"a", bytes(10_000)), deadline=deadline_in(60))
+    consensus.propose_soon = lambda *_, **__: None  # Nothing ever commits.
+    swap, rejections = Put(b"a", b"", return_previous=True), {}
+    service.writes.write_all(
+        [*[swap] * 8, PUT, swap],
+        lambda start, _, error: rejections.update({start: type(error)}),
+        deadline=deadline_in(60),
+        size_bytes=100,
+    )
+    assert service.admission.response_bytes_in_flight <= 55_000
+    assert rejections == dict.fromkeys((5, 6, 7, 9), Overloaded)
