@@ -60,8 +60,7 @@ async def unlock(request: Request, message: pb.UnlockRequest) -> pb.UnlockRespon
 
 
 async def campaign(request: Request, message: pb.CampaignRequest) -> pb.CampaignResponse:
-    if len(message.value) > request.limits.etcd_value_bytes_max:
-        raise value_too_large(request.limits, len(message.value))
+    _check_value(request, message.value)
     acquired = await _acquire(request, message.name, message.lease, message.value)
     item = acquired.item
     leader = pb.LeaderKey(name=message.name, key=item.key, rev=item.create_revision, lease=signed(item.lease))
@@ -149,6 +148,9 @@ async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[pb.LeaderR
 
 async def proclaim(request: Request, message: pb.ProclaimRequest) -> pb.ProclaimResponse:
     """Updates the leader's value without a new election."""
+    _check_value(request, message.value)
+    if message.leader.key and not message.leader.rev:  # This matches an absent key, which the put creates.
+        check_key(message.leader.key, "leader.key", request.limits)
     put = LeasedPut(
         message.leader.key, message.value, DEFAULT_CONTENT_TYPE, lease=unsigned(message.leader.lease)
     )
@@ -172,6 +174,11 @@ async def _as_leader(request: Request, leader: pb.LeaderKey, step: Step) -> Tran
     result = await write(request, Transaction(compare=(is_same_claim,), success=(step,), failure=()))
     assert isinstance(result, TransactionDone)
     return result
+
+
+def _check_value(request: Request, value: bytes) -> None:
+    if len(value) > request.limits.etcd_value_bytes_max:
+        raise value_too_large(request.limits, len(value))
 
 
 def _read_of(prefix: bytes) -> GetRange:

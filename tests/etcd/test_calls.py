@@ -209,3 +209,17 @@ async def test_meaningless_numbers_are_rejected(node: Node) -> None:
         response = await caller.call(TXN, etcd.TxnRequest(compare=[compare]), etcd.TxnResponse)
         assert response[0] == Code.INVALID_ARGUMENT
     await caller.close()
+
+
+async def test_a_proclamation_has_the_limits_of_a_put(node: Node) -> None:
+    """With a `rev` of 0, it creates its key."""
+    caller, value_max = Caller(node.api.port), Limits().etcd_value_bytes_max
+    for key, size, keys_after in ((b"e/1", value_max + 1, 0), (b"e" * 5_000, 1, 0), (b"e/1", value_max, 1)):
+        lease = await caller.call(
+            f"{LEASE}/LeaseGrant", etcd.LeaseGrantRequest(TTL=600), etcd.LeaseGrantResponse
+        )
+        request = etcd.ProclaimRequest(leader={"key": key, "lease": lease.ID}, value=bytes(size))
+        response = await caller.call("/v3electionpb.Election/Proclaim", request, etcd.ProclaimResponse)
+        assert node.service.machine.keys == keys_after
+        assert keys_after or response[0] == Code.INVALID_ARGUMENT
+    await caller.close()
