@@ -14,8 +14,8 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     methods.py       the table of methods: path, handler and required access; `calls.py`: runs one
     ranges.py        reads of one key or a range
     keys.py          gets, puts, deletes, compaction; `keeping_puts.py`: puts that keep a value or a lease
-    transactions.py  transactions, with `transaction_requests.py`, `transaction_responses.py` and
-                     `duplicate_keys.py`
+    transactions.py  transactions, with `transaction_requests.py`, `transaction_responses.py`,
+                     `duplicate_keys.py` and `unreadable_branches.py`
     watching.py      all watches of one stream, with `watch_requests.py` and `watch_queue.py`
     leader_wait.py   streams that open between two leaders
     leases.py        leases; `locks.py`: locks and elections

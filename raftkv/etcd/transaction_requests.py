@@ -47,6 +47,17 @@ def operations_total_max(limits: Limits) -> int:
     return max(3 * limits.transaction_operations_max, NESTED_OPERATIONS_MAX)
 
 
+def operations_in(message: TxnRequest) -> list[RequestOp]:
+    """Returns the puts, ranges and deletes of both branches, including those of nested transactions."""
+    flat: list[RequestOp] = []
+    for operation in message.success[:] + message.failure[:]:
+        if operation.HasField("request_txn"):
+            flat += operations_in(operation.request_txn)
+        else:
+            flat.append(operation)
+    return flat
+
+
 class Translator:
     """Translates one request. Don't reuse it, since it counts the request's operations against their limit.
 

@@ -20,15 +20,12 @@ from typing import Literal
 from raftkv.api.authorization import permit
 from raftkv.api.request import Plan, Request, Write
 from raftkv.api.writes import read_only, write
-from raftkv.errors import Compacted, RaftkvError
-from raftkv.etcd import keys
-from raftkv.etcd.conversions import check_readable
-from raftkv.etcd.errors import Refused
+from raftkv.etcd import keys, unreadable_branches
 from raftkv.etcd.keeping_puts import write_keeping
 from raftkv.etcd.messages_pb2 import RequestOp, TxnRequest
 from raftkv.etcd.ranges import select
 from raftkv.etcd.responses import MESSAGE, header_field
-from raftkv.etcd.transaction_requests import Translator
+from raftkv.etcd.transaction_requests import Translator, operations_in
 from raftkv.etcd.transaction_responses import Past, transaction_response
 from raftkv.kv.operations import DeleteRange, GetRange, Put, RangeTransaction
 from raftkv.kv.operations.get import GotRange
@@ -53,7 +50,7 @@ def plan(request: Request, message: TxnRequest) -> Plan:
     if only_reads and _is_serializable(message):
         return partial(_transact, request, message, command)
     work = _work(command)
-    if work == "unknown" and any(map(_needs_task, _operations(message))):
+    if work == "unknown" and any(map(_needs_task, operations_in(message))):
         return partial(_transact, request, message, command)
     is_short = work == "keys" and not only_reads
     return Write(command, partial(_encode, message), len(request.whole_body), is_short=is_short)
@@ -85,17 +82,6 @@ def _needs_task(operation: RequestOp) -> bool:
     return _keeps_value_or_lease(operation) or _reads_past(operation) or _may_return_many_keys(operation)
 
 
-def _operations(message: TxnRequest) -> list[RequestOp]:
-    """Returns the puts, ranges and deletes of both branches, including those of nested transactions."""
-    operations: list[RequestOp] = []
-    for operation in message.success[:] + message.failure[:]:
-        if operation.HasField("request_txn"):
-            operations += _operations(operation.request_txn)
-        else:
-            operations.append(operation)
-    return operations
-
-
 def _keeps_value_or_lease(operation: RequestOp) -> bool:
     put = operation.request_put  # For any other kind of operation, protobuf returns an empty put.
     return put.ignore_value or put.ignore_lease
@@ -120,14 +106,14 @@ def _encode(message: TxnRequest, request: Request, result: TransactionDone) -> R
 async def _transact(request: Request, message: TxnRequest, command: RangeTransaction) -> Response:
     """Reads what the transaction needs from the past, runs it, and encodes the response."""
     stale = _is_serializable(message)
-    errors: dict[bool, RaftkvError] = {}  # of each branch that can't run, by the value of `succeeded`
+    errors: unreadable_branches.Errors = {}
     past: Past = {}
-    if any(map(_reads_past, _operations(message))):
+    if any(map(_reads_past, operations_in(message))):
         permit(request, command)
         if not stale:
             request.check_writable()
             await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
-        errors = _empty_unreadable_branches(request, message)
+        errors = unreadable_branches.empty(request.service.machine, message)
         if errors:  # The message has changed.
             command = Translator(request, keys.find_nothing).translate(message)
         past = await _read_past(request, message)
@@ -136,8 +122,8 @@ async def _transact(request: Request, message: TxnRequest, command: RangeTransac
     else:
         result = await _write(request, message, command)
     assert isinstance(result, TransactionDone)
-    if result.succeeded in errors:
-        raise errors[result.succeeded]
+    if errors:
+        unreadable_branches.raise_if_taken(errors, result)
     encode = partial(
         transaction_response, header_field(request.service, result.revision), message, result, past
     )
@@ -148,25 +134,11 @@ async def _transact(request: Request, message: TxnRequest, command: RangeTransac
 async def _write(request: Request, message: TxnRequest, command: RangeTransaction) -> Result:
     """`command` lacks the values and leases that puts keep, so with such puts each attempt builds its own."""
     size_bytes = message.ByteSize()
-    if any(map(_keeps_value_or_lease, _operations(message))):
+    if any(map(_keeps_value_or_lease, operations_in(message))):
         return await write_keeping(
             request, lambda find: Translator(request, find).translate(message), size_bytes=size_bytes
         )
     return await write(request, command, size_bytes=size_bytes)
-
-
-def _empty_unreadable_branches(request: Request, message: TxnRequest) -> dict[bool, RaftkvError]:
-    """Empties each branch that reads a compacted or future revision, and returns its error by the value of
-    `succeeded`. As in etcd, the error counts only if the compares choose that branch."""
-    errors: dict[bool, RaftkvError] = {}
-    for succeeded, branch in ((True, message.success), (False, message.failure)):
-        try:
-            for step in branch:
-                check_readable(request.service.machine, step.request_range.revision)
-        except (Compacted, Refused) as error:
-            errors[succeeded] = error.bare()
-            del branch[:]
-    return errors
 
 
 def _is_serializable(message: TxnRequest) -> bool:
@@ -181,7 +153,7 @@ async def _read_past(request: Request, message: TxnRequest) -> Past:
     so they need not be read together with the writes."""
     past: Past = {}
     size_bytes, bytes_max = 0, request.service.admission.etcd_response_bytes_max
-    for operation in filter(_reads_past, _operations(message)):
+    for operation in filter(_reads_past, operations_in(message)):
         read = operation.request_range
         selection, count = await select(request, read)
         size_bytes += sum(selection.sizes(keys_only=read.keys_only))

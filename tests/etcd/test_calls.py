@@ -223,3 +223,30 @@ async def test_a_proclamation_has_the_limits_of_a_put(node: Node) -> None:
         assert node.service.machine.keys == keys_after
         assert keys_after or response[0] == Code.INVALID_ARGUMENT
     await caller.close()
+
+
+@pytest.mark.parametrize("revision", [2, 99], ids=["compacted", "future"])
+async def test_a_nested_read_of_a_missing_revision_fails_only_its_branch(node: Node, revision: int) -> None:
+    def txn(**fields: Any) -> Any:
+        return {"request_txn": fields}
+
+    for _ in range(3):
+        await node.http("PUT", "/v1/kv/a", b"")
+    caller = Caller(node.api.port)
+    await caller.call("/etcdserverpb.KV/Compact", etcd.CompactionRequest(revision=4), etcd.CompactionResponse)
+    put, get = {"request_put": {"key": b"b"}}, {"request_range": {"key": b"a"}}
+    missing = {"request_range": {"key": b"a", "revision": revision}}
+    never = [{"key": b"a", "target": "VERSION", "version": 0}]
+    for fields, is_applied in (
+        ({"success": [put], "failure": [txn(success=[missing])]}, True),
+        ({"success": [put], "failure": [put, txn(success=[missing])]}, True),
+        ({"success": [get, txn(success=[put], failure=[missing])]}, True),
+        ({"success": [get, txn(compare=never, success=[get], failure=[put, missing])]}, False),
+        ({"success": [put, txn(success=[missing])]}, False),
+        ({"success": [txn(success=[missing]), txn(success=[put])]}, False),
+    ):
+        before = node.service.machine.revision
+        response = await caller.call(TXN, etcd.TxnRequest(**fields), etcd.TxnResponse)
+        assert (node.service.machine.revision > before) == is_applied
+        assert response.succeeded if is_applied else response[0] == Code.OUT_OF_RANGE
+    await caller.close()
