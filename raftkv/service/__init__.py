@@ -22,6 +22,7 @@ read the state machine directly once `reads.py` has found it fresh enough.
     past.py              reads at an earlier revision
     watches.py           schedules watchers and reports their progress; `feeds.py` encodes their messages
     watchers.py          the states of a watcher
+    backlog.py           shares the history among feeds that catch up together
     feed_index.py        finds the feeds that a changed key belongs to
     first_change.py      the watcher of a caller that only waits for a change
     leases.py            renews leases in batches

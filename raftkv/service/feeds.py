@@ -18,12 +18,13 @@ from itertools import accumulate, groupby
 from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
-from raftkv.errors import Compacted, ValueNotInline
+from raftkv.errors import ValueNotInline
 from raftkv.kv.history import Change
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record
 from raftkv.kv.segment import Segment
 from raftkv.model import Reference
+from raftkv.service.backlog import Backlog
 from raftkv.service.watchers import Roster
 from raftkv.values.cache import Values
 from raftkv.values.resolver import BATCH_BYTES, cold_references, filled_change
@@ -80,12 +81,15 @@ class _Unfinished:
 class Feed:
     """The messages for all watchers with the same ranges and form."""
 
-    def __init__(self, machine: Callable[[], Machine], ranges: tuple[Range, ...], form: Form) -> None:
+    def __init__(
+        self, machine: Callable[[], Machine], ranges: tuple[Range, ...], form: Form, backlog: Backlog
+    ) -> None:
         self.ranges = ranges
         self.form = form
         self.watchers = Roster()
         self.work = 0.0  # spent on encoding and sending, since the start
         self._machine = machine
+        self._backlog = backlog
         self._batches: dict[int, EventBatch] = {}  # by the position that they follow, for other watchers
         self._unfinished: dict[int, _Unfinished] = {}  # also by the position that they follow
         self._read_ahead: Values = {}  # the values that were fetched last
@@ -165,10 +169,7 @@ class Feed:
         complete a revision that spans several segments of the history, or to wait for cold values.
         """
         machine = self._machine()
-        history, newest = machine.history, machine.revision
-        segments = history.for_watchers(position)
-        if segments is None:
-            raise Compacted(position, oldest_revision=history.floor)
+        segments, newest = self._backlog.after(machine, position), machine.revision
         parts: dict[int, list[bytes]] = {}  # the encoded changes, by revision
         size = 0  # of all parts
         scanned = position  # The last revision of the previous segment. It may continue in the next one.

@@ -29,6 +29,7 @@ from raftkv.errors import InternalError, NoLeader, RaftkvError
 from raftkv.kv.history import History
 from raftkv.kv.machine import Machine
 from raftkv.kv.segment import Segment
+from raftkv.service.backlog import Backlog
 from raftkv.service.feed_index import FeedIndex
 from raftkv.service.feeds import Feed, Form, Range
 from raftkv.service.first_change import AnyChange, FirstChange
@@ -78,6 +79,7 @@ class Watches:
 
         self._feeds: dict[tuple[tuple[Range, ...], Hashable], Feed] = {}  # each has at least one watcher
         self._index = FeedIndex()  # of the same feeds
+        self._backlog = Backlog()  # shared by them
         self._announced = 0  # feeds have been woken for all changes up to this revision
         self._gaps: tuple[tuple[int, int], ...] = ()  # the history's, as of `_announced`
         self._due: deque[tuple[Feed, Watcher]] = deque()  # all that are DUE, and some that have left since
@@ -96,7 +98,7 @@ class Watches:
         if feed is None:
             if not self._feeds:
                 self._announced = self._machine().revision
-            feed = self._feeds[ranges, form] = Feed(self._machine, ranges, form)
+            feed = self._feeds[ranges, form] = Feed(self._machine, ranges, form, self._backlog)
             self._index.add(feed)
         self.count += 1
         self._progress.add(watcher, feed)
@@ -208,6 +210,7 @@ class Watches:
     def _tick(self) -> None:
         history = self._machine().history
         self._expire_overflow(history)
+        self._backlog.clear()
         if self.count or history.overflow:
             self._next_tick.request()
         if self.count:

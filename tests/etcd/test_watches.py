@@ -115,10 +115,12 @@ async def test_progress_follows_the_events_of_a_client_that_is_behind(node: Node
 
 
 async def test_resumed_watches_take_turns_with_other_work(node: Node) -> None:
+    """Each starts at another revision, so they cannot share their search of the history."""
+    await write(node, *[Put(b"hot", b"")] * 90)
     await write(node, *[Transaction((), tuple(Put(b"hot/%d" % n, b"") for n in range(100)), ())] * 9)
     async with opened(node) as stream:
         for number in range(90):
-            request = {"key": b"quiet/%d" % number, "start_revision": 2}
+            request = {"key": b"quiet/%d" % number, "start_revision": 2 + number}
             stream.watching.handle(etcd.WatchRequest(create_request=request))
         stream.watching.handle(PROGRESS)
         for _ in range(90):

@@ -17,7 +17,9 @@ from raftkv.kv.history import Change
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, Compact, Delete, DeletePrefix, KeepHistory, Put, Transaction
 from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.segment import Segment
 from raftkv.service import feeds, watches
+from raftkv.service.backlog import Backlog
 from raftkv.service.feed_index import FeedIndex
 from raftkv.service.feeds import Feed, Range, Revision
 from raftkv.service.watchers import Taken
@@ -183,7 +185,7 @@ def run_scenario(rng: random.Random) -> None:
             reader.resume()
     loop.settle()
     for reader, since in readers:
-        ranges = Feed(lambda: machine, reader.ranges, Text())
+        ranges = Feed(lambda: machine, reader.ranges, Text(), Backlog())
         expected = [(r, k) for r, k in written if r > since and ranges.has(k)]
         assert reader.received == b"".join(b"%d:%b " % number for number in expected)
         assert node.reached(reader.feed, reader) is not None
@@ -235,7 +237,7 @@ def test_watchers_at_the_same_position_share_messages() -> None:
 @given(st.binary(max_size=3), st.binary(max_size=3) | st.none(), st.binary(max_size=4))
 def test_a_key_matches_every_range_that_contains_it(start: bytes, end: bytes | None, key: bytes) -> None:
     index = FeedIndex()
-    feed = Feed(Machine, ((start, end),), Text())
+    feed = Feed(Machine, ((start, end),), Text(), Backlog())
     index.add(feed)
     inside = key >= start and (end is None or key < end)
     assert list(index.at(key)) == ([feed] if inside else [])
@@ -261,7 +263,7 @@ def test_watchers_that_start_together_receive_concurrent_writes(monkeypatch: pyt
 
 def test_a_short_key_matches_a_range_once_regardless_of_longer_ranges() -> None:
     index = FeedIndex()
-    feeds = [Feed(Machine, (prefix(b"a" * length),), Text()) for length in (9, 3, 1)]
+    feeds = [Feed(Machine, (prefix(b"a" * length),), Text(), Backlog()) for length in (9, 3, 1)]
     for feed in feeds:
         index.add(feed)
     assert list(index.at(b"a")) == feeds[2:]
@@ -388,3 +390,27 @@ def test_an_idle_watcher_whose_position_is_rolled_back_by_a_restore_is_compacted
     loop.settle()
     assert (ahead.compacted, ahead.received) == (True, b"")
     assert (level.compacted, level.received) == (False, b"1001:after ")
+
+
+def test_watchers_that_resume_together_scan_the_history_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    machine, loop, node = start_watches()
+    write(machine, *(Put(b"%03d" % number, b"") for number in range(200)))
+    indexed, within = [], Segment.within
+    monkeypatch.setattr(Segment, "within", lambda it, *keys: indexed.append(it.sealed) or within(it, *keys))
+    readers = [Reader(node, (prefix(b"%03d" % number),), 1) for number in range(20)]
+    loop.settle()
+    assert [reader.received for reader in readers] == [b"%d:%03d " % (at + 2, at) for at in range(20)]
+    assert indexed.count(False) == 1
+
+
+def test_a_shared_backlog_notices_writes_and_compactions() -> None:
+    machine, _, node = start_watches()
+    backlog = Backlog()
+    for count in (100, 200):
+        write(machine, *[Put(b"a", b"")] * 100)
+        node.applied()
+        for _ in range(3):
+            assert sum(len(segment.keys) for segment in backlog.after(machine, 1)) == count
+    write(machine, Compact(50))
+    with pytest.raises(Compacted):
+        backlog.after(machine, 1)
