@@ -11,6 +11,7 @@ from importlib import resources
 
 from raftkv.api.inputs import no_body, path_parameter
 from raftkv.api.request import Request
+from raftkv.wire.headers import accepts_gzip
 from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import NoSuchRoute
 from raftkv.wire.responses import Response
@@ -47,7 +48,7 @@ async def console_file(request: Request) -> Response:
 
 async def _respond(request: Request, name: str) -> Response:
     await no_body(request)
-    gzipped = "gzip" in request.headers.get("Accept-Encoding", "")
+    gzipped = accepts_gzip(request.headers)
     if name not in _names():
         raise NoSuchRoute(f"the console has no file {quoted(name)}; the page is at /")
     body, tag = _read(name, gzipped)

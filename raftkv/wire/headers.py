@@ -102,6 +102,7 @@ def as_bearer(metadata: str) -> str:
     return token if " " in token else f"Bearer {token}"
 
 
+_ZERO_WEIGHT = re.compile(r"q=0(?:\.0*)?")
 _REQUEST_ID = re.compile(r"[\x21-\x7e]{1,128}")
 _IDEMPOTENCY_KEY = re.compile(r"[\x20-\x7e]{1,128}")
 _CONTENT_TYPE = re.compile(r"[A-Za-z0-9!#$&^_.+-]{1,127}/[A-Za-z0-9!#$&^_.+-]{1,127}(?:[ \t]*;[\x20-\x7e]*)?")
@@ -158,6 +159,15 @@ def media_type(value: str | None) -> str | None:
 def wants_ndjson(headers: Mapping[str, str]) -> bool:
     accept = headers.get("Accept")
     return accept is not None and NDJSON in accept.lower()
+
+
+def accepts_gzip(headers: Mapping[str, str]) -> bool:
+    """Returns whether Accept-Encoding names gzip. A weight of 0 forbids it (RFC 9110 §12.5.3)."""
+    for member in headers.get("Accept-Encoding", "").lower().split(","):
+        coding, _, weight = member.partition(";")
+        if coding.strip() in ("gzip", "x-gzip"):
+            return not _ZERO_WEIGHT.fullmatch(weight.strip())
+    return False
 
 
 def check_expect(headers: Mapping[str, str]) -> None:

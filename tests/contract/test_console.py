@@ -46,6 +46,21 @@ async def test_a_file_is_sent_again_only_if_it_changed(http: Http, encoding: dic
     )
 
 
+@pytest.mark.parametrize(
+    ("accepted", "encoding"),
+    [
+        ("gzip;q=0", None),
+        ("br, gzip ; Q=0.000, *", None),
+        ("br;q=0, gzip;q=0.001", "gzip"),
+        ("GZIP", "gzip"),
+        ("x-gzip", "gzip"),
+    ],
+)
+async def test_a_file_is_compressed_only_if_the_client_accepts_it(http: Http, accepted, encoding) -> None:
+    reply = await http("GET", "/console/main.js", None, [("Accept-Encoding", accepted)])
+    assert reply.headers.get("content-encoding") == encoding
+
+
 @pytest.mark.parametrize("name", ["none.js", "..%2F__init__.py", "%2E%2E%2Fserver.py", "__init__.py", ""])
 async def test_path_traversal_is_rejected(http: Http, name: str) -> None:
     assert (await http("GET", f"/console/{name}")).status == 404
