@@ -135,21 +135,26 @@ class Batch:
                 self._write(together)
                 self._write([line], pipelined=False)
                 await self._window.wait_for_responses()
-            elif isinstance(line.operation, Fenced) and await self._take_turn_if_long(line.operation):
-                self._write([*together, line])
-                await self._window.wait_for_responses()
+            elif isinstance(line.operation, Fenced) and costs.many_range_keys(self._request, line.operation):
+                self._write(together)
+                await self._write_in_turn(line, line.operation)
             else:
                 together.append(line)
                 continue
             together = []
         self._write(together)
 
-    async def _take_turn_if_long(self, operation: Fenced) -> bool:
-        """Waits for the caller's turn if many keys have the lock's prefix, since every node scans all of
-        them. Returns whether that is so."""
-        keys = await costs.range_turn(self._request, operation)
+    async def _write_in_turn(self, line: Line, operation: Fenced) -> None:
+        """Writes a line whose lock has many keys. Every node scans them all, so it waits for the caller's
+        turn."""
+        try:
+            keys = await costs.range_turn(self._request, operation)
+        except Overloaded as error:
+            self._window.add_response(error_line(self._request, error))
+            return
         costs.charge(self._request, keys=keys)
-        return keys > 0
+        self._write([line])
+        await self._window.wait_for_responses()
 
     def _prepared(self, line: Line | RaftkvError, number: int) -> Line | RaftkvError:
         """Returns the line with its operation as it is executed, or the error that rejects it."""

@@ -201,6 +201,23 @@ async def test_a_batch_can_require_holding_a_lock(node: Node) -> None:
     assert (await node.http("POST", "/v1/batch?lock=jobs", lines, headers)).status == 400
 
 
+@pytest.mark.interpreted
+async def test_a_line_that_gets_no_turn_fails_alone(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def time_out(caller: str) -> None:
+        raise TimeoutError
+
+    token = (await post(node.http, "/v1/locks/jobs", {})).json["token"]
+    monkeypatch.setattr(costs, "RANGE_KEYS_LONG", 0)
+    monkeypatch.setattr(node.api.pipeline.turns, "take", time_out)
+    lines = ({"key": "a"}, {"key": "b", "lock": "jobs", "token": token}, {"key": "c"})
+    body = b"\n".join(json.dumps({**line, "value": ""}).encode() for line in lines)
+
+    reply = await node.http("POST", "/v1/batch", body)
+
+    assert [line["status"] for line in reply.lines] == [201, 429, 201]
+    assert (await node.http("GET", "/v1/kv/b")).status == 404
+
+
 async def test_a_retry_with_the_same_key_keeps_its_queue_position(node: Node) -> None:
     first = await post(node.http, "/v1/locks/jobs", {}, **{"Idempotency-Key": "me"})
     repeated = await post(node.http, "/v1/locks/jobs", {}, **{"Idempotency-Key": "me"})
