@@ -154,7 +154,8 @@ class Body:
 
     def feed_frame(self, data: bytes, *, ends: bool) -> None:
         """Consumes the payload of an HTTP/2 DATA frame."""
-        self._add([data], ends=ends)
+        if not self.ended:
+            self._add([data], ends=ends)
 
     def _add(self, pieces: list[bytes], *, ends: bool) -> None:
         if ends and self._arrival is Arrival.ONGOING:
