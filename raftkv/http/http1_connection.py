@@ -28,7 +28,6 @@ from raftkv.http.http1_responder import Responder
 from raftkv.http.http1_socket import ClientSocket
 from raftkv.http.http1_states import CLOSED, CLOSING, LINGERING, READY, SKIPPING, TASK, WAITING
 from raftkv.net.tls.transports import bytes_taken, chosen_protocol, secured
-from raftkv.wire.body import EVICTION_GRACE_S
 from raftkv.wire.pause_detector import waited_s
 
 
@@ -188,7 +187,7 @@ class Connection:
             return self._socket.stalled.allows_eviction
         if not responder.pending:
             return True
-        return responder.body is not None and monotonic() - responder.body.waits_since > EVICTION_GRACE_S
+        return responder.body is not None and responder.body.is_stalled
 
     def evict(self) -> bool:
         """Evicts the connection. An incomplete request is rejected, and pending responses are aborted."""

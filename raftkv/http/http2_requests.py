@@ -7,7 +7,6 @@ implementation.
 from __future__ import annotations
 
 import asyncio
-import math
 import re
 from collections.abc import Coroutine
 from functools import lru_cache, partial
@@ -19,7 +18,7 @@ from raftkv.api.request import Request, Streamed
 from raftkv.errors import Overloaded, RaftkvError
 from raftkv.http.connection import Server, send_streamed
 from raftkv.http.http2_transport import StreamTransport
-from raftkv.wire.body import EVICTION_GRACE_S, Body, no_room
+from raftkv.wire.body import Body, no_room
 from raftkv.wire.http2.frames import INTERNAL_ERROR, PROTOCOL_ERROR, Broken, header_frames
 from raftkv.wire.http2.header_blocks import RequestHeaders, encoded, encoded_once
 from raftkv.wire.http2.streams import Link, Stream
@@ -54,8 +53,7 @@ class RequestStream(Stream):
         self._count_body(0, ends=ends)
         request = self._add_request(line, head)
         # END_STREAM ends the body. Its declared length only lets a handler reject it early.
-        body = Body(0 if ends else None, self, awaits_continue=head.expects_continue)
-        body.length = head.length
+        body = Body(head.length, self, awaits_continue=head.expects_continue, awaits_frames=not ends)
         request.body_reader = self._body = body
         return self._respond(request, body, ops=ops)
 
@@ -191,8 +189,7 @@ class RequestStream(Stream):
 
     @property
     def is_idle(self) -> bool:
-        waits_since = math.inf if self._body is None else self._body.waits_since
-        return super().is_idle or monotonic() - waits_since > EVICTION_GRACE_S
+        return super().is_idle or (self._body is not None and self._body.is_stalled)
 
     def evict(self) -> bool:
         return (self._body is not None and self._body.refuse(self.no_room())) or super().evict()

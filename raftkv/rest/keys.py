@@ -245,7 +245,7 @@ class _PutOfAnySize(Planned):
             refuse_encoding(request)
             if request.routing != "forward":
                 request.check_writable(keyed="Idempotency-Key" in request.headers)
-            if await request.body.exceeds(request.limits.value_bytes_max):
+            if await request.body.read_if_within(request.limits.value_bytes_max) is None:
                 return _encode_upload(request, *await large_values.upload(request, put, conditions))
         return await super().__call__(request)
 

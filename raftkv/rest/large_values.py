@@ -61,7 +61,7 @@ async def accepts_uploads(request: Request) -> bool:
             return True
         if body.length is None:
             request.check_writable(keyed="Idempotency-Key" in request.headers)
-            is_large = await body.exceeds(limit)
+            is_large = await body.read_if_within(limit) is None
         else:
             is_large = body.length > limit
         if is_large:

@@ -1,8 +1,14 @@
 """A request body, which one handler reads as it arrives.
 
-The reader sets a size limit, and no more than that is buffered. Until the handler starts reading,
-backpressure stops the client after `BUFFERED_BYTES_MAX`. A body that arrives too slowly closes the
-connection. Buffers are charged to a memory budget that all clients share (`raftkv/budget.py`).
+The connection feeds bytes into a buffer, and the handler takes them out. The handler gets either the whole
+body, or a prefix of it followed by an error. It never gets a body with a gap.
+
+Three limits keep a client from tying up the node:
+
+- **Size.** Backpressure stops a client that is `BUFFERED_BYTES_MAX` ahead of the handler.
+- **Time.** A body must arrive at a minimum rate.
+- **Memory.** Bodies are charged to a budget that all clients share (`raftkv/budget.py`). To make room, the
+  budget may evict a request, until its handler has taken the whole body.
 """
 
 from __future__ import annotations
@@ -12,13 +18,13 @@ from collections.abc import AsyncIterator, Callable
 from enum import Enum, auto
 from math import inf
 from time import monotonic
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from raftkv.budget import Budget, Part
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.system.futures import wake
-from raftkv.wire.chunked import Chunks
+from raftkv.wire.chunked import Chunks, FixedLength
 from raftkv.wire.content import BodyClaims
 from raftkv.wire.problems import RequestTimeout
 
@@ -73,258 +79,110 @@ class Carrier(Protocol):
         ...
 
 
-class Arrival(Enum):
-    """How far the body has come from the client. It leaves ONGOING once, and then never changes."""
+class _Arrival(Enum):
+    """How far the body has come from the client. It only moves down this list, and the last two are final."""
 
+    AWAITS_CONTINUE = auto()  # The client wants 100 Continue before it sends the body.
     ONGOING = auto()
     COMPLETE = auto()  # All of it has arrived, though it may still be refused.
     FAILED = auto()  # It was cut off, malformed, too slow or refused before its end.
 
 
+_AWAITS_CONTINUE, _ONGOING, _COMPLETE, _FAILED = _Arrival
+
+
 class Body:
-    """A queue between the connection and one reader. `length` is None if it is unknown.
+    """A queue between a connection and one handler.
 
     The connection calls `feed` or `feed_frame` as bytes arrive, `feed_eof` or `fail` if no more will, and
     `release` when the request is over. The handler calls `read` for the whole body, or `pieces` for a stream
-    of it. The memory budget may `evict` the body until the handler has all of it.
+    of it.
     """
 
-    def __init__(self, length: int | None, carrier: Carrier, *, awaits_continue: bool = False) -> None:
-        self.length = length
-        self._awaits_continue = awaits_continue  # until 100 Continue has been sent
+    def __init__(
+        self,
+        length: int | None,
+        carrier: Carrier,
+        *,
+        awaits_continue: bool = False,
+        awaits_frames: bool = False,
+    ) -> None:
+        """With `awaits_frames`, even a body of length 0 is incomplete until `feed_frame` ends it."""
+        self.length = length  # from Content-Length, or None if only the body's end will tell
+        self.waited_s = 0.0  # how long the handler has waited for the client, in all
         self._carrier = carrier
-
-        # The connection's side. `_chunks` finds the end of a chunked body, and `_remaining` that of others.
-        self._chunks = Chunks() if length is None else None
-        self._remaining = length or 0
-        self._arrival = Arrival.COMPLETE if length == 0 else Arrival.ONGOING
-        self._skipped = False  # The handler is done, so whatever arrives is discarded.
-        self._client_ended = False  # The client has sent EOF, which may be after the whole body.
-
-        # Each byte that has arrived is either buffered or consumed, unless it was discarded.
-        self._buffered: list[bytes] = []
-        self._buffered_bytes = 0
-        self._consumed_bytes = 0
-        self._kept_bytes = 0  # consumed bytes that the reader still has in memory
+        self._framing: Chunks | FixedLength = Chunks() if length is None else FixedLength(length)
+        self._arrival = _AWAITS_CONTINUE if awaits_continue else _ONGOING
+        self._got_eof = False  # It may come long after a complete body.
+        self._buffer = _Buffer()
+        self._kept_bytes = 0  # what the handler has taken from the buffer, and still has in memory
         self._charge: Part | None = None  # for buffered and kept bytes, once they exceed FREE_BYTES
+        self._wait: _Wait | None = None  # set while the handler waits for the client
 
-        # The reader's side. It gets `_failure` after the buffered bytes, and checks `_claims` at the end.
+        # What the handler finds after the last buffered byte: an error, or else claims to check.
         self._failure: Exception | None = None
         self._claims: BodyClaims | None = None
-        # The whole body, once it has been read. It is kept so that the request can still be forwarded.
-        self._whole: bytes | None = b"" if length == 0 else None
-        self._waiter: asyncio.Future[None] | None = None
-        self.waits_since = inf  # when the reader began to wait for the client; infinite while it doesn't
-        self.waited_s = 0.0  # in all
+        # The result of `read`. A request that is relayed to the leader reads it a second time.
+        self._whole: bytes | None = None
+        if length == 0 and not awaits_frames:
+            self._arrival, self._whole = _COMPLETE, b""
 
     @classmethod
     def from_bytes(cls, data: bytes, carrier: Carrier) -> Body:
-        """Wraps a body that has already been read."""
+        """Wraps a body that has already been read, so that no bytes are left to arrive."""
         body = cls(0, carrier)
         body._whole = data
         return body
 
-    @property
-    def ended(self) -> bool:
-        """Whether no further byte belongs to the body."""
-        return self._arrival is not Arrival.ONGOING
-
-    @property
-    def failed(self) -> bool:
-        """Whether the body has ended early, so that the start of the next request is unknown."""
-        return self._arrival is Arrival.FAILED
-
-    def feed(self, data: bytes) -> bytes:
-        """Consumes the bytes that belong to the body, and returns the rest."""
-        if self.ended:
-            return data
-        if self._chunks is None:
-            piece, rest = data[: self._remaining], data[self._remaining :]
-            self._remaining -= len(piece)
-            pieces, ends = [piece], not self._remaining
-        else:
-            try:
-                pieces, rest = self._chunks.take(data)
-            except BadRequest as error:
-                self.fail(error)
-                return b""
-            ends = self._chunks.ended
-        self._add(pieces, ends=ends)
-        return rest
-
-    def feed_frame(self, data: bytes, *, ends: bool) -> None:
-        """Consumes the payload of an HTTP/2 DATA frame."""
-        if not self.ended:
-            self._add([data], ends=ends)
-
-    def _add(self, pieces: list[bytes], *, ends: bool) -> None:
-        if ends and self._arrival is Arrival.ONGOING:
-            self._arrival = Arrival.COMPLETE
-        if not self._skipped:
-            if self._claims is not None:
-                self._claims.update(b"".join(pieces))
-            self._buffered += pieces
-            self._buffered_bytes += sum(map(len, pieces))
-            self._account_memory()
-            wake(self._waiter)
-
-    @property
-    def needs_continue(self) -> bool:
-        """Whether the client is still waiting for 100 Continue before it sends the body."""
-        return self._awaits_continue and not self.ended
-
-    @property
-    def is_full(self) -> bool:
-        """Whether the reader must consume some bytes before more are accepted."""
-        return self._buffered_bytes > BUFFERED_BYTES_MAX
-
-    def feed_eof(self) -> None:
-        """Handles EOF from the client, which fails an incomplete body."""
-        self._client_ended = True
-        expected = "the chunk that ends it" if self.length is None else f"all of its {self.length} bytes"
-        received = self._consumed_bytes + self._buffered_bytes
-        self.fail(BadRequest(f"body: it ends after {received} bytes, before {expected}, so it is incomplete"))
-
-    def fail(self, error: Exception) -> None:
-        """Ends an incomplete body. The reader gets `error` after the buffered bytes."""
-        if not self.ended:
-            self._arrival = Arrival.FAILED
-            self._failure = error
-        wake(self._waiter)
-
-    def skip(self) -> None:
-        """Discards the rest of the body."""
-        self._skipped = True
-        self._buffered.clear()
-        self._buffered_bytes = 0
-
-    def release(self) -> None:
-        """Returns the body's memory to the budget when the request ends. The bytes are dropped at once,
-        because other objects may refer to this one until the garbage collector runs."""
-        if not self.ended:  # The rest may arrive while the response waits, and nobody would release it.
-            self.skip()
-        if self._charge is not None:
-            self._charge.release()
-        self._charge = self._failure = self._whole = None
-
-    def keep(self, size: int) -> None:
-        """Records that the reader of `pieces` holds `size` bytes for this request."""
-        self._kept_bytes = size
-        self._account_memory()
-
-    def _account_memory(self) -> None:
-        """Charges the buffered bytes to the budget, and rejects the body if they don't fit."""
-        size = self._buffered_bytes + self._kept_bytes
-        if self._charge is None:
-            if size <= FREE_BYTES:
-                return
-            self._charge = Part(self._carrier.server.memory, self._carrier.who, self)
-        if not self._charge.resize(size):
-            self.evict()
-
-    @property
-    def is_idle(self) -> bool:
-        return self._carrier.is_idle
-
-    def evict(self) -> bool:
-        """Evicts the request. Returns False if the body was fully read and the request is executing."""
-        if self.refuse(self._carrier.no_room()):
-            return True
-        return self.is_idle and self._carrier.evict()
-
-    def refuse(self, error: RaftkvError) -> bool:
-        """Like `fail`, but drops the buffered bytes, even those of a complete body. Returns False if it is
-        too late for that."""
-        is_consumed = self._whole is not None or (self.ended and not self._buffered)
-        if is_consumed or self._skipped or self._failure is not None:
-            return False
-        if not self.ended:
-            self._arrival = Arrival.FAILED
-        self._failure = error
-        self._buffered.clear()
-        self._buffered_bytes = 0
-        wake(self._waiter)
-        return True
-
-    def abandoned(self) -> bool:
-        """Returns whether the client seems to have stopped waiting for the response. Over HTTP/1.1, a
-        disconnect looks like a half-close, so both count. Otherwise a client that is gone could be granted
-        the lock that it had queued for."""
-        return self._client_ended or self._carrier.gone
-
-    def check_length(self, limit: int, too_large: TooLarge) -> None:
-        """Rejects the body at once if its Content-Length is too large."""
-        if self.length is not None and self.length > limit:
-            raise too_large(self.length)
-
-    def expect(self, claims: BodyClaims) -> None:
-        """Makes the reader fail at the end of the body, unless these claims hold. Raises BadRequest if
-        the body is known already."""
-        if self._whole is None:
-            claims.update(b"".join(self._buffered))
-            self._claims = claims
-        else:
-            claims.update(self._whole)
-            claims.check()
-
-    def send_continue(self) -> None:
-        """Sends 100 Continue if the client waits for it. Call this before the response begins."""
-        if self.needs_continue:
-            self._awaits_continue = False
-            self._carrier.send_continue()
-
     async def read(self, limit: int, too_large: TooLarge) -> bytes:
-        """Returns the whole body. Raises `too_large(...)`, RequestTimeout, BadRequest or Overloaded."""
-        if self._whole is None:
-            self.check_length(limit, too_large)
-            if await self.exceeds(limit):
-                raise too_large(None)
-        assert self._whole is not None
+        """Returns the whole body. Raises `too_large(...)`, and otherwise like `pieces`."""
+        if self._whole is not None:
+            return self._whole
+        self.check_length(limit, too_large)
+        whole = await self.read_if_within(limit)
+        if whole is None:
+            raise too_large(None)
+        return whole
+
+    async def read_if_within(self, limit: int) -> bytes | None:
+        """Like `read`, but returns None for a longer body, of which `pieces` then still yields every byte."""
+        if self._whole is not None:
+            return self._whole if len(self._whole) <= limit else None
+        if self.length is not None and self.length > limit:
+            return None
+        taken: list[bytes] = []
+        async for piece in self.pieces():
+            taken.append(piece)
+            self._kept_bytes += len(piece)
+            if self._kept_bytes > limit:
+                self._buffer.put_back(taken)
+                self._kept_bytes = 0
+                return None
+        self._whole = b"".join(taken)
         return self._whole
 
-    async def exceeds(self, limit: int) -> bool:
-        """Returns whether the body is longer than `limit`, and buffers about that much to find out. If it is,
-        `pieces` still yields all of it."""
-        if self._whole is not None:
-            return len(self._whole) > limit
-        if self.length is not None and self.length > limit:
-            return True
-        parts: list[bytes] = []
-        size = 0
-        async for piece in self.pieces():
-            size += len(piece)
-            parts.append(piece)
-            if size > limit:
-                self._put_back(parts, size)
-                return True
-            self._kept_bytes = size
-        self._whole = parts[0] if len(parts) == 1 else b"".join(parts)
-        return False
-
-    def _put_back(self, parts: list[bytes], size: int) -> None:
-        """Returns all that the reader has kept to the buffer, for the next call of `pieces`."""
-        self._buffered[:0] = parts
-        self._buffered_bytes += size
-        self._consumed_bytes -= size
-        self._kept_bytes = 0
-
     async def pieces(self, *, stall_s: float = inf) -> AsyncIterator[bytes]:
-        """Yields the body as it arrives. Raises RequestTimeout if it arrives too slowly or pauses for
-        `stall_s`, BadRequest if it is malformed, and ConnectionResetError if the client has disconnected."""
+        """Yields the body as it arrives.
+
+        Raises RequestTimeout if it arrives too slowly or pauses for `stall_s`, BadRequest if it is malformed,
+        Overloaded if it is evicted, and ConnectionResetError if the client has disconnected.
+        """
         began = asyncio.get_running_loop().time()
         self.send_continue()
-        while True:
-            self.waits_since = inf
-            if self._buffered:
+        while self._buffer.pieces or not self.ended:
+            if self._buffer.pieces:
                 yield self._take()
-            elif self._failure is not None:
-                raise self._failure
-            elif self.ended:
-                if self._claims is not None:
-                    self._claims.check()
-                return
             else:
                 await self._wait_for_client(began, stall_s)
+        if self._failure is not None:
+            raise self._failure
+        if self._claims is not None:
+            self._claims.check()
+
+    def _take(self) -> bytes:
+        piece = self._buffer.take()
+        self._carrier.resume_body()
+        return piece
 
     async def _wait_for_client(self, began: float, stall_s: float) -> None:
         """Waits until the connection reports something, or fails the body if the client is too slow.
@@ -333,24 +191,196 @@ class Body:
         takes at the minimum rate.
         """
         loop, limits = asyncio.get_running_loop(), self._carrier.server.limits
-        self._waiter = loop.create_future()
-        self.waits_since = monotonic()
-        minimum, flag = limits.body_bytes_per_second_min, limits.flag("body_bytes_per_second_min")
-        remaining_s = began + limits.header_seconds_max + self._consumed_bytes / minimum - loop.time()
+        received, rate_min = self._buffer.added_bytes, limits.body_bytes_per_second_min
+        remaining_s = began + limits.header_seconds_max + received / rate_min - loop.time()
+        wait = self._wait = _Wait(loop.create_future(), since=monotonic())
         try:
             async with asyncio.timeout(min(remaining_s, stall_s)):
-                await self._waiter
+                await wait.future
         except TimeoutError:
-            reason = f"then none for {stall_s:g} s"
             if remaining_s < stall_s:
-                reason = f"at less than {minimum} per second ({flag})"
-            self.fail(RequestTimeout(f"body: {self._consumed_bytes} bytes arrived, {reason}"))
-        self.waited_s += monotonic() - self.waits_since
+                reason = f"at less than {rate_min} per second ({limits.flag('body_bytes_per_second_min')})"
+            else:
+                reason = f"then none for {stall_s:g} s"
+            self.fail(RequestTimeout(f"body: {received} bytes arrived, {reason}"))
+        finally:
+            self._wait = None
+        self.waited_s += monotonic() - wait.since
 
-    def _take(self) -> bytes:
-        piece = self._buffered[0] if len(self._buffered) == 1 else b"".join(self._buffered)
-        self._buffered.clear()
-        self._buffered_bytes = 0
-        self._consumed_bytes += len(piece)
-        self._carrier.resume_body()
-        return piece
+    def check_length(self, limit: int, too_large: TooLarge) -> None:
+        """Rejects the body at once if its Content-Length is too large."""
+        if self.length is not None and self.length > limit:
+            raise too_large(self.length)
+
+    def expect(self, claims: BodyClaims) -> None:
+        """Makes the body end in BadRequest unless the claims hold. Raises that now if it has been read."""
+        if self._whole is None:
+            claims.update(b"".join(self._buffer.pieces))
+            self._claims = claims
+        else:
+            claims.update(self._whole)
+            claims.check()
+
+    def send_continue(self) -> None:
+        """Sends 100 Continue if the client waits for it. Call this before the response begins."""
+        if self._arrival is _AWAITS_CONTINUE:
+            self._arrival = _ONGOING
+            self._carrier.send_continue()
+
+    def keep(self, size: int) -> None:
+        """Charges for `size` bytes that the caller of `pieces` holds now. That may evict the request."""
+        self._kept_bytes = size
+        self._charge_or_evict()
+
+    def abandoned(self) -> bool:
+        """Returns whether the client seems to have stopped waiting for the response. Over HTTP/1.1, a
+        disconnect looks like a half-close, so both count. Otherwise a client that is gone could be granted
+        the lock that it had queued for."""
+        return self._got_eof or self._carrier.gone
+
+    def feed(self, data: bytes) -> bytes:
+        """Consumes the bytes of an HTTP/1.1 connection that belong to the body, and returns the rest."""
+        if self.ended:
+            return data
+        try:
+            pieces, rest = self._framing.take(data)
+        except BadRequest as error:
+            self.fail(error)
+            return b""
+        self._add(pieces, ends=self._framing.ended)
+        return rest
+
+    def feed_frame(self, data: bytes, *, ends: bool) -> None:
+        """Consumes the payload of an HTTP/2 DATA frame."""
+        if not self.ended:
+            self._add([data], ends=ends)
+
+    def _add(self, pieces: list[bytes], *, ends: bool) -> None:
+        if ends:
+            self._arrival = _COMPLETE
+        if self._buffer.is_closed:
+            return
+        if self._claims is not None:
+            self._claims.update(b"".join(pieces))
+        self._buffer.add(pieces)
+        self._charge_or_evict()
+        self._wake_handler()
+
+    def feed_eof(self) -> None:
+        """Handles EOF from the client, which fails an incomplete body."""
+        self._got_eof = True
+        expected = "the chunk that ends it" if self.length is None else f"all of its {self.length} bytes"
+        received = self._buffer.added_bytes
+        self.fail(BadRequest(f"body: it ends after {received} bytes, before {expected}, so it is incomplete"))
+
+    def fail(self, error: Exception) -> None:
+        """Ends an incomplete body. The handler gets `error` after the buffered bytes."""
+        if not self.ended:
+            self._arrival = _FAILED
+            self._failure = error
+        self._wake_handler()
+
+    def refuse(self, error: RaftkvError) -> bool:
+        """Drops the buffered bytes, and gives the handler `error` instead. Returns False if that is too late,
+        because the handler has the whole body, or needs no more of it, or gets another error."""
+        is_all_taken = self.ended and not self._buffer.pieces
+        if is_all_taken or self._buffer.is_closed or self._failure is not None:
+            return False
+        self._buffer.close()
+        self._failure = error  # also of a complete body, which `fail` leaves alone
+        self.fail(error)
+        return True
+
+    def skip(self) -> None:
+        """Discards the rest of the body. `feed` still finds its end, where the next request begins."""
+        self._buffer.close()
+
+    def release(self) -> None:
+        """Returns the body's memory to the budget when the request ends. The bytes are dropped at once,
+        because other objects may refer to this one until the garbage collector runs."""
+        self._buffer.close()
+        if self._charge is not None:
+            self._charge.release()
+        self._charge = self._failure = self._whole = None
+
+    @property
+    def needs_continue(self) -> bool:
+        return self._arrival is _AWAITS_CONTINUE
+
+    @property
+    def ended(self) -> bool:
+        """Whether no further byte belongs to the body."""
+        return self._arrival is _COMPLETE or self._arrival is _FAILED
+
+    @property
+    def failed(self) -> bool:
+        """Whether the body has ended early, so that the start of the next request is unknown."""
+        return self._arrival is _FAILED
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the connection should stop reading until the handler has taken some bytes."""
+        return self._buffer.size > BUFFERED_BYTES_MAX
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the handler has waited so long for the next byte that the connection counts as idle."""
+        return self._wait is not None and monotonic() - self._wait.since > EVICTION_GRACE_S
+
+    @property
+    def is_idle(self) -> bool:
+        """With `evict`, this makes the body a `budget.Holder`."""
+        return self._carrier.is_idle
+
+    def evict(self) -> bool:
+        """Refuses the body, or else ends an idle connection. Returns False if the request is executing."""
+        if self.refuse(self._carrier.no_room()):
+            return True
+        return self.is_idle and self._carrier.evict()
+
+    def _charge_or_evict(self) -> None:
+        size = self._buffer.size + self._kept_bytes
+        if self._charge is None:
+            if size <= FREE_BYTES:
+                return
+            self._charge = Part(self._carrier.server.memory, self._carrier.who, self)
+        if not self._charge.resize(size):
+            self.evict()
+
+    def _wake_handler(self) -> None:
+        if self._wait is not None:
+            wake(self._wait.future)
+
+
+class _Wait(NamedTuple):
+    future: asyncio.Future[None]
+    since: float
+
+
+class _Buffer:
+    """The bytes that have arrived, and that the handler has not taken."""
+
+    def __init__(self) -> None:
+        self.pieces: list[bytes] = []
+        self.size = 0  # of `pieces`
+        self.added_bytes = 0  # including those that were taken
+        self.is_closed = False  # If so, it stays empty.
+
+    def add(self, pieces: list[bytes]) -> None:
+        size = sum(map(len, pieces))
+        self.pieces += pieces
+        self.size += size
+        self.added_bytes += size
+
+    def take(self) -> bytes:
+        data = b"".join(self.pieces)
+        self.pieces, self.size = [], 0
+        return data
+
+    def put_back(self, taken: list[bytes]) -> None:
+        self.pieces[:0] = taken
+        self.size += sum(map(len, taken))
+
+    def close(self) -> None:
+        self.pieces, self.size = [], 0
+        self.is_closed = True

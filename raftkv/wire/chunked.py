@@ -1,4 +1,6 @@
-r"""Decodes the chunked transfer coding (RFC 9112 §7.1). PURE.
+r"""Finds the end of an HTTP/1.1 body. PURE.
+
+`FixedLength` counts to the Content-Length. `Chunks` decodes the chunked transfer coding (RFC 9112 §7.1):
 
 bytes               state in which they are read
 5\r\n               SIZE       in hexadecimal
@@ -20,6 +22,22 @@ from raftkv.wire.request_head import HEADER
 
 LINE_BYTES_MAX = 4096  # for a chunk-size line or a trailer
 _CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t\x20-\x7e\x80-\xff]*)?")
+
+
+class FixedLength:
+    """Like `Chunks`, for a body of `length` bytes."""
+
+    def __init__(self, length: int) -> None:
+        self._remaining = length
+
+    @property
+    def ended(self) -> bool:
+        return not self._remaining
+
+    def take(self, data: bytes) -> tuple[list[bytes], bytes]:
+        piece, rest = data[: self._remaining], data[self._remaining :]
+        self._remaining -= len(piece)
+        return [piece], rest
 
 
 class _State(Enum):

@@ -18,7 +18,6 @@ import pytest
 from raftkv.api.relay import batch, exchange
 from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
-from raftkv.http import http1_connection as connections
 from raftkv.kv.operations import Put
 from raftkv.system.clock import now_s
 from raftkv.wire.pause_detector import reset
@@ -283,9 +282,8 @@ async def test_concurrent_forwarded_batches_are_bounded(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     follower.api.pipeline.relay._batch_slots.capacity = 1
-    monkeypatch.setattr(
-        connections, "EVICTION_GRACE_S", math.inf
-    )  # otherwise an idle batch is evicted for the next one
+    # otherwise an idle batch is evicted for the next one
+    monkeypatch.setattr("raftkv.wire.body.EVICTION_GRACE_S", math.inf)
     leader = await start_node(Limits(), "n1")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
     line = b'{"key": "a", "value": "1"}\n'

@@ -20,7 +20,6 @@ from raftkv.access.caller import ANYONE
 from raftkv.api.router import BY_TEMPLATE
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, NotReady, Overloaded
-from raftkv.http import http1_connection as connections
 from raftkv.http.app import OPS_CONNECTIONS_MAX
 from raftkv.http.listeners import connections_within
 from raftkv.kv.image import Image
@@ -467,9 +466,8 @@ async def test_lines_that_arrive_together_share_one_timeout(node: Node) -> None:
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, exports_max=1)])
 async def test_exports_over_the_limit_are_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        connections, "EVICTION_GRACE_S", math.inf
-    )  # otherwise a slow export is evicted for the next one
+    # otherwise a slow export is evicted for the next one
+    monkeypatch.setattr("raftkv.wire.body.EVICTION_GRACE_S", math.inf)
     for number in range(6000):
         node.consensus.machine.apply(number + 1, 0, Put(b"%d" % number, b"x" * 5000))
     async with node.http.connect() as connection:
