@@ -176,16 +176,13 @@ class UnaryCalls:
             raise no_room(self.server)
 
     async def _send_streamed(self, request: Request, stream: Stream, response: Streamed) -> None:
-        """Sends one large message in chunks, or each chunk as a message, as fast as the client reads.
-
-        `stream.handler_bytes` is the memory that the unsent part of the response keeps alive."""
+        """Sends one large message in chunks, or each chunk as a message, as fast as the client reads."""
         is_one_message = response.size_bytes is not None
 
         async def send(chunk: bytes) -> None:
-            stream.handler_bytes = max(0, stream.handler_bytes - len(chunk))
             await stream.write(chunk if is_one_message else grpc.framed(chunk))
 
-        stream.handler_bytes = response.holds
+        stream.hold(response.holds)
         stream.begin(200, CONTENT)
         try:
             if is_one_message:
@@ -197,7 +194,7 @@ class UnaryCalls:
         except Exception as error:  # noqa: BLE001  # the edge: the status tells the client, even inside a message
             status = response_status(request, error_response(request, error))
         finally:
-            stream.handler_bytes = 0
+            stream.hold(0)
             self._pipeline.measure(request, response.head, monotonic(), streamed=True)
         self.end(stream, status)
 

@@ -106,7 +106,7 @@ class Dispatcher:
     def _start_call(self, stream: Stream) -> None:
         self._start(stream, self._serve(stream))
         if stream.task is not None:
-            stream.on_lost = stream.task.cancel
+            stream.subscribe(on_lost=stream.task.cancel)
             if stream.path in self._server.grpc.blocking:
                 self._set_lasting(self._lasting + 1)
 

@@ -105,7 +105,7 @@ class Receiver:
             raise Broken(FLOW_CONTROL_ERROR, "the stream's flow-control window was exceeded")
         if flags & frames.PADDED:
             payload = unpadded(flags, payload)
-            session.consumed(stream, size - len(payload))
+            stream.give_back(size - len(payload))
         if not payload and not ends:
             session.spend_credit()
         response_ended = stream.ended

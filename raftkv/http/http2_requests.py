@@ -105,17 +105,16 @@ class RequestStream(Stream):
             + _encoded_lines(heads.own(request, response))
             + _encoded_lines(request.extra_headers + fields)
         )
-        self.has_begun = True
-        self.link.send(header_frames(self.number, block, ends=ends))
+        self._send_head(block, ends=ends)
 
     async def _stream(self, request: Request, response: Streamed) -> None:
         """Streams a body. With `then`, that protocol sends the rest of the body."""
-        self.handler_bytes = response.holds
+        self.hold(response.holds)
         try:
             send = partial(self._send_chunks, request, response)
             await send_streamed(self.server.pipeline, request, response, send)
         finally:
-            self.handler_bytes = 0
+            self.hold(0)
         if response.then is None or request.method == "HEAD":
             self.end()
         elif not self.ended:
@@ -125,7 +124,6 @@ class RequestStream(Stream):
         self._begin(request, response.head, fields_of(response.head, chunked=False), ends=False)
         if request.method != "HEAD":
             async for chunk in response.chunks:
-                self.handler_bytes = max(0, self.handler_bytes - len(chunk))
                 await self.write(chunk)
 
     def _leave_to(self, protocol: asyncio.Protocol) -> None:
@@ -176,7 +174,7 @@ class RequestStream(Stream):
     def resume_body(self) -> None:
         """Reopens the receive window once the reader has consumed everything."""
         unconsumed, self._unconsumed = self._unconsumed, 0
-        self.link.consumed(self, unconsumed)
+        self.give_back(unconsumed)
 
     def identified(self, request: Request) -> None:
         """See `http1_responder.py`. Each stream of a connection may have another token."""

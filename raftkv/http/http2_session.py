@@ -20,7 +20,7 @@ from raftkv.http.connection import RETIRED, Server, address_of, certificate_of
 from raftkv.http.http2_states import CLOSED, MAY_FOLLOW, OPENING, PARSING, State
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.frames import ENHANCE_YOUR_CALM, FLOW_CONTROL_ERROR, NO_ERROR, WINDOW_MAX, Broken
-from raftkv.wire.http2.streams import STREAM_WINDOW_BYTES, Link, Stream
+from raftkv.wire.http2.streams import LOST, STREAM_WINDOW_BYTES, Link, Stream
 
 CONTROL_FRAMES_PER_SECOND: Final = 1000
 CREDIT_PER_RESPONSE: Final = 3  # a PING, a RST_STREAM, and a browser's PRIORITY
@@ -195,14 +195,9 @@ class Session(Link):
             del self._waiting[stream]
             stream.push()
 
-    def consumed(self, stream: Stream, size: int) -> None:
-        self.give_back(size)
-        if not stream.client_ended:
-            stream.unreported_bytes += size
-            if stream.unreported_bytes > STREAM_WINDOW_BYTES // 2:
-                self.send(frames.window_update(stream.number, stream.unreported_bytes))
-                stream.receive_window += stream.unreported_bytes
-                stream.unreported_bytes = 0
+    def spend_window(self, size: int) -> None:
+        self.send_window -= size
+        self.control_credit += 1 + size // frames.PAYLOAD_BYTES_MAX
 
     def give_back(self, size: int) -> None:
         """Returns bytes to the connection's receive window. Reporting half of it at a time saves frames."""
@@ -213,17 +208,15 @@ class Session(Link):
             self._unreported_bytes = 0
 
     def finished(self, stream: Stream) -> None:
-        if not stream.lost:
+        if stream.state is not LOST:
             self.control_credit += CREDIT_PER_RESPONSE
         if self._waiting:
             self._waiting.pop(stream, None)
         if stream.client_ended:
             self.forget(stream.number)
             others_may_join = bool(self.streams) or self.state is PARSING
-            if not (others_may_join or stream.lost or self._server.phase is RETIRED):
+            if not (others_may_join or stream.state is LOST or self._server.phase is RETIRED):
                 self.flush()  # Waiting for the scheduled flush would only add latency.
-        else:
-            stream.moved_at = monotonic()  # the rest of its body may still arrive
 
     def forget(self, number: int) -> None:
         """Removes a stream that both sides have ended."""

@@ -17,8 +17,7 @@ class StreamTransport(asyncio.Transport):
         self._stream = stream
         self._protocol = protocol
         self._paused = False
-        stream.on_lost = self._lost
-        stream.on_sent = self._sent
+        stream.subscribe(on_lost=self._lost, on_sent=self._sent)
 
     def write(self, data: Any) -> None:
         self._stream.send(data)

@@ -8,6 +8,7 @@ which include gRPC's framing (`wire/grpc.py`).
 from __future__ import annotations
 
 import logging
+import struct
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
@@ -16,15 +17,33 @@ from typing import Final, Protocol
 from raftkv.config.limits import Limits
 from raftkv.errors import RaftkvError
 from raftkv.wire.body import BodyServer, no_room
-from raftkv.wire.http2.frames import CANCEL
-from raftkv.wire.http2.header_blocks import Headers, RequestHeaders
-from raftkv.wire.http2.streams import Link, Stream
+from raftkv.wire.http2.frames import (
+    CANCEL,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEAD,
+    HEADERS,
+    PAYLOAD_BYTES_MAX,
+    data_frames,
+    frame,
+)
+from raftkv.wire.http2.header_blocks import Headers, RequestHeaders, encoded
+from raftkv.wire.http2.streams import GRPC_HEADERS, GRPC_OK, Link, Stream
 from raftkv.wire.parsing import body_too_large
 
 GRPC_RESOURCE_EXHAUSTED: Final[Headers] = (("grpc-status", "8"),)
 GRPC_UNIMPLEMENTED: Final[Headers] = (("grpc-status", "12"),)
 GRPC_INTERNAL: Final[Headers] = (("grpc-status", "13"),)
 GRPC_UNAVAILABLE: Final[Headers] = (("grpc-status", "14"),)
+
+# The two HEADERS frames around a successful gRPC response are prepared, because only their stream varies.
+# Each is packed from its first five bytes (size, type and flags), the stream, and its header block.
+_OK_HEAD_BLOCK, _OK_TAIL_BLOCK = encoded(GRPC_HEADERS), encoded(GRPC_OK)
+_OK_HEAD_START: Final = frame(HEADERS, END_HEADERS, 0, _OK_HEAD_BLOCK)[:5]
+_OK_TAIL_START: Final = frame(HEADERS, END_HEADERS | END_STREAM, 0, _OK_TAIL_BLOCK)[:5]
+_OK_HEAD: Final = struct.Struct(f">5sI{len(_OK_HEAD_BLOCK)}s")
+_OK_TAIL: Final = struct.Struct(f">5sI{len(_OK_TAIL_BLOCK)}s")
 
 log = logging.getLogger("raftkv.http")
 
@@ -70,35 +89,57 @@ class UnaryStream(Stream):
 
     def receive(self, data: bytes, *, ends: bool) -> None:
         self.client_ended = ends
-        self.link.consumed(self, len(data))
+        self.give_back(len(data))
         if self.ended:
             return
-        if not ends or self._size:  # A body in a single frame needs no buffer.
-            if not self._keep(data):
-                return
-            data = b"".join(self._incoming) if ends else b""
-        if ends:
-            self._incoming.clear()
+        is_whole_body = ends and not self._size
+        if not is_whole_body:
             try:
-                self._handler(self, data)
-            except Exception:  # top-level handler: the client must always get a status
-                log.exception("internal_error path=%s", self.path)
-                self.respond(b"", GRPC_INTERNAL)
-
-    def _keep(self, data: bytes) -> bool:
-        """Buffers part of the body. Over a limit, responds with an error and returns False."""
-        limits = self._server.limits
+                self._buffer(data)
+            except RaftkvError as error:
+                self.respond(b"", (*GRPC_RESOURCE_EXHAUSTED, ("grpc-message", str(error))))
+                return
+            if not ends:
+                return
+            data = b"".join(self._incoming)
+            self._incoming.clear()
         try:
-            if self._size + len(data) > limits.body_bytes_max:
-                raise body_too_large(limits, None)
-            if not self.charge_memory(self._size + len(data)):
-                raise no_room(self._server)
-        except RaftkvError as error:
-            self.respond(b"", (*GRPC_RESOURCE_EXHAUSTED, ("grpc-message", str(error))))
-            return False
-        self._size += len(data)
+            self._handler(self, data)
+        except Exception:  # top-level handler: the client must always get a status
+            log.exception("internal_error path=%s", self.path)
+            self.respond(b"", GRPC_INTERNAL)
+
+    def _buffer(self, data: bytes) -> None:
+        """Raises BodyTooLarge or Overloaded."""
+        limits = self._server.limits
+        size = self._size + len(data)
+        if size > limits.body_bytes_max:
+            raise body_too_large(limits, None)
+        if not self.charge_memory(size):
+            raise no_room(self._server)
+        self._size = size
         self._incoming.append(data)
-        return True
+
+    def respond(self, data: bytes, trailers: Headers = GRPC_OK, prefix: bytes = b"") -> None:
+        """A successful response that fits the windows, as nearly all do, is sent from prepared frames."""
+        link, number, size = self.link, self.number, len(prefix) + len(data)
+        fits = size <= self.send_window and size <= link.send_window and not link.paused
+        if trailers is not GRPC_OK or not fits or self.ended:
+            Stream.respond(self, data, trailers, prefix)
+            return
+        head = _OK_HEAD.pack(_OK_HEAD_START, number, _OK_HEAD_BLOCK)
+        tail = _OK_TAIL.pack(_OK_TAIL_START, number, _OK_TAIL_BLOCK)
+        if size <= PAYLOAD_BYTES_MAX:  # Every small put and get ends here, so this calls no helpers.
+            link.send_window -= size
+            data_head = HEAD.pack(size >> 8, size & 0xFF, DATA, 0, number)
+            link.send(b"".join((head, data_head, prefix, data, tail)))
+        else:
+            link.spend_window(size)
+            # The prefix shares the first DATA frame with the start of the data.
+            view, first = memoryview(data), PAYLOAD_BYTES_MAX - len(prefix)
+            head += HEAD.pack(PAYLOAD_BYTES_MAX >> 8, 0, DATA, 0, number) + prefix
+            link.send(head, view[:first], *data_frames(number, view[first:]), tail)
+        self._on_end()
 
     def _on_end(self) -> None:
         self._incoming.clear()  # these bytes were already returned to the window

@@ -9,39 +9,33 @@ does not fit waits in the stream, and is charged to the memory budget. So a slow
 stream. In the other direction, the receive windows reopen only as the handler consumes the body, which bounds
 what a client can make the node buffer.
 
-**Ending.** The two directions end independently. `client_ended` says that the request is complete. The
-response goes through these states:
-
-    open       the handler may send more
-    closing    the handler has finished, but flow control holds data back       `_closing`
-    complete   everything has been passed to the connection                     `ended`
-    lost       either side has reset the stream, or the connection is closed    `ended` and `lost`
+**Ending.** The two directions end independently. `client_ended` says that the request is complete, and
+`state` how far the response is.
 """
 
 from __future__ import annotations
 
 import asyncio
-import struct
 from collections.abc import Callable, Iterable, Mapping
+from enum import Enum, auto
 from time import monotonic
 from typing import Final, Protocol
 
 from raftkv.access.certificates import Certificate
 from raftkv.budget import Budget, Part
 from raftkv.config.limits import Limits
+from raftkv.system.futures import wake
 from raftkv.wire.body import EVICTION_GRACE_S
 from raftkv.wire.http2.frames import (
     CANCEL,
     DATA,
-    END_HEADERS,
     END_STREAM,
     ENHANCE_YOUR_CALM,
-    HEAD,
-    HEADERS,
     PAYLOAD_BYTES_MAX,
     data_frames,
     frame,
     header_frames,
+    window_update,
 )
 from raftkv.wire.http2.header_blocks import Headers, RequestHeaders, encoded, encoded_once
 from raftkv.wire.problems import StreamEnded
@@ -50,15 +44,25 @@ _GRPC_TYPE: Final[Headers] = (("content-type", "application/grpc"),)
 GRPC_HEADERS: Final[Headers] = ((":status", "200"), *_GRPC_TYPE)
 GRPC_OK: Final[Headers] = (("grpc-status", "0"),)
 
-# The two HEADERS frames around a successful gRPC response are prepared, because only their stream varies.
-# Each is packed from its first five bytes (size, type and flags), the stream, and its header block.
-_OK_HEAD_BLOCK, _OK_TAIL_BLOCK = encoded(GRPC_HEADERS), encoded(GRPC_OK)
-_OK_HEAD_START: Final = frame(HEADERS, END_HEADERS, 0, _OK_HEAD_BLOCK)[:5]
-_OK_TAIL_START: Final = frame(HEADERS, END_HEADERS | END_STREAM, 0, _OK_TAIL_BLOCK)[:5]
-_OK_HEAD: Final = struct.Struct(f">5sI{len(_OK_HEAD_BLOCK)}s")
-_OK_TAIL: Final = struct.Struct(f">5sI{len(_OK_TAIL_BLOCK)}s")
-
 STREAM_WINDOW_BYTES: Final = 128 << 10  # the receive window of a stream
+_NOTHING: Final = memoryview(b"")
+
+
+class ResponseState(Enum):
+    """A response only moves down this list, and may skip states. The last two are final."""
+
+    PENDING = auto()  # Nothing has been sent.
+    OPEN = auto()  # The head has been sent, and the handler may send more.
+    CLOSING = auto()  # The handler has finished, but flow control holds data back.
+    COMPLETE = auto()  # Everything has been passed to the connection.
+    LOST = auto()  # Either side has reset the stream, or the connection is closed.
+
+
+PENDING: Final = ResponseState.PENDING
+OPEN: Final = ResponseState.OPEN
+CLOSING: Final = ResponseState.CLOSING
+COMPLETE: Final = ResponseState.COMPLETE
+LOST: Final = ResponseState.LOST
 
 
 class Link(Protocol):
@@ -68,21 +72,24 @@ class Link(Protocol):
     certificate: Certificate | None
     memory: Budget
     active_at: float  # when bytes last arrived or left
-    send_window: int  # of the whole connection; streams subtract what they send
+    send_window: int  # of the whole connection
     initial_send_window: int  # of each new stream
     paused: bool  # The transport's buffer is full, so no DATA may be sent.
-    control_credit: int  # how many control frames the client may send; DATA frames earn it more
 
     def send(self, *frames: bytes | memoryview) -> None:
         """Queues frames, regardless of flow control."""
+        ...
+
+    def spend_window(self, size: int) -> None:
+        """Accounts for `size` bytes that are sent in DATA frames."""
         ...
 
     def wait_for_window(self, stream: Stream) -> None:
         """Calls the stream's `push` once the connection can send again."""
         ...
 
-    def consumed(self, stream: Stream, size: int) -> None:
-        """Returns `size` consumed bytes to the receive windows."""
+    def give_back(self, size: int) -> None:
+        """Returns `size` consumed bytes to the connection's receive window."""
         ...
 
     def leave(self) -> None:
@@ -99,31 +106,28 @@ class Stream:
     """One request and its response. Header names are in lower case."""
 
     __slots__ = (
-        "_closing",
+        "_held_bytes",
         "_incoming",
         "_memory",
+        "_on_lost",
+        "_on_sent",
         "_reader",
-        "_sent",
         "_trailers",
+        "_unreported_bytes",
         "_unsent",
         "_writer",
         "began",
         "client_ended",
         "ended",
-        "handler_bytes",
-        "has_begun",
         "link",
-        "lost",
         "moved_at",
         "number",
-        "on_lost",
-        "on_sent",
         "receive_window",
         "received",
         "send_window",
         "slot",
+        "state",
         "task",
-        "unreported_bytes",
         "who",
     )
 
@@ -132,39 +136,35 @@ class Stream:
         self.number = number
         self.received = received
         self.began = link.active_at  # when the request's headers arrived
-        self.task: asyncio.Task[None] | None = None  # serves the request, if that needs a task
 
-        # The request's body.
+        # The request's body. Its bytes go from `receive_window` to `_incoming` as they arrive, on to
+        # `_unreported_bytes` as the handler consumes them, and back to the window with a WINDOW_UPDATE.
+        self.receive_window = STREAM_WINDOW_BYTES
+        self._incoming: list[bytes] = []
+        self._unreported_bytes = 0
         self.client_ended = False
-        self.receive_window = STREAM_WINDOW_BYTES  # what the client may still send
-        self.unreported_bytes = 0  # consumed, but not yet returned to that window by a WINDOW_UPDATE
-        self._incoming: list[bytes] = []  # received, but not yet consumed
         self._reader: asyncio.Future[None] | None = None  # wakes `read`
 
-        # The state of the response, as in the table above. None of these flags is ever cleared.
-        self.has_begun = False  # `begin` has sent the head.
-        self._closing = False
-        self.ended = False
-        self.lost = False
-
-        # The response's body. `_unsent[_sent:]` waits for flow control, and `_unsent` is empty if nothing
-        # does. With the offset, a client that opens its window byte by byte causes no copying.
-        self._unsent = b""
-        self._sent = 0
-        self._trailers: Headers = ()  # They follow the body. Without any, a DATA frame ends the stream.
+        # The response.
+        self.state: ResponseState = PENDING
+        self.ended = False  # `state` is final. Each request tests this often, and a property would be a call.
         self.send_window = link.initial_send_window  # A new setting can make it negative (§6.9.2).
-        self.moved_at = 0.0  # when the response last made progress
+        # What waits for flow control. It is a view, so a window that opens byte by byte causes no copies.
+        self._unsent = _NOTHING
+        self._trailers: Headers = ()  # They follow the body. Without any, a DATA frame ends the stream.
+        self.moved_at = self.began  # when the response last made progress; its timeouts count from there
         self._writer: asyncio.Future[None] | None = None  # wakes `drain`
+        self._on_lost: Callable[[], object] | None = None
+        self._on_sent: Callable[[], None] | None = None
 
-        # Whoever serves the stream may subscribe to these.
-        self.on_lost: Callable[[], object] | None = None
-        self.on_sent: Callable[[], None] | None = None  # All that was written has been sent.
-
-        # The stream's shares of the server's budgets (`raftkv/budget.py`).
+        # The stream's share of the memory budget (`raftkv/budget.py`). Most streams never need one.
         self.who = link.who  # the client that is charged
-        self.slot: Part | None = None  # its own connection slot, if it needs one
-        self.handler_bytes = 0  # bytes that the handler keeps to produce the rest of the response
-        self._memory: Part | None = None  # None until `charge_memory` is called
+        self._memory: Part | None = None
+        self._held_bytes = 0  # the part of the response that the handler has in memory, and has yet to write
+
+        # The connection gives these to a stream that needs them. A unary gRPC call usually needs neither.
+        self.task: asyncio.Task[None] | None = None
+        self.slot: Part | None = None  # in the budget of connections
 
     @property
     def method(self) -> str:
@@ -177,6 +177,39 @@ class Stream:
     @property
     def headers(self) -> Mapping[str, str]:
         return self.received.headers
+
+    @property
+    def has_begun(self) -> bool:
+        return self.state is not PENDING
+
+    @property
+    def lost(self) -> bool:
+        return self.state is LOST
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether some of the response waits for the client."""
+        return len(self._unsent) > 0
+
+    @property
+    def awaits_first_response(self) -> bool:
+        """Whether the handler has neither begun to respond nor is waiting for the client."""
+        return self.state is PENDING and (self._reader is None or self._reader.done())
+
+    def subscribe(self, on_lost: Callable[[], object], on_sent: Callable[[], None] | None = None) -> None:
+        """Calls `on_lost` if the stream is lost, and `on_sent` whenever an open response has drained."""
+        self._on_lost = on_lost
+        self._on_sent = on_sent
+
+    def receive(self, data: bytes, *, ends: bool) -> None:
+        """Accepts part of the request's body, or discards it if the response has ended."""
+        self.client_ended = ends
+        if self.ended:
+            self.give_back(len(data))
+            return
+        if data:
+            self._incoming.append(data)
+        wake(self._reader)
 
     async def read(self) -> bytes:
         """Waits for more of the body and returns it, or b"" at its end. Raises StreamEnded."""
@@ -191,67 +224,70 @@ class Stream:
         data = b"".join(self._incoming)
         self._incoming.clear()
         if data:
-            self.link.consumed(self, len(data))
+            self.give_back(len(data))
         return data
 
+    def give_back(self, size: int) -> None:
+        """Returns consumed bytes to both receive windows. Reporting half a window at a time saves frames."""
+        self.link.give_back(size)
+        if not self.client_ended:
+            self._unreported_bytes += size
+            if self._unreported_bytes > STREAM_WINDOW_BYTES // 2:
+                self.link.send(window_update(self.number, self._unreported_bytes))
+                self.receive_window += self._unreported_bytes
+                self._unreported_bytes = 0
+
     def begin(self, status: int, headers: Iterable[tuple[str, str]]) -> None:
-        """Sends the response's head, if the client is still there."""
-        if not self.ended:
-            self.has_begun = True
-            block = encoded(((":status", str(status)), *headers))
-            self.link.send(header_frames(self.number, block, ends=False))
+        """Sends the response's head. Like `send` and `end`, it does nothing if the client is gone."""
+        self._send_head(encoded(((":status", str(status)), *headers)), ends=False)
+
+    def _send_head(self, block: bytes, *, ends: bool) -> None:
+        if self.state is PENDING:
+            self.state = OPEN
+            self.link.send(header_frames(self.number, block, ends=ends))
 
     async def write(self, data: bytes) -> None:
-        """Sends a part of the response's body. Returns once flow control has let all of it through.
-        Raises StreamEnded."""
-        self._check_lost()
+        """Sends a part of the response's body, and waits like `drain`."""
+        self._held_bytes = max(0, self._held_bytes - len(data))
         self.send(data)
         await self.drain()
 
+    def send(self, data: bytes, *, last: bool = False) -> None:
+        """Sends what the windows allow now, and the rest as they open. Resets the stream if there is no
+        memory for the rest. With `last`, the response ends after `data`, which must not be empty."""
+        if self.ended or not data:
+            return
+        if last:
+            self.state = CLOSING
+        if self._unsent:
+            data = b"".join((self._unsent, data))
+        else:
+            self.moved_at = monotonic()
+        self._unsent = memoryview(data)
+        self.push()
+        # The view keeps all of `data` in memory, however little of it is left to send.
+        if self._unsent and not self.charge_memory(len(data) + self._held_bytes):
+            self.reset_and_notify(ENHANCE_YOUR_CALM)
+
+    async def drain(self) -> None:
+        """Waits until flow control has let everything through. Raises StreamEnded."""
+        while self._unsent:
+            self._writer = asyncio.get_running_loop().create_future()
+            await self._writer
+        self._check_lost()
+
     def end(self, trailers: Iterable[tuple[str, str]] = ()) -> None:
         """Ends the response after all that was written. Sends gRPC's usual head if there is none yet."""
-        if not self._closing:
-            if not self.has_begun:
-                self.begin(200, _GRPC_TYPE)
-            self._closing = True
+        if not self.has_begun:
+            self.begin(200, _GRPC_TYPE)
+        if self.state is OPEN:
+            self.state = CLOSING
             self._trailers = tuple(trailers)
             if not self._unsent:
-                self._finish()
-
-    def reset(self, code: int = CANCEL) -> None:
-        """Aborts the response, so that the client can't mistake a partial one for a complete one."""
-        self.on_lost = None  # the handler knows
-        self.reset_and_notify(code)
+                self._send_last_frame()
 
     def respond(self, data: bytes, trailers: Headers = GRPC_OK, prefix: bytes = b"") -> None:
-        """Sends a whole gRPC response, whose body is `prefix + data`. Does nothing if the client is gone.
-
-        A successful response that fits the windows, as nearly all do, is sent at once from prepared frames.
-        """
-        if self.ended:
-            return
-        link, number, size = self.link, self.number, len(prefix) + len(data)
-        fits = size <= self.send_window and size <= link.send_window and not link.paused
-        if trailers is not GRPC_OK or not fits:
-            self._respond_in_steps(prefix, data, trailers)
-            return
-        link.send_window -= size
-        head = _OK_HEAD.pack(_OK_HEAD_START, number, _OK_HEAD_BLOCK)
-        tail = _OK_TAIL.pack(_OK_TAIL_START, number, _OK_TAIL_BLOCK)
-        if size <= PAYLOAD_BYTES_MAX:
-            link.send(
-                b"".join((head, HEAD.pack(size >> 8, size & 0xFF, DATA, 0, number), prefix, data, tail))
-            )
-        else:
-            link.control_credit += size // PAYLOAD_BYTES_MAX
-            # The prefix shares the first DATA frame with the start of the data.
-            view, first = memoryview(data), PAYLOAD_BYTES_MAX - len(prefix)
-            head += HEAD.pack(PAYLOAD_BYTES_MAX >> 8, 0, DATA, 0, number) + prefix
-            link.send(head, view[:first], *data_frames(number, view[first:]), tail)
-        self._on_end()
-
-    def _respond_in_steps(self, prefix: bytes, data: bytes, trailers: Headers) -> None:
-        """Like `respond`, with any trailers and under flow control."""
+        """Sends a whole gRPC response, whose body is `prefix + data`."""
         self.begin(200, _GRPC_TYPE)
         if len(prefix) + len(data) > PAYLOAD_BYTES_MAX:  # Joining the two would copy a large body.
             self.send(prefix)
@@ -260,63 +296,99 @@ class Stream:
             self.send(prefix + data)
         self.end(trailers)
 
-    def send(self, data: bytes, *, last: bool = False) -> None:
-        """Sends what the windows allow now, and the rest as they open. `last` ends the response."""
-        if self.ended or not data:
-            return
-        if last:
-            self._closing = True
-        if self._unsent:
-            self._unsent = self._unsent[self._sent :] + data
-        else:
-            self._unsent = data
-            self.moved_at = monotonic()  # The stall timeout begins now.
-        self._sent = 0
-        self.push()
-        if self._unsent and not self.charge_memory(len(self._unsent) + self.handler_bytes):
-            self.reset_and_notify(ENHANCE_YOUR_CALM)
-
-    async def drain(self) -> None:
-        """Waits until flow control has let everything through. Raises StreamEnded."""
-        while self._unsent and not self.lost:
-            self._writer = asyncio.get_running_loop().create_future()
-            await self._writer
-        self._check_lost()
-
     def push(self) -> None:
-        """Sends pending data. Called whenever a window opens.
+        """Sends as much of the waiting data as flow control allows. Call this whenever a window opens."""
+        link, unsent = self.link, self._unsent
+        if not unsent:
+            return
+        size = 0 if link.paused else min(len(unsent), self.send_window, link.send_window)
+        if size == len(unsent):
+            self._send_rest()
+            return
+        if size > 0:
+            self._send_data(unsent[:size], ends=False)
+            self._unsent = unsent[size:]
+        if self.send_window > 0:  # Otherwise the stream's own WINDOW_UPDATE resumes it.
+            link.wait_for_window(self)
 
-        Once nothing is left, a closing response ends, and the writer of an open one may continue."""
-        link, unsent, at = self.link, self._unsent, self._sent
-        ends_with_data = self._closing and not self._trailers
-        while at < len(unsent):
-            size = min(len(unsent) - at, self.send_window, link.send_window)
-            if size <= 0 or link.paused:
-                if self.send_window > 0:  # Otherwise the stream's own WINDOW_UPDATE resumes it.
-                    link.wait_for_window(self)
-                break
-            link.send_window -= size
-            self.send_window -= size
-            link.control_credit += 1 + size // PAYLOAD_BYTES_MAX
-            ends = ends_with_data and at + size == len(unsent)
-            link.send(*data_frames(self.number, memoryview(unsent)[at : at + size], ends=ends))
-            at += size
-        moved = at > self._sent
-        if moved:
-            self._sent = at
-            self.moved_at = monotonic()
-        if at == len(unsent):
-            self._unsent = b""
-            self._sent = 0
-            if self._memory is not None:
-                self._memory.resize(0)
-            _wake(self._writer)
-            if ends_with_data and moved:  # The last DATA frame has ended the stream.
-                self._on_end()
-            elif self._closing:
-                self._finish()
-            elif self.on_sent is not None:
-                self.on_sent()
+    def _send_rest(self) -> None:
+        """Sends all waiting data. Then a closing response ends, and the handler of an open one continues."""
+        ends_with_data = self.state is CLOSING and not self._trailers
+        self._send_data(self._unsent, ends=ends_with_data)
+        self._unsent = _NOTHING
+        if self._memory is not None:
+            self._memory.release()
+        wake(self._writer)
+        if ends_with_data:
+            self._on_end()
+        elif self.state is CLOSING:
+            self._send_last_frame()
+        elif self._on_sent is not None:
+            self._on_sent()
+
+    def _send_data(self, data: memoryview, *, ends: bool) -> None:
+        self.send_window -= len(data)
+        self.link.spend_window(len(data))
+        self.link.send(*data_frames(self.number, data, ends=ends))
+        self.moved_at = monotonic()
+
+    def _send_last_frame(self) -> None:
+        if self._trailers:
+            self.link.send(header_frames(self.number, encoded_once(self._trailers), ends=True))
+        else:
+            self.link.send(frame(DATA, END_STREAM, self.number))
+        self._on_end()
+
+    def reset(self, code: int = CANCEL) -> None:
+        """Lets the handler abort its response, so that the client can't mistake it for a complete one."""
+        self._on_lost = None  # It would cancel the handler's own task.
+        self.reset_and_notify(code)
+
+    def reset_and_notify(self, code: int) -> None:
+        """Resets the stream, and tells its subscriber."""
+        if not self.ended:
+            self.lose()
+            self.link.reset(self.number, code)
+
+    def lose(self) -> None:
+        """Ends the stream after a reset or a disconnect."""
+        if self.ended:
+            return
+        self.state = LOST
+        self._unsent = _NOTHING
+        wake(self._writer)
+        self._on_end()
+        if self._on_lost is not None:
+            self._on_lost()
+
+    def _on_end(self) -> None:
+        """Runs once, when the last frame is sent or the stream is lost. Releases what the stream holds."""
+        if self.state is not LOST:
+            self.state = COMPLETE
+        self.ended = True
+        if not self.client_ended:
+            self.moved_at = monotonic()  # The connection allows some time for the rest of the request.
+        if self._memory is not None:
+            self._memory.release()
+        if self._incoming:
+            self.take()  # Unread bytes would shrink the connection's window for good.
+        if self._reader is not None:
+            wake(self._reader)
+        self.link.finished(self)
+
+    def _check_lost(self) -> None:
+        if self.state is LOST:
+            raise StreamEnded("the stream was reset, or the client is gone")
+
+    def check_timeouts(self, now: float, limits: Limits) -> None:
+        """Call this once a second. Resets the stream if the client has stopped reading for too long."""
+        if self._unsent and now - self.moved_at > limits.write_stall_seconds_max:
+            self.reset_and_notify(CANCEL)
+
+    def hold(self, size: int) -> None:
+        """Declares that the handler has the next `size` bytes for `write` in memory. They are charged to the
+        budget while the client keeps them waiting."""
+        self._held_bytes = size
 
     def charge_memory(self, size: int) -> bool:
         """Sets the stream's charge to the memory budget. Returns False if it doesn't fit."""
@@ -326,85 +398,9 @@ class Stream:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the client has stopped reading the response."""
-        return bool(self._unsent) and monotonic() - self.moved_at > EVICTION_GRACE_S
+        """Whether the client has stopped reading the response. Budgets evict such streams first."""
+        return self.has_unsent and monotonic() - self.moved_at > EVICTION_GRACE_S
 
     def evict(self) -> bool:
-        """Evicts the stream in favor of another client."""
         self.reset_and_notify(ENHANCE_YOUR_CALM)
         return True
-
-    @property
-    def has_unsent(self) -> bool:
-        """Whether some of the response waits for the client."""
-        return bool(self._unsent)
-
-    @property
-    def awaits_first_response(self) -> bool:
-        """Whether the handler has neither begun to respond nor is waiting for the client."""
-        return not self.has_begun and (self._reader is None or self._reader.done())
-
-    def _finish(self) -> None:
-        """Sends the frame that ends the response."""
-        if self.ended:
-            return
-        if self._trailers:
-            self.link.send(header_frames(self.number, encoded_once(self._trailers), ends=True))
-        else:
-            self.link.send(frame(DATA, END_STREAM, self.number))
-        self._on_end()
-
-    def _on_end(self) -> None:
-        """Runs once, when the response is complete or lost. Returns all that the stream holds."""
-        self.ended = True
-        if self._memory is not None:
-            self._memory.release()
-        if self._incoming:
-            unread = sum(map(len, self._incoming))
-            self._incoming.clear()
-            self.link.consumed(self, unread)
-        if self._reader is not None:
-            _wake(self._reader)
-        self.link.finished(self)
-
-    def receive(self, data: bytes, *, ends: bool) -> None:
-        """Accepts part of the request body, or discards it if the response has ended."""
-        self.client_ended = ends
-        if self.ended:
-            self.link.consumed(self, len(data))
-            return
-        if data:
-            self._incoming.append(data)
-        _wake(self._reader)
-
-    def reset_and_notify(self, code: int) -> None:
-        """Resets the stream, and tells its handler through `on_lost`."""
-        if not self.ended:
-            self.lose()
-            self.link.reset(self.number, code)
-
-    def lose(self) -> None:
-        """Ends the stream after a reset or a disconnect."""
-        if self.ended:
-            return
-        self.lost = True
-        self._unsent = b""
-        self._sent = 0
-        _wake(self._writer)
-        self._on_end()
-        if self.on_lost is not None:
-            self.on_lost()
-
-    def check_timeouts(self, now: float, limits: Limits) -> None:
-        """Called once a second. Resets the stream if it has timed out."""
-        if self._unsent and now - self.moved_at > limits.write_stall_seconds_max:
-            self.reset_and_notify(CANCEL)
-
-    def _check_lost(self) -> None:
-        if self.lost:
-            raise StreamEnded("the stream was reset, or the client is gone")
-
-
-def _wake(waiting: asyncio.Future[None] | None) -> None:
-    if waiting is not None and not waiting.done():
-        waiting.set_result(None)

@@ -16,7 +16,7 @@ class Client:
 
     who = "client"
     active_at = 0.0
-    send_window = initial_send_window = control_credit = 0
+    send_window = initial_send_window = 0
     paused = False
 
     def __init__(self) -> None:
@@ -35,6 +35,9 @@ class Client:
             end = HEAD_BYTES + int.from_bytes(frames[:3], "big")
             self.received += frames[HEAD_BYTES:end]
             frames = frames[end:]
+
+    def spend_window(self, size: int) -> None:
+        self.send_window -= size
 
     def wait_for_window(self, stream: Any) -> None: ...
     def finished(self, stream: Any) -> None: ...
