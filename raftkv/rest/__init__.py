@@ -10,7 +10,7 @@ is the place to start. These files support the handlers:
     line_splitting.py  cuts the body of a batch into lines; `batch.py` names its other parts
     pages.py           the cursors of lists
     large_values.py    streams values to and from the store
-    watch_stream.py    the connection of a watch
+    watch_stream.py    the connection of a watch, and `watch_messages.py` what it sends
     schemas.py         the types of the responses
     openapi.py         the OpenAPI document, from the routes, those types (`json_schema.py`) and `examples.py`
 

@@ -8,9 +8,8 @@ changes after the revision of those items. So the client misses no change, and s
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -22,9 +21,11 @@ from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Record
 from raftkv.rest.history import range_of
-from raftkv.rest.watch_stream import Form, Server, WatchStream
+from raftkv.rest.watch_messages import Form
+from raftkv.rest.watch_stream import Server, WatchStream
 from raftkv.service.past import check_after, check_kept
 from raftkv.values.resolver import stream_deadline
+from raftkv.wire.conditions import REVISION
 from raftkv.wire.headers import wants_ndjson
 from raftkv.wire.parsing import quoted
 from raftkv.wire.responses import EVENTS, NDJSON, Response
@@ -32,106 +33,122 @@ from raftkv.wire.results import envelope
 
 PAGE_ITEMS: Final = 250  # per page of initial items; a page takes half a millisecond
 PAGE_BYTES: Final = 256 << 10
-_REVISION = re.compile(r"0|[1-9][0-9]{0,18}")
-
-
-@dataclass(slots=True)
-class _Position:
-    """The revision after which a watch's changes begin. Listing the initial items moves it to theirs."""
-
-    revision: int
 
 
 async def watch(server: Server, request: Request) -> Streamed:
     """Sends the changes from now on, those after a revision, or first the current items."""
-    query = request.query
     start, end = range_of(request)
-    after = _resume_after(request)
-    initial = query.get("initial", False)
-    events = not wants_ndjson(request.headers)
+    after = _requested_position(request)
     await no_body(request)
     await read_barrier(request)
     machine = request.service.machine
     check_kept(machine)
-    if after is not None:
-        after = _checked_position(request, after, initial=initial)
-    sends_items = initial and after is None
-    is_long = sends_items and _is_long(machine, start, end)
-    if is_long:
-        request.service.exports.check_count(request.connection.who, request.connection)
-    position = _Position(machine.revision if after is None else after)
+    opening = _Opening(server, request, start, end)
+    can_resume = after is not None and machine.history.has(after) and after <= machine.revision
+    if request.query.get("initial", False) and not can_resume:
+        # A client that has missed too much gets the items again, instead of an error.
+        response = opening.with_items()
+    elif after is None:
+        response = opening.after(machine.revision)
+    else:
+        linearizable = request.parsed.freshness.consistency == "linearizable"
+        response = opening.after(check_after(machine, after, linearizable=linearizable))
     request.revision = machine.revision  # an NDJSON client that names no position resumes from there
-    check = partial(request.admission.recheck_token, request.caller)
-
-    def stream(chunked: bool) -> WatchStream:
-        form = Form(events, chunked, previous=query.get("previous", False), only=query.get("types"))
-        return WatchStream(server, ((start, end),), form, position.revision, check, request.connection.who)
-
-    form = Form(events, chunked=False)  # Until the handover, the connection frames the chunks itself.
-    first = _first(request, start, end, form, position, sends_items=sends_items, is_long=is_long)
-    return Streamed(Response(200, content_type=EVENTS if events else NDJSON), first, stream)
+    return response
 
 
-def _resume_after(request: Request) -> int | None:
-    """Returns the revision to resume after. Browsers send it in a header when they reconnect."""
-    after: int | None = request.query.get("after")
-    last = request.headers.get("Last-Event-ID")
-    if last is None:
-        return after
-    if not _REVISION.fullmatch(last):
-        raise BadRequest(f"header Last-Event-ID: must be a revision, such as 57, not {quoted(last)}")
-    return int(last)
+def _requested_position(request: Request) -> int | None:
+    """Returns the revision to resume after, if the client names one. A browser reconnects to the original
+    URL, so its Last-Event-ID takes precedence over the query."""
+    last_event = request.headers.get("Last-Event-ID")
+    if last_event is None:
+        return request.query.get("after")
+    if not REVISION.fullmatch(last_event):
+        raise BadRequest(f"header Last-Event-ID: must be a revision, such as 57, not {quoted(last_event)}")
+    return int(last_event)
 
 
-def _checked_position(request: Request, after: int, *, initial: bool) -> int | None:
-    """Returns the revision to resume after. If this node's history lacks it, a client that takes `initial`
-    items gets those instead of the missed changes, and the result is None. Raises like `check_after`."""
-    machine = request.service.machine
-    can_resume = machine.history.has(after) and after <= machine.revision
-    if initial and not can_resume:
-        return None
-    return check_after(machine, after, linearizable=request.parsed.freshness.consistency == "linearizable")
+class _Opening:
+    """The part of a watch on `start <= key < end` that precedes its changes."""
 
+    def __init__(self, server: Server, request: Request, start: bytes, end: bytes | None) -> None:
+        self._server = server
+        self._request = request
+        self._start = start
+        self._end = end
+        self._form = Form(
+            events=not wants_ndjson(request.headers),
+            chunked=False,  # Until the handover, the connection frames the chunks itself.
+            previous=request.query.get("previous", False),
+            only=request.query.get("types"),
+        )
+        self._position = request.service.machine.revision  # The changes begin after this revision.
 
-def _is_long(machine: Machine, start: bytes, end: bytes | None) -> bool:
-    """Whether the items fill more than a page. If so, a view keeps them unchanged while they are sent."""
-    page = machine.scan_page(start, end, PAGE_ITEMS, PAGE_BYTES)
-    return len(page) > 0 and len(machine.scan_page(page.keys[-1] + b"\0", end, 1)) > 0
+    def after(self, revision: int) -> Streamed:
+        """Returns a response with the changes after `revision`."""
+        self._position = revision
+        return self._response(self._announce_position())
 
+    def with_items(self) -> Streamed:
+        """Returns a response with the current items, and the changes after them.
 
-async def _first(
-    request: Request,
-    start: bytes,
-    end: bytes | None,
-    form: Form,
-    position: _Position,
-    *,
-    sends_items: bool,
-    is_long: bool,
-) -> AsyncIterator[bytes]:
-    """Yields what precedes the changes: their starting revision, or all current items."""
-    if not sends_items:
-        # Browsers don't deliver an event without data, but remember its id to resume from.
-        yield b": changes follow\nid: %d\n\n" % position.revision if form.events else b""
-        return
-    if form.events:
-        yield b": changes follow\n\n"
+        More than a page of items counts as an export. Raises Overloaded if there are too many of those."""
+        service, connection = self._request.service, self._request.connection
+        is_long = _exceeds_page(service.machine, self._start, self._end)
+        if is_long:
+            service.exports.check_count(connection.who, connection)
+        return self._response(self._list_items(is_long=is_long))
 
-    service, client = request.service, request.connection
+    def _response(self, messages: AsyncIterator[bytes]) -> Streamed:
+        head = Response(200, content_type=EVENTS if self._form.events else NDJSON)
+        return Streamed(head, messages, then=self._stream_of_changes)
 
-    async def page(keys: Sequence[bytes], records: list[Record]) -> bytes:
-        records = await service.resolver.records(records, stream_deadline(), keep=not is_long)
-        request.admission.recheck_token(request.caller)
-        items = [envelope(item) for item in map(record.item, keys, records)]
-        return form.message("items", {"revision": revision, "items": items}, resumable=False)
+    async def _announce_position(self) -> AsyncIterator[bytes]:
+        if self._form.events:  # Browsers don't deliver an event without data, but remember its id.
+            yield b": changes follow\nid: %d\n\n" % self._position
 
-    with service.exports.view(start, end, client.who, client, is_long=is_long) as view:
-        revision = position.revision = service.machine.revision
-        keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
-        while not view.is_over:
-            yield await page(keys, records)
-            await asyncio.sleep(0)
+    async def _list_items(self, *, is_long: bool) -> AsyncIterator[bytes]:
+        """Yields the items as of one revision, and moves the position there. Writes may have been applied
+        while the response's head was being sent."""
+        if self._form.events:
+            yield b": changes follow\n\n"
+        service, connection = self._request.service, self._request.connection
+        with service.exports.view(
+            self._start, self._end, connection.who, connection, is_long=is_long
+        ) as view:
+            self._position = service.machine.revision
             keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
-    if keys:  # The view is released before the last page, which may wait for the client.
-        yield await page(keys, records)
-    yield form.message("ready", {"revision": revision, "ready": True})
+            while not view.is_over:
+                yield await self._page(keys, records, cache_values=not is_long)
+                await asyncio.sleep(0)  # lets other requests run
+                keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
+        if keys:  # The view is released before the last page, which may wait for the client.
+            yield await self._page(keys, records, cache_values=not is_long)
+        yield self._form.message("ready", {"revision": self._position, "ready": True})
+
+    async def _page(self, keys: Sequence[bytes], records: list[Record], *, cache_values: bool) -> bytes:
+        """Returns one message of items, for which it fetches any cold values from the store."""
+        request = self._request
+        resolved = await request.service.resolver.records(records, stream_deadline(), keep=cache_values)
+        request.admission.recheck_token(request.caller)
+        items = [envelope(item) for item in map(record.item, keys, resolved)]
+        return self._form.message("items", {"revision": self._position, "items": items}, resumable=False)
+
+    def _stream_of_changes(self, chunked: bool) -> WatchStream:
+        request = self._request
+        return WatchStream(
+            self._server,
+            ranges=((self._start, self._end),),
+            form=replace(self._form, chunked=chunked),
+            position=self._position,
+            check_access=partial(request.admission.recheck_token, request.caller),
+            who=request.connection.who,
+        )
+
+
+def _exceeds_page(machine: Machine, start: bytes, end: bytes | None) -> bool:
+    page = machine.scan_page(start, end, PAGE_ITEMS, PAGE_BYTES)
+    if not page:
+        return False
+    next_key = page.keys[-1] + b"\0"
+    return len(machine.scan_page(next_key, end, 1)) > 0

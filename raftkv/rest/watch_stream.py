@@ -1,94 +1,29 @@
-"""The connection of a watch after its initial response, and the format of its messages.
+"""The connection of a watch after its initial response.
 
 A `WatchStream` has no task, parser or timer, so an idle watch costs only its socket. It has no queue either,
 only a position in the history. `raftkv/service/watches.py` calls `take` when there are changes after it.
 While the client does not read, the position stays where it is.
-
-    text/event-stream                        application/x-ndjson: the same objects, one a line
-      id: 58
-      event: change
-      data: {"revision":58,"changes":[…]}    {"revision":58,"changes":[…]}
-
-The other events are `items` (the initial items, in pages), `ready`, `progress`, and errors such as
-`compacted` or `no_leader`. An id is a revision: everything up to it has been sent, and any node can resume
-after it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
-
-from msgspec import Raw
 
 from raftkv.budget import Budget, Part
 from raftkv.errors import Compacted, RaftkvError
-from raftkv.kv.changes import is_gone
-from raftkv.kv.history import Change
-from raftkv.kv.record import Record
 from raftkv.net.tls.transports import secured
-from raftkv.rest.history import change_body
-from raftkv.service.feeds import Range, Revision
+from raftkv.rest.watch_messages import Form
+from raftkv.service.feeds import Feed, Range
 from raftkv.service.kv_service import KVService
 from raftkv.service.watchers import Taken
-from raftkv.values.resolver import records_of
-from raftkv.wire.responses import encode_json
 
 log = logging.getLogger("raftkv.http")
 
 SECOND_PROBE_S: Final = 1.0  # time for a closed socket to answer the first probe with a reset
 _LAST_CHUNK = b"0\r\n\r\n"
-
-
-@dataclass(frozen=True, slots=True)
-class Form:
-    """A client's message format."""
-
-    events: bool  # server-sent events, or else NDJSON
-    chunked: bool  # Messages are framed as HTTP/1.1 chunks.
-    previous: bool = False  # A change includes the item that it replaced.
-    only: str | None = None  # "put" or "delete", to leave out the other type
-
-    def encode(self, changes: Sequence[Change]) -> bytes:
-        """Returns the changes as the members of a JSON array, without its brackets. `changes` joins such
-        parts."""
-        matching = changes if self.only is None else filter(self._wants, changes)
-        return encode_json([change_body(change, previous=self.previous) for change in matching])[1:-1]
-
-    def records(self, change: Change) -> tuple[Record, ...]:
-        """Returns the records whose values `encode` will need."""
-        return records_of(change, previous=self.previous) if self._wants(change) else ()
-
-    def _wants(self, change: Change) -> bool:
-        return self.only is None or self.only == ("delete" if is_gone(change.new) else "put")
-
-    def changes(self, revisions: Sequence[Revision]) -> bytes:
-        """Returns one message for each revision."""
-        messages = [
-            self._message("change", {"revision": revision, "changes": Raw(b"[%b]" % b",".join(parts))})
-            for revision, parts in revisions
-        ]
-        return self._framed(b"".join(messages))
-
-    def progress(self, revision: int) -> bytes:
-        """Returns the message that tells a client that it is up to date and that this node is alive."""
-        return self.message("progress", {"revision": revision})
-
-    def message(self, event: str, body: dict[str, Any], *, resumable: bool = True) -> bytes:
-        """A message is `resumable` if a client that has it has everything up to its revision."""
-        return self._framed(self._message(event, body, resumable=resumable))
-
-    def _message(self, event: str, body: dict[str, Any], *, resumable: bool = True) -> bytes:
-        if not self.events:
-            return encode_json(body) + b"\n"
-        event_id = b"id: %d\n" % body["revision"] if resumable else b""
-        return b"%bevent: %b\ndata: %b\n\n" % (event_id, event.encode(), encode_json(body))
-
-    def _framed(self, data: bytes) -> bytes:
-        return b"%x\r\n%b\r\n" % (len(data), data) if self.chunked and data else data
 
 
 class Server(Protocol):
@@ -102,11 +37,13 @@ class Server(Protocol):
 
 
 class WatchStream(asyncio.Protocol):
-    """The connection of one watch, after the initial response. `check` raises if the caller may no longer
-    read. The connection counts toward the slots of `who`."""
+    """One watch: a `Watcher` to its feed of changes, and a protocol to its transport.
+
+    `check_access` raises once the caller may no longer read. The budgets charge `who`.
+    """
 
     __slots__ = (
-        "_check",
+        "_check_access",
         "_ended",
         "_feed",
         "_memory",
@@ -126,21 +63,24 @@ class WatchStream(asyncio.Protocol):
         server: Server,
         ranges: tuple[Range, ...],
         form: Form,
+        *,
         position: int,
-        check: Callable[[], None],
+        check_access: Callable[[], None],
         who: str,
     ) -> None:
         self.position = position  # Every change up to this revision has been written.
         self._server = server
         self.ranges = ranges
         self.form = form
-        self._check = check
+        self._check_access = check_access
         self._slot = Part(server.slots, who, self)
         self._memory = Part(server.memory, who, self)  # charged while the client is not reading
-        self._share_bytes = 0  # the size of the last message, divided among the watchers of the feed
+        self._share_bytes = 0  # its part of the last message, which all watchers of the feed share
         self._paused = False  # The transport's buffer is full. This may still change after the end.
         self._ended = False  # Set once, when the watch leaves its feed and releases its slot.
-        self._transport: asyncio.Transport  # `connection_made` sets this and `_feed`, the source of changes.
+        # `connection_made` sets these two.
+        self._transport: asyncio.Transport
+        self._feed: Feed
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -176,11 +116,11 @@ class WatchStream(asyncio.Protocol):
             self._server.service.watches.resume(self._feed, self)
 
     def take(self, *, last: bool) -> Taken:
-        """See `Watcher`."""
+        """Sends the next batch of changes. With `last`, the watch ends once it has caught up."""
         if self._ended or self._paused:
             return Taken.NOT_READING
         try:
-            self._check()
+            self._check_access()
             batch = self._feed.after(self.position)
         except RaftkvError as error:
             self.fail(error)
@@ -201,17 +141,19 @@ class WatchStream(asyncio.Protocol):
         return Taken.CAUGHT_UP if caught_up else Taken.MORE
 
     def progress(self, revision: int) -> None:
-        """See `Watcher`. Never reports an older revision to a client that came from a node that was ahead."""
+        """Tells the client that it has every change up to `revision`. If the client came from a node that
+        was ahead, its own position is reported instead, so that it never resumes from an older one."""
         if self._ended or self._paused:
             return
         try:
-            self._check()
+            self._check_access()
         except RaftkvError as error:
             self.fail(error)
             return
         self._write(self.form.progress(max(revision, self.position)))
 
     def fail(self, error: RaftkvError) -> None:
+        """Ends the watch with a message that tells the client why."""
         self._finish(self._error_message(error))
 
     def _probe(self) -> None:

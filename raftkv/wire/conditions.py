@@ -21,7 +21,7 @@ from raftkv.wire.problems import ConditionFailed
 
 _ENTITY_TAG = re.compile(r'(W/)?"([\x21\x23-\x7e\x80-\xff]*)"')
 _ENTITY_TAGS = re.compile(rf"{_ENTITY_TAG.pattern}(?:[ \t]*,[ \t]*{_ENTITY_TAG.pattern})*")
-_REVISION = re.compile(r"0|[1-9][0-9]{0,18}")
+REVISION = re.compile(r"0|[1-9][0-9]{0,18}")
 ENTITY_TAGS_MAX = 64
 
 
@@ -83,7 +83,7 @@ def _if_match_revisions(if_match: str) -> tuple[int, ...]:
     that are not revisions."""
     revisions: list[int] = []
     for weak, tag in entity_tags("If-Match", if_match):
-        if weak or not _REVISION.fullmatch(tag) or int(tag) > INTEGER_MAX:
+        if weak or not REVISION.fullmatch(tag) or int(tag) > INTEGER_MAX:
             raise BadRequest(
                 f'header If-Match: must be * or unmodified ETags, such as "57", not {quoted(if_match)} (a '
                 "weak ETag, W/…, was changed by a proxy: use ?if_revision=57 instead)"

@@ -304,14 +304,14 @@ async def test_a_watch_on_a_partitioned_node_ends_with_an_error(
 async def test_changes_begin_after_the_initial_items(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A write that lands between the request and the listing is an item, and not a change as well."""
     node.consensus.keep_history()
-    first = watch._first
+    list_items = watch._Opening._list_items
 
     async def after_a_write(*arguments: Any, **options: Any) -> AsyncIterator[bytes]:
         await node.service.write(Put(b"a", b""), deadline=deadline_in(DEADLINE_S))
-        async for chunk in first(*arguments, **options):
+        async for chunk in list_items(*arguments, **options):
             yield chunk
 
-    monkeypatch.setattr(watch, "_first", after_a_write)
+    monkeypatch.setattr(watch._Opening, "_list_items", after_a_write)
     async with watching(node.http, "prefix=&initial=true") as stream:
         assert (await stream.lines(2))[1] == {"revision": 2, "ready": True}
         assert [await put(node.http, "b", "")] == await stream.revisions(1)
