@@ -25,7 +25,7 @@ from raftkv.backup.store import BackupStore
 from raftkv.client import BadRequest, ClientError, NotFound, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
-from raftkv.rest.schemas import describe_snapshot, inspect_snapshot
+from raftkv.rest.schemas.snapshots import describe_snapshot, inspect_snapshot
 from raftkv.snapshot.codec import Manifest, cluster_of, time_of
 from raftkv.snapshot.loader import verify as verify_everything
 from raftkv.snapshot.store import Reader

@@ -11,7 +11,7 @@ is the place to start. These files support the handlers:
     pages.py           the cursors of lists
     large_values.py    streams values to and from the store
     watch_stream.py    the connection of a watch, and `watch_messages.py` what it sends
-    schemas.py         the types of the responses
+    schemas/           the types of the responses
     openapi.py         the OpenAPI document, from the routes, those types (`json_schema.py`) and `examples.py`
 
 Handlers raise errors, and `wire/problems.py` maps them to statuses. A handler rejects what it can before it

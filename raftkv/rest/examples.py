@@ -12,12 +12,12 @@ import msgspec
 from raftkv.api.routes import POSTED
 from raftkv.raft.quorum import Quorum
 from raftkv.raft.status import NodeStatus, PeerStatus
-from raftkv.rest import schemas
 from raftkv.rest.batch_lines import LINE_BODIES
 from raftkv.rest.leases import LeaseBody
 from raftkv.rest.locks import LockBody
 from raftkv.rest.members import MemberBody, TransferBody
 from raftkv.rest.roles import RoleBody
+from raftkv.rest.schemas import access, keys, leases, node, snapshots
 from raftkv.rest.tokens import CreateBody
 from raftkv.rest.transaction_body import TransactionBody
 from raftkv.rest.values import ValuesBody
@@ -34,48 +34,48 @@ class AnyOf(tuple[Any, ...]):
 def _result_schema(kind: type[msgspec.Struct]) -> Any:
     """Returns the type that `wire.results.result_body` renders an operation's result as."""
     name = kind.__name__
-    return getattr(schemas, name, None) or msgspec.defstruct(
+    return getattr(keys, name, None) or msgspec.defstruct(
         name, [(field.name, field.type) for field in msgspec.structs.fields(kind)]
     )
 
 
 # The JSON bodies of 2xx responses, by route name.
 RESPONSES: Final[dict[str, Any]] = {
-    "get_key": schemas.Item,
-    "put_key": schemas.Written,
-    "delete_key": schemas.Deleted,
+    "get_key": keys.Item,
+    "put_key": keys.Written,
+    "delete_key": keys.Deleted,
     "change_key": AnyOf(_result_schema(kind.result_type) for kind in POSTED.values()),
-    "list_keys": schemas.KeyPage,
-    "delete_prefix": schemas.RangeDeleted,
-    "transact": schemas.TransactionResult,
-    "get_history": schemas.History,
-    "compact_history": schemas.Compacted,
-    "grant_lease": schemas.LeaseGranted,
-    "list_leases": schemas.LeasePage,
-    "get_lease": schemas.LeaseWithKeys,
-    "end_lease": schemas.LeaseRevoked,
-    "keep_lease": schemas.LeaseRenewed,
-    **dict.fromkeys(("take_lock", "campaign"), schemas.LockAcquired),
-    **dict.fromkeys(("get_lock", "get_election"), schemas.Lock),
-    **dict.fromkeys(("release_lock", "resign"), schemas.LockReleased),
-    "status": AllOf((NodeStatus, schemas.ServiceStatus)),
-    "limits": schemas.LimitList,
-    "cluster": schemas.Cluster,
-    **dict.fromkeys(("add_member", "remove_member", "promote_member"), schemas.MembershipChange),
-    "transfer_leadership": schemas.Leadership,
-    **dict.fromkeys(("get_values", "set_values"), schemas.Values),
-    "list_tokens": schemas.TokenList,
-    "get_own_token": schemas.Token,
-    "create_token": schemas.TokenCreated,
-    "revoke_token": schemas.TokenRevoked,
-    "list_roles": schemas.RoleList,
-    "set_role": schemas.RoleSet,
-    "delete_role": schemas.RoleDeleted,
-    "list_snapshots": schemas.SnapshotList,
-    "get_snapshot": schemas.SnapshotDetails,
-    "delete_snapshot": schemas.SnapshotDeleted,
-    **dict.fromkeys(("create_snapshot", "verify_snapshot", "get_operation"), schemas.Operation),
-    **dict.fromkeys(("livez", "readyz", "startupz"), schemas.Health),
+    "list_keys": keys.KeyPage,
+    "delete_prefix": keys.RangeDeleted,
+    "transact": keys.TransactionResult,
+    "get_history": keys.History,
+    "compact_history": keys.Compacted,
+    "grant_lease": leases.LeaseGranted,
+    "list_leases": leases.LeasePage,
+    "get_lease": leases.LeaseWithKeys,
+    "end_lease": leases.LeaseRevoked,
+    "keep_lease": leases.LeaseRenewed,
+    **dict.fromkeys(("take_lock", "campaign"), leases.LockAcquired),
+    **dict.fromkeys(("get_lock", "get_election"), leases.Lock),
+    **dict.fromkeys(("release_lock", "resign"), leases.LockReleased),
+    "status": AllOf((NodeStatus, node.ServiceStatus)),
+    "limits": node.LimitList,
+    "cluster": node.Cluster,
+    **dict.fromkeys(("add_member", "remove_member", "promote_member"), node.MembershipChange),
+    "transfer_leadership": node.Leadership,
+    **dict.fromkeys(("get_values", "set_values"), node.Values),
+    "list_tokens": access.TokenList,
+    "get_own_token": access.Token,
+    "create_token": access.TokenCreated,
+    "revoke_token": access.TokenRevoked,
+    "list_roles": access.RoleList,
+    "set_role": access.RoleSet,
+    "delete_role": access.RoleDeleted,
+    "list_snapshots": snapshots.SnapshotList,
+    "get_snapshot": snapshots.SnapshotDetails,
+    "delete_snapshot": snapshots.SnapshotDeleted,
+    **dict.fromkeys(("create_snapshot", "verify_snapshot", "get_operation"), snapshots.Operation),
+    **dict.fromkeys(("livez", "readyz", "startupz"), node.Health),
     "openapi": dict[str, Any],
 }
 
@@ -93,7 +93,7 @@ _PEER: Final = {
     "client_url_error": "",
     "unfit": [],
 }
-# Examples of the types that are defined outside of `schemas.py`, whose fields have none.
+# Examples of the types that are defined outside of `rest/schemas/`, whose fields have none.
 EXAMPLES: Final[dict[type, Any]] = {
     Quorum: _QUORUM,
     PeerStatus: _PEER,

@@ -14,7 +14,7 @@ import msgspec
 from raftkv.api.request import Request
 from raftkv.errors import NotReady, RaftkvError
 from raftkv.raft.quorum import majority
-from raftkv.rest import schemas
+from raftkv.rest.schemas import node as schemas
 from raftkv.service.kv_service import KVService
 from raftkv.system.clock import deadline_in
 from raftkv.wire.problems import PROBLEM, problem

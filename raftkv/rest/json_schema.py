@@ -6,13 +6,20 @@ from typing import Any, Final, is_typeddict
 
 import msgspec
 
-from raftkv.rest import schemas
 from raftkv.rest.examples import EXAMPLES, REQUESTS, RESPONSES, AllOf, AnyOf
+from raftkv.rest.schemas import access, keys, leases, node, snapshots
 from raftkv.wire.problems import Problem
 
 Json = dict[str, Any]
 
 _REFERENCE: Final = "#/components/schemas/"
+# msgspec sorts the fields of a TypedDict by name, but they read better in the order of their declaration.
+_FIELD_ORDER: Final = {
+    name: list(kind.__annotations__)
+    for family in (access, keys, leases, node, snapshots)
+    for name, kind in vars(family).items()
+    if is_typeddict(kind)
+}
 
 
 def _refine(part: Any) -> Any:
@@ -40,16 +47,14 @@ def _refine_member(name: str, member: Any) -> Any:
     return member if name == "examples" else _refine(member)
 
 
-def _schema(kind: Any) -> Json:
+def _register(kind: Any) -> Json:
     """Returns a type's schema, and adds the schemas that it refers to to `COMPONENTS`."""
     if isinstance(kind, AllOf | AnyOf):
-        return {"allOf" if isinstance(kind, AllOf) else "anyOf": [_schema(member) for member in kind]}
+        return {"allOf" if isinstance(kind, AllOf) else "anyOf": [_register(member) for member in kind]}
     (schema,), components = msgspec.json.schema_components([kind], ref_template=_REFERENCE + "{name}")
     for name, component in _refine(components).items():
-        if is_typeddict(declared := getattr(schemas, name, None)):  # msgspec sorts their fields by name.
-            component["properties"] = {
-                member: component["properties"][member] for member in declared.__annotations__
-            }
+        if name in _FIELD_ORDER:
+            component["properties"] = {field: component["properties"][field] for field in _FIELD_ORDER[name]}
         registered = COMPONENTS.setdefault(name, component)
         assert registered == component, f"two types are named {name}"
     return schema
@@ -57,9 +62,9 @@ def _schema(kind: Any) -> Json:
 
 # The schemas of named types. The statements below fill it at import, and it does not change afterwards.
 COMPONENTS: Final[dict[str, Json]] = {}
-RESPONSE_SCHEMAS: Final = {route: _schema(kind) for route, kind in RESPONSES.items()}
-REQUEST_SCHEMAS: Final = {route: _schema(kind) for route, (kind, _) in REQUESTS.items()}
-_schema(Problem)  # No route lists this type, but `COMPONENTS` must have it.
+RESPONSE_SCHEMAS: Final = {route: _register(kind) for route, kind in RESPONSES.items()}
+REQUEST_SCHEMAS: Final = {route: _register(kind) for route, (kind, _) in REQUESTS.items()}
+_register(Problem)  # No route lists this type, but `COMPONENTS` must have it.
 _EXAMPLES: Final = {_REFERENCE + kind.__name__: example for kind, example in EXAMPLES.items()}
 
 

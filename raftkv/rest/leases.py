@@ -17,7 +17,7 @@ from raftkv.api.write_access import permit_renewal
 from raftkv.errors import NoSuchLease
 from raftkv.kv.leases import Lease
 from raftkv.kv.operations import GrantLease
-from raftkv.rest import schemas
+from raftkv.rest.schemas import leases as schemas
 from raftkv.wire.parsing import lease_of, parse_ttl_ms
 from raftkv.wire.responses import Response, json_response
 from raftkv.wire.results import key_lists

@@ -31,7 +31,7 @@ from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.leases import LeaseEnded
 from raftkv.kv.operations.locks import has_own_lease
 from raftkv.model import Item
-from raftkv.rest import schemas
+from raftkv.rest.schemas import leases as schemas
 from raftkv.service.coordination import claim_of, claims, lock_prefix, was_released
 from raftkv.service.kv_service import KVService
 from raftkv.service.lock_claims import Comeback, LockRequest

@@ -12,7 +12,7 @@ from raftkv.errors import BadRequest, CommitTimeout
 from raftkv.model import Member
 from raftkv.net.addresses import parse_client_url, parse_name, parse_peer
 from raftkv.raft.membership import Add, Change, Promote, Remove
-from raftkv.rest import schemas
+from raftkv.rest.schemas import node as schemas
 from raftkv.wire.parsing import quoted
 from raftkv.wire.responses import Response, json_response
 

@@ -20,7 +20,7 @@ from raftkv.api.telemetry.alarms import alarms
 from raftkv.config.limits import LIMITS
 from raftkv.metrics import CONTENT_TYPE, Metrics
 from raftkv.net.tls.credentials import Security, time_text
-from raftkv.rest import schemas
+from raftkv.rest.schemas import node as schemas
 from raftkv.system.build import BUILD
 from raftkv.values.status import values_status
 from raftkv.wire.responses import Response, encode_json, json_response

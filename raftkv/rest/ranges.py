@@ -24,8 +24,8 @@ from raftkv.kv import record
 from raftkv.kv.operations import DeletePrefix, DeleteRange
 from raftkv.kv.operations.delete import Deleted, RangeDeleted
 from raftkv.model import key_fields
-from raftkv.rest import schemas
 from raftkv.rest.pages import Range
+from raftkv.rest.schemas import keys as schemas
 from raftkv.service.scans import FOLDED, Selection, scan
 from raftkv.values.resolver import stream_deadline
 from raftkv.wire.headers import wants_ndjson

@@ -23,7 +23,7 @@ from raftkv.kv.operations.tokens import RoleChanged
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.tokens import BUILT_IN, GRANTS_MAX, PREFIX_ROLES, Grant, Permission, Role
 from raftkv.model import key_fields
-from raftkv.rest import schemas
+from raftkv.rest.schemas import access as schemas
 from raftkv.wire.parsing import quoted
 from raftkv.wire.responses import Response, json_response
 

@@ -17,8 +17,8 @@ from raftkv.api.inputs import no_body, path_parameter
 from raftkv.api.request import Request, Streamed
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.model import DEFAULT_CONTENT_TYPE
-from raftkv.rest import schemas
-from raftkv.rest.schemas import describe_snapshot, inspect_snapshot
+from raftkv.rest.schemas import snapshots as schemas
+from raftkv.rest.schemas.snapshots import describe_snapshot, inspect_snapshot
 from raftkv.snapshot.codec import encode_manifest
 from raftkv.snapshot.older_formats import FORMAT_WITH_RENEWALS
 from raftkv.wire.parsing import decoded, quoted

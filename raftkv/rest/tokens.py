@@ -27,8 +27,8 @@ from raftkv.kv.operations import CreateIdentityToken, CreateToken, RevokeToken
 from raftkv.kv.operations.parameter import INTEGER_MAX
 from raftkv.kv.operations.tokens import TokenCreated, TokenRefused, TokenRevoked
 from raftkv.kv.tokens import ENDS_WITH_MAKER, TOKENS_MAX, IdentityToken, Token, User
-from raftkv.rest import schemas
 from raftkv.rest.roles import GrantBody, check_roles, described_grants, described_ranges, grants_of
+from raftkv.rest.schemas import access as schemas
 from raftkv.wire.parsing import quoted
 from raftkv.wire.refusals import refusal
 from raftkv.wire.responses import Response, json_response

@@ -8,7 +8,7 @@ from raftkv.api.inputs import read_body
 from raftkv.api.reads import leader_read, linearizable_read
 from raftkv.api.request import Request
 from raftkv.kv.machine import Machine
-from raftkv.rest.schemas import Values
+from raftkv.rest.schemas.node import Values
 from raftkv.wire.responses import Response, json_response
 
 

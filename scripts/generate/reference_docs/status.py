@@ -11,7 +11,7 @@ from itertools import pairwise
 from msgspec import inspect as types
 
 from raftkv.raft.status import NodeStatus
-from raftkv.rest.schemas import ServiceStatus
+from raftkv.rest.schemas.node import ServiceStatus
 
 Object = types.DataclassType | types.TypedDictType
 
