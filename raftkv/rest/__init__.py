@@ -12,7 +12,7 @@ is the place to start. These files support the handlers:
     large_values.py    streams values to and from the store
     watch_stream.py    the connection of a watch, and `watch_messages.py` what it sends
     schemas/           the types of the responses
-    openapi.py         the OpenAPI document, from the routes, those types (`json_schema.py`) and `examples.py`
+    openapi/           the OpenAPI document, from the routes and those types
 
 Handlers raise errors, and `wire/problems.py` maps them to statuses. A handler rejects what it can before it
 reads the body, so that a large upload fails before it crosses the network.

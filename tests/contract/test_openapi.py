@@ -9,7 +9,8 @@ import pytest
 
 from raftkv.api.router import match
 from raftkv.api.routes import BY_QUERY, ROUTES, Route
-from raftkv.rest.openapi import STATUS_BY_CODE, codes_of, document
+from raftkv.rest.openapi import document
+from raftkv.rest.openapi.errors import STATUS_BY_CODE, codes_of
 from raftkv.wire.problems import TABLE
 from raftkv.wire.query import IN_BASE64
 from tests.contract.conftest import Node

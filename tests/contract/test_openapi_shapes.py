@@ -12,9 +12,9 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from raftkv.api.routes import ROUTES
-from raftkv.rest.examples import LINES, REQUESTS, RESPONSES
-from raftkv.rest.json_schema import REQUEST_SCHEMAS, RESPONSE_SCHEMAS, example_of
 from raftkv.rest.openapi import document
+from raftkv.rest.openapi.examples import LINES, REQUESTS, RESPONSES
+from raftkv.rest.openapi.json_schema import REQUEST_SCHEMAS, RESPONSE_SCHEMAS, example_of
 from raftkv.wire.responses import JSON, NDJSON
 
 DOCUMENT = document("1.0")

@@ -22,7 +22,8 @@ from cluster.commands.exit_codes import EXIT_CODES_HELP
 from raftkv.api.routes import EVERYWHERE
 from raftkv.api.telemetry.alarms import ALARMS
 from raftkv.config.settings import SETTING_BY_NAME, SETTINGS
-from raftkv.rest.openapi import STATUS_BY_CODE, document
+from raftkv.rest.openapi import document
+from raftkv.rest.openapi.errors import STATUS_BY_CODE
 from raftkv.wire.responses import JSON, NDJSON
 from scripts.generate.reference_docs.metrics import PROCESS_METRICS, metrics
 from scripts.generate.reference_docs.status import Field, fields

@@ -6,11 +6,15 @@ from typing import Any, Final, is_typeddict
 
 import msgspec
 
-from raftkv.rest.examples import EXAMPLES, REQUESTS, RESPONSES, AllOf, AnyOf
+from raftkv.rest.openapi.examples import EXAMPLES, REQUESTS, RESPONSES, AllOf, AnyOf
 from raftkv.rest.schemas import access, keys, leases, node, snapshots
 from raftkv.wire.problems import Problem
 
 Json = dict[str, Any]
+
+TEXT: Final = {"type": "string"}
+BASE64: Final = {**TEXT, "contentEncoding": "base64"}
+BINARY: Final = {**TEXT, "format": "binary"}
 
 _REFERENCE: Final = "#/components/schemas/"
 # msgspec sorts the fields of a TypedDict by name, but they read better in the order of their declaration.
@@ -63,7 +67,7 @@ def _register(kind: Any) -> Json:
 # The schemas of named types. The statements below fill it at import, and it does not change afterwards.
 COMPONENTS: Final[dict[str, Json]] = {}
 RESPONSE_SCHEMAS: Final = {route: _register(kind) for route, kind in RESPONSES.items()}
-REQUEST_SCHEMAS: Final = {route: _register(kind) for route, (kind, _) in REQUESTS.items()}
+REQUEST_SCHEMAS: Final = {route: _register(body.type) for route, body in REQUESTS.items()}
 _register(Problem)  # No route lists this type, but `COMPONENTS` must have it.
 _EXAMPLES: Final = {_REFERENCE + kind.__name__: example for kind, example in EXAMPLES.items()}
 

@@ -5,7 +5,7 @@ Tests validate the examples, and the responses of live nodes, against the schema
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -29,6 +29,11 @@ class AllOf(tuple[Any, ...]):
 
 class AnyOf(tuple[Any, ...]):
     """A body of one of these types. msgspec itself supports only tagged unions of objects."""
+
+
+class RequestBody(NamedTuple):
+    type: Any  # for NDJSON, that of one line
+    example: object
 
 
 def _result_schema(kind: type[msgspec.Struct]) -> Any:
@@ -154,16 +159,16 @@ LINES: dict[str, str] = {
     '"018c4fd58dd197d3f54cfd3c30970608cb3762047231bbc0ef926a50223ab782"}\n',
 }
 
-# The type and an example of each request body, by route name. For NDJSON, the type is that of one line.
-REQUESTS: Final[dict[str, tuple[Any, Any]]] = {
-    "grant_lease": (LeaseBody, {"ttl": "30s"}),
+# The bodies of requests, by route name.
+REQUESTS: Final[dict[str, RequestBody]] = {
+    "grant_lease": RequestBody(LeaseBody, {"ttl": "30s"}),
     **{
-        name: (LockBody, {"ttl": "10s", "wait": "30s", "value": "worker-7"})
+        name: RequestBody(LockBody, {"ttl": "10s", "wait": "30s", "value": "worker-7"})
         for name in ("take_lock", "campaign")
     },
-    "put_key": (str, "world"),
-    "change_key": (str, "a line\n"),
-    "transact": (
+    "put_key": RequestBody(str, "world"),
+    "change_key": RequestBody(str, "a line\n"),
+    "transact": RequestBody(
         TransactionBody,
         {
             "compare": [{"key": "lock", "target": "value", "op": "==", "value": "me"}],
@@ -171,22 +176,22 @@ REQUESTS: Final[dict[str, tuple[Any, Any]]] = {
             "failure": [{"get": {"key": "lock"}}],
         },
     ),
-    "batch": (
+    "batch": RequestBody(
         AnyOf(LINE_BODIES.values()),
         '{"op":"put","key":"hello","value":"world"}\n{"op":"incr","key":"visits","by":1}\n'
         '{"op":"put","key":"hello","value":"moon","if_revision":56}\n',
     ),
-    "add_member": (
+    "add_member": RequestBody(
         MemberBody,
         {"name": "n4", "peer": "10.0.0.4:8401", "client_url": "http://10.0.0.4:8400", "auto_promote": True},
     ),
-    "transfer_leadership": (TransferBody, {"to": "n2"}),
-    "set_values": (ValuesBody, {"in_store": False}),
-    "create_token": (
+    "transfer_leadership": RequestBody(TransferBody, {"to": "n2"}),
+    "set_values": RequestBody(ValuesBody, {"in_store": False}),
+    "create_token": RequestBody(
         CreateBody,
         {"name": "ci", "grants": [{"role": "write", "prefix": "builds/"}], "rate": 100},
     ),
-    "set_role": (RoleBody, {"grants": [{"role": "write", "prefix": "builds/"}]}),
+    "set_role": RequestBody(RoleBody, {"grants": [{"role": "write", "prefix": "builds/"}]}),
 }
 
 # Example details by problem code, taken from real nodes. A code without one shows its title.
