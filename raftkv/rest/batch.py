@@ -38,7 +38,7 @@ from raftkv.kv.operations import Command, Fenced, Get
 from raftkv.rest.batch_lines import Line, parse_lines
 from raftkv.rest.batch_responses import bug_line, encode_line, error_line, result_line
 from raftkv.rest.batch_window import Part, Window
-from raftkv.rest.line_splitting import TooLongLine, lines_of
+from raftkv.rest.line_splitting import RawLine, lines_of
 from raftkv.service.cold_writes import may_be_overtaken
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.writes import Outcome
@@ -77,7 +77,6 @@ class Batch:
         self._service = request.service
         self._idempotency_key = parse_idempotency_key(request.headers)
         self._window = Window(request.body, request.limits)
-        self._failure: RaftkvError | None = None  # why the body could not be read to its end
 
     async def responses(self) -> AsyncIterator[bytes]:
         """Yields the responses. An error in a line becomes that line's response. An error in the body is
@@ -85,28 +84,32 @@ class Batch:
         disconnected = False
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._read())
+                reading = group.create_task(self._read())
                 while responses := await self._window.take():
                     yield responses
         except* GeneratorExit:  # closed at a yield: the client is gone, and the group has ended its task
             disconnected = True
         finally:
             self._window.end_output()
-        if self._failure is not None and not disconnected:
-            yield error_line(self._request, self._failure)
-            raise self._failure
+        failure = None if disconnected else reading.result()
+        if failure is not None:
+            yield error_line(self._request, failure)
+            raise failure
 
-    async def _read(self) -> None:
+    async def _read(self) -> RaftkvError | None:
+        """Starts each line as it arrives. Returns the error if the body can't be read to its end."""
+        failure = None
         limits = self._request.limits
         try:
             async for lines in lines_of(self._pieces(), limits.batch_line_bytes_max):
                 await self._start_all(lines)
                 del lines  # They are no longer charged to the budget, so don't keep them for an idle client.
         except RaftkvError as error:
-            self._failure = error.bare()
+            failure = error.bare()
         except ConnectionError:
             pass  # the client is gone; writes continue, and the next send ends this batch
         self._window.end_input()
+        return failure
 
     async def _pieces(self) -> AsyncIterator[bytes]:
         """Yields the body, and accounts for the memory that this batch holds."""
@@ -114,20 +117,26 @@ class Batch:
             self._window.note_received(piece)
             yield piece
 
-    async def _start_all(self, lines: Sequence[bytes | TooLongLine]) -> None:
-        for group in cut(lines, min(self._request.limits.batch_in_flight_max, PART_LINES_MAX)):
-            await self._start(group)
+    async def _start_all(self, lines: Sequence[RawLine]) -> None:
+        lines_max = min(self._request.limits.batch_in_flight_max, PART_LINES_MAX)
+        for part in cut_into_parts(lines, lines_max):
+            await self._start(part)
 
-    async def _start(self, lines: Sequence[bytes | TooLongLine]) -> None:
-        """Waits until there is room, and starts the lines.
+    async def _start(self, lines: Sequence[RawLine]) -> None:
+        """Waits until there is room, and starts the lines in order.
 
-        Later lines wait for two kinds of writes: one that may have to be proposed again with a cold value,
-        which they would overtake, and one whose lock takes long to check."""
+        Consecutive writes are proposed together. Three kinds of lines interrupt them, and have their response
+        before the next line starts:
+
+        - A line that writes nothing.
+        - A write that may have to be proposed again with a cold value, which later ones would overtake.
+        - A write whose lock takes long to check.
+        """
         await self._window.wait_for_room(len(lines), sum(map(len, lines)))
         self._request.restart_deadline(self._request.timeout_s)
-        together: list[Line] = []  # consecutive writes, which are proposed as one part
-        for parsed_line in parsed(lines, self._request.limits):
-            line = self._prepared(parsed_line, self._window.lines_added + len(together) + 1)
+        together: list[Line] = []  # writes that have yet to be proposed
+        for parsed_line in _parse(lines, self._request.limits):
+            line = self._admit(parsed_line, number=self._window.lines_added + len(together) + 1)
             if isinstance(line, RaftkvError) or isinstance(line.operation, NOT_WRITES):
                 self._write(together)
                 self._window.add_response(await self._respond_without_write(line))
@@ -156,14 +165,15 @@ class Batch:
         self._write([line])
         await self._window.wait_for_responses()
 
-    def _prepared(self, line: Line | RaftkvError, number: int) -> Line | RaftkvError:
-        """Returns the line with its operation as it is executed, or the error that rejects it."""
+    def _admit(self, line: Line | RaftkvError, number: int) -> Line | RaftkvError:
+        """Counts the line against the caller's rate limit, and authorizes it. Returns it with the batch's
+        lock and idempotency key applied, or else the error that rejects it."""
         if isinstance(line, RaftkvError) or line.operation is None:
             return line
         request, operation = self._request, line.operation
         admission = request.admission
         try:
-            if request.caller.bucket is not None:  # Each line counts against the rate limit.
+            if request.caller.bucket is not None:
                 admission.check_rate(request.caller)
             if admission.audit.writes:
                 # This makes `permit` reject a line that can't be audited. `_audit` writes the record later.
@@ -182,7 +192,7 @@ class Batch:
         finally:
             request.touched = None
 
-    def _deadline(self) -> Deadline:
+    def _check_deadline(self) -> Deadline:
         """Returns the deadline of the lines that are being started. Raises Overloaded if it has passed."""
         deadline = self._request.deadline
         if not seconds_until(deadline):
@@ -205,7 +215,7 @@ class Batch:
     async def _get(self, key: bytes, number: int) -> bytes:
         service = self._service
         try:
-            await service.read_barrier(LINEARIZABLE, deadline=self._deadline())
+            await service.read_barrier(LINEARIZABLE, deadline=self._check_deadline())
             self._request.admission.recheck_token(self._request.caller)
             stored = await service.queries.lookup(key, self._request.deadline)
             self._audit(Get(key), 404 if stored is None else 200)
@@ -223,9 +233,9 @@ class Batch:
             return
         commands = cast(list[Command], [line.operation for line in lines])
         size = sum([command.size_bytes for command in commands])
-        done = partial(self._written, self._window.add(lines, size))
+        done = partial(self._on_written, self._window.add(len(lines), size), lines)
         try:
-            deadline = self._deadline()
+            deadline = self._check_deadline()
         except Overloaded as error:
             done(0, len(lines), error)
             return
@@ -240,9 +250,11 @@ class Batch:
             pipelined=pipelined,
         )
 
-    def _written(self, part: Part, start: int, count: int, outcome: Outcome) -> None:
-        """Records the outcome of `count` lines of the part."""
-        lines = part.lines[start : start + count]
+    def _on_written(
+        self, part: Part, part_lines: list[Line], start: int, count: int, outcome: Outcome
+    ) -> None:
+        """Records the outcome of `count` lines of the part, from the index `start` on."""
+        lines = part_lines[start : start + count]
         if self._request.admission.audit.writes:
             for index, line in enumerate(lines):
                 error = outcome if isinstance(outcome, RaftkvError) else refusal(outcome[index].result)
@@ -270,11 +282,11 @@ def _key_of_line(batch_key: bytes, number: int) -> bytes:
     return b"batch-" + hashlib.blake2b(b"%d %b" % (number, batch_key), digest_size=16).hexdigest().encode()
 
 
-def cut(lines: Sequence[bytes | TooLongLine], lines_max: int) -> Sequence[Sequence[bytes | TooLongLine]]:
-    """Splits the lines into pieces of at most `lines_max` lines and about `PART_BYTES_MAX` bytes."""
+def cut_into_parts(lines: Sequence[RawLine], lines_max: int) -> Sequence[Sequence[RawLine]]:
+    """Splits the lines into parts of at most `lines_max` lines and about `PART_BYTES_MAX` bytes."""
     if len(lines) <= lines_max and sum(map(len, lines)) <= PART_BYTES_MAX:
         return (lines,) if lines else ()
-    parts: list[list[bytes | TooLongLine]] = [[]]
+    parts: list[list[RawLine]] = [[]]
     size = 0
     for line in lines:
         if parts[-1] and (len(parts[-1]) >= lines_max or size + len(line) > PART_BYTES_MAX):
@@ -285,7 +297,7 @@ def cut(lines: Sequence[bytes | TooLongLine], lines_max: int) -> Sequence[Sequen
     return parts
 
 
-def parsed(lines: Sequence[bytes | TooLongLine], limits: Limits) -> Sequence[Line | RaftkvError]:
+def _parse(lines: Sequence[RawLine], limits: Limits) -> Sequence[Line | RaftkvError]:
     """Returns each line parsed, or its error."""
     within_limit = [line for line in lines if isinstance(line, bytes)]
     results = parse_lines(within_limit, limits)

@@ -10,7 +10,7 @@ from raftkv.errors import InternalErrorOnWrite, RaftkvError
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
 from raftkv.rest.batch_lines import Line
-from raftkv.wire.problems import problem, status_of
+from raftkv.wire.problems import problem
 from raftkv.wire.refusals import refusal
 from raftkv.wire.responses import encode_json
 from raftkv.wire.results import result_body
@@ -52,7 +52,7 @@ def error_line(request: Request, error: RaftkvError, **more: Any) -> bytes:
         write=True,
     )
     fields: dict[str, Any] = {
-        "status": status_of(error).status,
+        "status": body.status,
         "code": body.code,
         "outcome": body.outcome,
         "retryable": body.retryable,

@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
 
 from raftkv.config.limits import Limits
-from raftkv.rest.batch_lines import Line
 from raftkv.wire.body import Body
 
 BYTES_IN_FLIGHT_MAX = 8 << 20  # lines and responses of one batch; the line count has its own limit
@@ -23,23 +21,22 @@ OVERHEAD_DIVISOR = 16  # An unfinished line was measured to take up to 3% more m
 class Part:
     """Consecutive lines, and the responses that they have so far."""
 
-    __slots__ = ("first_line_number", "groups", "held_bytes", "lines", "responses", "unanswered")
+    __slots__ = ("_groups", "first_line_number", "held_bytes", "line_count", "responses", "unanswered")
 
-    def __init__(self, lines: Sequence[Line], first_line_number: int, size: int) -> None:
-        self.lines = lines
+    def __init__(self, line_count: int, first_line_number: int, size: int) -> None:
+        self.line_count = line_count
         self.first_line_number = first_line_number  # in the batch, from 1
         self.held_bytes = size  # the memory that it is charged: for its commands, and later its responses
-        self.unanswered = len(lines)
-        # Outcomes may arrive for a few lines at a time. These are their responses, by index in `lines`.
-        self.groups: dict[int, bytes] = {}
-        self.responses: bytes | None = None  # all groups joined, once no line is unanswered
+        self.unanswered = line_count
+        # Outcomes may arrive for a few lines at a time. These are their responses, by index in the part.
+        self._groups: dict[int, bytes] = {}
+        self.responses = b""  # all groups joined, once no line is unanswered
 
     def respond(self, start: int, count: int, responses: bytes) -> None:
-        """Records the responses to some lines. The last such call sets `responses`."""
-        self.groups[start] = responses
+        self._groups[start] = responses
         self.unanswered -= count
         if not self.unanswered:
-            self.responses = b"".join([self.groups.pop(index) for index in sorted(self.groups)])
+            self.responses = b"".join([self._groups.pop(index) for index in sorted(self._groups)])
             self.held_bytes = len(self.responses)
 
 
@@ -93,11 +90,11 @@ class Window:
         while self._parts_pending:
             await self._wait_for_progress()
 
-    def add(self, lines: Sequence[Line], size: int = 0) -> Part:
+    def add(self, line_count: int, size: int) -> Part:
         """Appends a pending part. Each of its lines must be passed to `respond` once."""
-        part = Part(lines, self.lines_added + 1, size)
-        self.lines_added += len(lines)
-        self._lines += len(lines)
+        part = Part(line_count, self.lines_added + 1, size)
+        self.lines_added += line_count
+        self._lines += line_count
         self._bytes += size
         self._parts_pending += 1
         self._parts.append(part)
@@ -117,7 +114,7 @@ class Window:
 
     def add_response(self, response: bytes) -> None:
         """Appends one line whose response is known already."""
-        part = self.add((Line(operation=None),))
+        part = self.add(line_count=1, size=0)
         self.respond(part, start=0, count=1, responses=response)
 
     def end_input(self) -> None:
@@ -143,12 +140,12 @@ class Window:
         """Takes the responses that are ready, in order, up to the first missing one."""
         parts, size = self._parts, 0
         out: list[bytes] = []
-        while parts and (responses := parts[0].responses) is not None and size < OUTPUT_BYTES:
+        while parts and not parts[0].unanswered and size < OUTPUT_BYTES:
             part = parts.popleft()
-            self._lines -= len(part.lines)
+            self._lines -= part.line_count
             self._bytes -= part.held_bytes
-            out.append(responses)
-            size += len(responses)
+            out.append(part.responses)
+            size += len(part.responses)
         self._progressed.set()
         return b"".join(out)
 

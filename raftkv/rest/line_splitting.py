@@ -15,12 +15,13 @@ class TooLongLine:
     """A placeholder for a line that was skipped because it exceeded the size limit."""
 
     def __len__(self) -> int:
-        return 0
+        return 0  # It holds no memory, so it adds nothing to the size of a list of lines.
 
 
-async def lines_of(
-    pieces: AsyncIterator[bytes], line_bytes_max: int
-) -> AsyncIterator[list[bytes | TooLongLine]]:
+RawLine = bytes | TooLongLine
+
+
+async def lines_of(pieces: AsyncIterator[bytes], line_bytes_max: int) -> AsyncIterator[list[RawLine]]:
     """Yields the non-blank lines of a body as they arrive. The last one may lack its newline."""
     unfinished = _UnfinishedLine(line_bytes_max)
     async for piece in pieces:
@@ -49,11 +50,11 @@ class _UnfinishedLine:
         else:
             self._pieces.append(piece)
 
-    def complete(self, data: bytes) -> list[bytes | TooLongLine]:
+    def complete(self, data: bytes) -> list[RawLine]:
         """Returns this line, which `data` ends, and the other whole lines in `data`."""
         first, *following = data.split(b"\n")
         self.add(first)
-        lines: list[bytes | TooLongLine] = [TooLongLine()] if self._size > self._bytes_max else []
+        lines: list[RawLine] = [TooLongLine()] if self._size > self._bytes_max else []
         for line in (b"".join(self._pieces), *following):
             if len(line) > self._bytes_max:
                 lines.append(TooLongLine())

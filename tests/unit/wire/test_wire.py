@@ -19,7 +19,7 @@ from raftkv.config.limits import LIMITS, Limits
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.kv.operations import Condition, Put
 from raftkv.kv.operations.parameter import Parameter
-from raftkv.rest.batch import cut
+from raftkv.rest.batch import cut_into_parts
 from raftkv.rest.batch_lines import Line, parse_line, parse_lines
 from raftkv.rest.line_splitting import TooLongLine, lines_of
 from raftkv.rest.transaction_body import parse_transaction
@@ -193,7 +193,7 @@ def test_lines_are_the_same_however_the_body_is_split(parts: list[bytes], cuts: 
 @given(st.lists(st.integers(0, 400_000), max_size=20), st.integers(1, 4))
 def test_lines_are_split_into_bounded_parts_in_order(sizes: list[int], lines_max: int) -> None:
     lines = [bytes(size) for size in sizes]
-    parts = cut(lines, lines_max)
+    parts = cut_into_parts(lines, lines_max)
     assert [line for part in parts for line in part] == lines
     assert all(1 <= len(part) <= lines_max for part in parts)
     assert all(len(part) == 1 or sum(map(len, part)) <= 256 << 10 for part in parts)
