@@ -26,7 +26,7 @@ from raftkv.kv.operations import Command, KeyWrites, Put
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.parameter import VALUE
 from raftkv.kv.operations.put import Written
-from raftkv.model import Item, Reference, Result
+from raftkv.model import Item, Result
 from raftkv.rest import large_values
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.past import record_at
@@ -239,21 +239,23 @@ class _PutOfAnySize(Planned):
     """Streams a large value to the store, and otherwise writes like any other operation."""
 
     async def __call__(self, request: Request) -> Response | Streamed:
-        if await large_values.accepts_uploads(request):
+        await large_values.catch_up_if_large(request)
+        if large_values.accepts_uploads(request.service):
             put, conditions = _command(request)
             assert isinstance(put, Put)
             refuse_encoding(request)
             if request.routing != "forward":
                 request.check_writable(keyed="Idempotency-Key" in request.headers)
             if await request.body.read_if_within(request.limits.value_bytes_max) is None:
-                return _encode_upload(request, *await large_values.upload(request, put, conditions))
+                return _encode_upload(request, await large_values.upload(request, put, conditions))
         return await super().__call__(request)
 
 
-def _encode_upload(request: Request, result: Result, stored: Reference) -> Response:
+def _encode_upload(request: Request, uploaded: large_values.Uploaded) -> Response:
+    result = uploaded.result
     assert isinstance(result, Written)
     body = result_body(result, prev=request.query.get("prev", False)) or {}
-    body |= {"size": stored.length, "sha256": stored.digest.hex()}
+    body |= {"size": uploaded.length, "sha256": uploaded.digest.hex()}
     return json_response(201 if result.created else 200, body, ("ETag", f'"{result.revision}"'))
 
 

@@ -21,7 +21,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.api import writes
 from raftkv.api.request import Request, RequestConnection, Streamed
@@ -33,6 +33,7 @@ from raftkv.kv.operations.leases import LeaseRefused
 from raftkv.kv.operations.operation import PreconditionFailed
 from raftkv.kv.operations.values import PutReference
 from raftkv.model import Applied, IdempotencyMismatch, Reference, Result
+from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.reservations import Reservation, across_elections, reserve
 from raftkv.system.clock import deadline_in, seconds_until
@@ -48,35 +49,48 @@ from raftkv.wire.refusals import refusal
 from raftkv.wire.responses import Response, head_only
 
 FIRST_RESERVED_BYTES: Final = 4 * PART_BYTES  # For a body of unknown length. It doubles as needed.
+_NO_OBJECT: Final = 0  # in a command that is only compared with an earlier one, and never proposed
 
 
-async def accepts_uploads(request: Request) -> bool:
-    """Whether the cluster keeps values in the store, or is about to. `upload` finds out for certain.
+class Uploaded(NamedTuple):
+    result: Result
+    length: int
+    digest: bytes  # SHA-256
 
-    A member that was started without `--values-in-store` learns the mode from the log. It catches up before
-    it rejects a value as too large, because clients don't retry after that error."""
+
+async def catch_up_if_large(request: Request) -> None:
+    """Makes sure that `accepts_uploads` is up to date before a value is rejected as too large, because
+    clients don't retry after that error. It may have to read some of the body to learn its size.
+
+    This matters on a member that was started without `--values-in-store`, and learns the mode from the log.
+    """
     service, body, limit = request.service, request.body, request.limits.value_bytes_max
-    if service.values is not None and service.machine.objects.mode != "on":
-        if service.values.enabled:
-            return True
-        if body.length is None:
-            request.check_writable(keyed="Idempotency-Key" in request.headers)
-            is_large = await body.read_if_within(limit) is None
-        else:
-            is_large = body.length > limit
-        if is_large:
-            await service.read_barrier(LINEARIZABLE, deadline=request.deadline)
-    return service.machine.objects.mode == "on"
+    if service.values is None or accepts_uploads(service):
+        return
+    if body.length is None:
+        request.check_writable(keyed="Idempotency-Key" in request.headers)
+        is_large = await body.read_if_within(limit) is None
+    else:
+        is_large = body.length > limit
+    if is_large:
+        await service.read_barrier(LINEARIZABLE, deadline=request.deadline)
 
 
-async def upload(request: Request, put: Put, conditions: WriteConditions) -> tuple[Result, Reference]:
+def accepts_uploads(service: KVService) -> bool:
+    """Whether the cluster keeps values in the store, or is about to. `upload` finds out for certain."""
+    return service.machine.objects.mode == "on" or (service.values is not None and service.values.enabled)
+
+
+async def upload(request: Request, put: Put, conditions: WriteConditions) -> Uploaded:
     """Stores the request's body, and applies `put` with that value. Raises like `writes.write`."""
     request.body.check_length(request.limits.large_value_bytes_max, partial(_too_large, request))
     if request.body.length is None:  # The node has waited for enough of the body to know that it is large.
         request.waited(monotonic() - request.measured_from)
     if request.routing != "forward":
         return await _upload(request, put, conditions)
-    if not request.may_forward:  # This node has no use for the token, and relaying would buffer the body.
+    # An upload is never relayed to the leader, which would buffer its body. A token that this node doesn't
+    # check would cause that, and so would NotLeader.
+    if not request.may_forward:
         request.head = request.head.without_token()
     try:
         return await _upload(request, put, conditions)
@@ -84,46 +98,106 @@ async def upload(request: Request, put: Put, conditions: WriteConditions) -> tup
         raise NoLeader("this node cannot reach the leader; nothing was written, try another node") from error
 
 
-async def _upload(request: Request, put: Put, conditions: WriteConditions) -> tuple[Result, Reference]:
-    service, length = request.service, request.body.length
+async def _upload(request: Request, put: Put, conditions: WriteConditions) -> Uploaded:
     request.check_writable(keyed="Idempotency-Key" in request.headers)
-    await service.read_barrier(LINEARIZABLE, deadline=request.deadline)
-    key = parse_idempotency_key(request.headers)
-    earlier = _EarlierAttempt(request, writes.prepare(request, put, key).idempotency)
-    with _transferring(request, min(UPLOAD_BYTES, length or UPLOAD_BYTES)):
-        earlier.refresh()
-        if earlier.has_outcome():
-            return await _replay(request, put, conditions, earlier)
+    await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+    attempt = _Attempt(request, put, conditions)
+    with _transferring(request, min(UPLOAD_BYTES, request.body.length or UPLOAD_BYTES)):
+        return await attempt.run()
+
+
+class _Earlier(NamedTuple):
+    """What the state machine has stored for an earlier request with the same idempotency key."""
+
+    idempotency: Idempotency
+    outcome: Applied
+
+
+class _Attempt:
+    """One attempt at an upload, which may be the retry of an earlier one.
+
+    The earlier attempt may be committed at any time. The state machine forgets its outcome after two minutes,
+    and a transfer may take longer. So this one looks for that outcome throughout, and keeps it.
+    """
+
+    def __init__(self, request: Request, put: Put, conditions: WriteConditions) -> None:
+        self._request = request
+        self._put = put
+        self._conditions = conditions
+        self._client_key = parse_idempotency_key(request.headers)
+        # Only its key is of use. The request's fingerprint depends on the body's digest.
+        self._idempotency = writes.prepare(request, put, self._client_key).idempotency
+        self._earlier: _Earlier | None = None
+
+    async def run(self) -> Uploaded:
+        earlier = self._look_for_earlier()
+        if earlier is None:
+            return await self._store_and_commit()
+        # Nothing is stored, but only the body's digest tells whether this is the same request.
+        parts = Parts(self._pieces(reservation=None))
+        async for _ in parts:
+            pass
+        result = self._replay(earlier, self._command(parts, _NO_OBJECT))
+        return Uploaded(result, parts.length, parts.digest)
+
+    async def _store_and_commit(self) -> Uploaded:
+        request = self._request
         values = _store(request)
-        _check_preconditions(request, put)
+        _check_preconditions(request, self._put)
         await values.transfers.submit(values.check_identity, timeout_s=seconds_until(request.deadline))
-        size = length or FIRST_RESERVED_BYTES
-        async with reserve(service, size, deadline=request.deadline) as reserved:
-            parts = Parts(_pieces(request, earlier, reserved))
-            # The deadline stands still during the transfer.
-            left_s = seconds_until(request.deadline)
+        size = request.body.length or FIRST_RESERVED_BYTES
+        async with reserve(request.service, size, deadline=request.deadline) as reserved:
+            parts = Parts(self._pieces(reserved))
+            left_s = seconds_until(request.deadline)  # The deadline stands still during the transfer.
             copy = SecondCopy(values, reserved.object, left_s)
             await write_object(values.transfers, reserved.object, parts, copy)
             request.restart_deadline(left_s)
-            reference = Reference(reserved.object, offset=0, length=parts.length, digest=parts.digest)
-            command = PutReference.of_put(put, reference)
-            earlier.refresh()
-            if earlier.has_outcome():  # The earlier attempt was committed during this transfer.
-                return earlier.replay(command, conditions), reference
-            commit = partial(writes.write, request, command, conditions, size_bytes=command.size_bytes)
-            return await across_elections(commit, request.deadline), reference
+            result = await self._commit(self._command(parts, reserved.object))
+        return Uploaded(result, parts.length, parts.digest)
 
+    async def _pieces(self, reservation: Reservation | None) -> AsyncIterator[bytes]:
+        """Yields the body, each piece once the reservation covers it."""
+        request, limits = self._request, self._request.limits
+        size = 0
+        async for piece in request.body.pieces(stall_s=limits.write_stall_seconds_max):
+            size += len(piece)
+            if size > limits.large_value_bytes_max:
+                raise _too_large(request, size=None)
+            self._look_for_earlier()
+            if reservation is not None:
+                await reservation.cover(size, deadline_in(request.timeout_s))
+                reservation.received = size
+            yield piece
 
-async def _replay(
-    request: Request, put: Put, conditions: WriteConditions, earlier: _EarlierAttempt
-) -> tuple[Result, Reference]:
-    """Responds to a retry without storing anything. Its body must still be read, because only the digest
-    tells whether this is the same request."""
-    parts = Parts(_pieces(request, earlier, reservation=None))
-    async for _ in parts:
-        pass
-    reference = Reference(object=0, offset=0, length=parts.length, digest=parts.digest)  # in no object
-    return earlier.replay(PutReference.of_put(put, reference), conditions), reference
+    def _command(self, parts: Parts, object_number: int) -> PutReference:
+        reference = Reference(object_number, offset=0, length=parts.length, digest=parts.digest)
+        return PutReference.of_put(self._put, reference)
+
+    async def _commit(self, command: PutReference) -> Result:
+        earlier = self._look_for_earlier()
+        if earlier is not None:
+            return self._replay(earlier, command)
+        write = partial(writes.write, self._request, command, self._conditions, size_bytes=command.size_bytes)
+        return await across_elections(write, self._request.deadline)
+
+    def _look_for_earlier(self) -> _Earlier | None:
+        """Returns the outcome of an earlier attempt, if this call or a previous one has found it."""
+        if self._earlier is None and self._idempotency is not None:
+            machine, key = self._request.service.machine, self._idempotency.key
+            fingerprint = machine.idempotency.fingerprint(key)
+            if fingerprint is not None:
+                stored = Idempotency(key, fingerprint)
+                outcome = machine.outcome(stored)
+                self._earlier = None if outcome is None else _Earlier(stored, outcome)
+        return self._earlier
+
+    def _replay(self, earlier: _Earlier, command: PutReference) -> Result:
+        """Returns the earlier result. Raises its error, or a mismatch if that was another request."""
+        request = self._request
+        prepared = writes.prepare(request, command, self._client_key, extra=self._conditions.fingerprint)
+        if prepared.idempotency != earlier.idempotency:
+            return writes.result_of(request, Applied(index=0, result=IdempotencyMismatch()))
+        return writes.result_of(request, earlier.outcome)
 
 
 def _store(request: Request) -> ValueStore:
@@ -153,59 +227,8 @@ def _check_preconditions(request: Request, put: Put) -> None:
     raise error
 
 
-async def _pieces(
-    request: Request, earlier: _EarlierAttempt, reservation: Reservation | None
-) -> AsyncIterator[bytes]:
-    """Yields the body, each piece once the reservation covers it."""
-    limits = request.limits
-    size = 0
-    async for piece in request.body.pieces(stall_s=limits.write_stall_seconds_max):
-        size += len(piece)
-        if size > limits.large_value_bytes_max:
-            raise _too_large(request, size=None)
-        earlier.refresh()
-        if reservation is not None:
-            await reservation.cover(size, deadline_in(request.timeout_s))
-            reservation.received = size
-        yield piece
-
-
 def _too_large(request: Request, size: int | None) -> ValueTooLarge:
     return over_limit(ValueTooLarge, "body: the value has", size, request.limits, "large_value_bytes_max")
-
-
-class _EarlierAttempt:
-    """Keeps the outcome of an earlier request with the same idempotency key. The state machine forgets it
-    after two minutes, and a retried upload may take longer."""
-
-    def __init__(self, request: Request, key: Idempotency | None) -> None:
-        self._request = request
-        self._key = key
-        self._outcome: Applied | None = None
-
-    def has_outcome(self) -> bool:
-        return self._outcome is not None
-
-    def refresh(self) -> None:
-        """Saves the outcome if the state machine has one by now. Call this throughout the upload, since the
-        earlier request may still be in flight."""
-        if self._key is not None and self._outcome is None:
-            machine = self._request.service.machine
-            fingerprint = machine.idempotency.fingerprint(self._key.key)
-            if fingerprint is not None:
-                self._key = Idempotency(self._key.key, fingerprint)
-                self._outcome = machine.outcome(self._key)
-
-    def replay(self, command: PutReference, conditions: WriteConditions) -> Result:
-        """Returns the earlier result. Raises its error, or a mismatch if that was another request."""
-        assert self._outcome is not None
-        request = self._request
-        prepared = writes.prepare(
-            request, command, parse_idempotency_key(request.headers), extra=conditions.fingerprint
-        )
-        if prepared.idempotency != self._key:
-            return writes.result_of(request, Applied(index=0, result=IdempotencyMismatch()))
-        return writes.result_of(request, self._outcome)
 
 
 async def download(
@@ -220,7 +243,7 @@ async def download(
     chunks = _chunks(request, reference, offsets)
     try:
         async with asyncio.timeout(seconds_until(request.deadline)):
-            await anext(chunks)
+            await anext(chunks)  # The empty chunk. Until here, an error can still become the status.
     except TimeoutError:
         raise store_timed_out() from None
     return Streamed(head, chunks)
@@ -278,4 +301,7 @@ class _Transfer:
     is_idle = False
 
     def __init__(self, connection: RequestConnection) -> None:
-        self.evict = connection.evict
+        self._connection = connection
+
+    def evict(self) -> bool:
+        return self._connection.evict()
