@@ -11,6 +11,7 @@ parameters.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any, Final
 
@@ -31,9 +32,8 @@ from raftkv.rest import large_values
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.past import record_at
 from raftkv.values.resolver import blank
-from raftkv.wire.byte_ranges import content_range
-from raftkv.wire.conditions import NO_READ_CONDITIONS, WriteConditions, read_conditions, write_conditions
-from raftkv.wire.headers import stored_content_type
+from raftkv.wire.byte_ranges import ByteRange, content_range
+from raftkv.wire.conditions import NO_READ_CONDITIONS, WriteConditions, write_conditions
 from raftkv.wire.parsing import quoted, value_too_large
 from raftkv.wire.problems import KeyNotFound
 from raftkv.wire.responses import (
@@ -56,7 +56,7 @@ async def _receive_read(request: Request) -> bytes:
 def _decode_read(request: Request) -> Plan:
     key, query = key_of(request), request.parsed.values
     if request.head.read_conditions is None:
-        read_conditions(request.headers)  # raises the parse error
+        request.head.parse_read_conditions()
     if request.whole_body:
         raise BadRequest("a read takes no body")
     freshness = request.parsed.freshness
@@ -101,22 +101,27 @@ def _encode_item(
     it. Raises KeyNotFound or ConditionFailed."""
     if stored is None:
         raise KeyNotFound(f"no key {quoted(key)} at revision {revision or request.service.machine.revision}")
-    conditions, as_json = request.head.read_conditions, request.parsed.values.get("format") == "json"
+    conditions = request.head.read_conditions or request.head.parse_read_conditions()
+    as_json = request.parsed.values.get("format") == "json"
     plain = record.revision_and_value(stored)
     if plain is not None and conditions is NO_READ_CONDITIONS and not as_json:
         mod_revision, value = plain  # the most common read, which needs no `Item`
         return value_response(mod_revision, value)
     item = record.item(key, stored)
-    if conditions is not None and conditions.is_not_modified(item.mod_revision):
+    if conditions.is_not_modified(item.mod_revision):
         return not_changed(item.mod_revision)
     if item.reference is not None and not item.reference.large:
         if request.method == "HEAD" and not as_json:  # Only the length matters, so the store is not asked.
             return _encode_item(request, key, blank(stored), revision)
         return partial(_encode_cold, request, key, stored, revision)
     if not as_json:
-        return _encode_raw(request, item)
+        return _encode_raw(request, item, conditions.byte_range)
+    return _encode_json(request, item, is_current=revision is None)
+
+
+def _encode_json(request: Request, item: Item, *, is_current: bool) -> Response:
     body = envelope(item)
-    remaining_ms = request.service.leases.left_ms(item.lease) if item.lease and revision is None else None
+    remaining_ms = request.service.leases.left_ms(item.lease) if item.lease and is_current else None
     if remaining_ms is not None:
         body["expires_in_ms"] = remaining_ms
     return json_response(200, body, ("ETag", f'"{item.mod_revision}"'))
@@ -130,13 +135,12 @@ async def _encode_cold(request: Request, key: bytes, stored: record.Record, revi
     return response
 
 
-def _encode_raw(request: Request, item: Item) -> Response | Steps:
+def _encode_raw(request: Request, item: Item, byte_range: ByteRange | None) -> Response | Steps:
     """Returns the value's bytes, or the requested range of them. Raises RangeNotSatisfiable."""
     response, offsets = item_response(item), range(item.size)
-    conditions = request.head.read_conditions
-    if conditions is not None and conditions.byte_range is not None and request.method == "GET":
-        part = conditions.byte_range.resolve(item.size, item.mod_revision)
-        if part:
+    if byte_range is not None and request.method == "GET":
+        part = byte_range.resolve(item.size, item.mod_revision)
+        if part is not None:
             headers = (*response.headers, content_range(part, item.size))
             response = Response(206, item.value[part.start : part.stop], response.content_type, headers)
             offsets = part
@@ -148,8 +152,9 @@ def _encode_raw(request: Request, item: Item) -> Response | Steps:
 async def _receive_write(request: Request) -> bytes:
     """Reads the body, after all checks that don't need it, so that the client doesn't send it in vain."""
     _decode_write(request)
-    kind, _, takes_value = _operation(request.method, request.parsed)
-    if not takes_value:
+    operation = _operation(request.method, request.parsed)
+    if not operation.takes_value:
+        kind = operation.kind
         example = "".join(f"&{parameter.name}={parameter.default}" for parameter in kind.takes)
         posted = f"other arguments belong in the query, as in ?op={kind.name}{example}"
         await no_body(request, posted if request.method == "POST" else "send an empty body")
@@ -172,18 +177,17 @@ def _decode_write(request: Request) -> Plan:
 
 
 def _command(request: Request) -> tuple[Command, WriteConditions]:
-    """Builds the write. What `Head` has cached is parsed again only if it is invalid, to raise the error, or
-    if the query may add to it."""
+    """Builds the write. Before the body has been received, its value is empty."""
     head, query, value, limits = request.head, request.parsed, request.whole_body, request.pipeline.limits
-    kind, arguments, takes_value = _operation(request.endpoint.method, query)
+    operation = _operation(request.endpoint.method, query)
+    kind, arguments = operation.kind, operation.arguments
     key = key_of(request)
-    conditions = head.write_conditions
-    if conditions is None or query.values:
+    if query.values:  # `if_revision` may add to the conditions in the headers.
         conditions = write_conditions(head.headers, query.values)
-    if takes_value:
-        content_type = head.content_type or stored_content_type(
-            head.headers.get("Content-Type"), "header Content-Type", limits
-        )
+    else:
+        conditions = head.write_conditions or head.parse_write_conditions()
+    if operation.takes_value:
+        content_type = head.content_type or head.parse_content_type()
         if len(value) > limits.value_bytes_max:
             raise value_too_large(limits, len(value))
         if kind is Put and not query.values:  # the most common write, which has no other arguments
@@ -194,12 +198,20 @@ def _command(request: Request) -> tuple[Command, WriteConditions]:
     return kind.of(key, conditions.condition, arguments, limits), conditions
 
 
+@dataclass(frozen=True, slots=True)
+class _Operation:
+    """What the method and the query say about a write."""
+
+    kind: type[KeyWrites]
+    arguments: Mapping[str, Any]
+    takes_value: bool  # as the request's body
+
+
 @lru_cache(maxsize=256)
-def _operation(method: str, query: Query) -> tuple[type[KeyWrites], Mapping[str, Any], bool]:
-    """Returns the operation, its arguments from the query, and whether it takes a value."""
+def _operation(method: str, query: Query) -> _Operation:
     kind = _posted(query.values) if method == "POST" else WRITES[method.lower()]
     arguments = {each.name: query.values.get(each.name, each.missing) for each in kind.takes}
-    return kind, arguments, VALUE in kind.takes
+    return _Operation(kind, arguments, takes_value=VALUE in kind.takes)
 
 
 def _posted(query: Mapping[str, Any]) -> type[KeyWrites]:

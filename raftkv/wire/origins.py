@@ -74,7 +74,7 @@ class AllowedSites:
         is_private = "." not in name or last_label in _PRIVATE
         return self._any_host or is_address or is_private or name in self._names
 
-    def knows(self, host: str, headers: Mapping[str, str]) -> bool:
+    def always_accepts(self, host: str, headers: Mapping[str, str]) -> bool:
         """Returns True if `check` accepts these headers with any method."""
         return "Origin" not in headers and "Sec-Fetch-Site" not in headers and self.serves_host(host)
 

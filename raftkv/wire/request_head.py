@@ -21,7 +21,7 @@ from typing import Final, TypeVar, cast
 from raftkv.access.caller import Caller
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, RaftkvError
-from raftkv.wire.conditions import WriteConditions, read_conditions, write_conditions
+from raftkv.wire.conditions import ReadConditions, WriteConditions, read_conditions, write_conditions
 from raftkv.wire.content import CLAIMS
 from raftkv.wire.headers import (
     check_expect,
@@ -95,29 +95,28 @@ class Head:
         ending: str,
         refusal: RaftkvError | None,
         limits: Limits,
+        *,
         host: str = "",
         from_browser: bool = False,
     ) -> None:
         self._limits = limits
-        self.from_browser = from_browser
-        self.headers = headers
+        self.headers = headers  # only those that raftkv reads, by their names in `headers.HEADERS`
+        self.from_browser = from_browser  # A browser may have sent it, so `origins.py` applies.
         self.host = host
         self.length = length  # of the body, or None if it is chunked
         self.ending = ending  # PERSISTENT, CLOSES or KEEP_ALIVE
         # Set if the headers are well-formed but unacceptable. The request then fails with this error.
         self.refusal = refusal
         self.request_id = usable_request_id(headers)
-        self.routing = or_none(lambda: route_of(headers))
+        self.routing = _if_valid(lambda: route_of(headers))
         self.expects_continue = length != 0 and "Expect" in headers
         self.caller: Caller | None = None  # the owner of its token, set by `api/admission.py`
-        # An invalid header is an error only on the routes that use it. So each of the next four is None then,
-        # and a handler that needs it parses the header again to get the error.
-        self.read_conditions = or_none(lambda: read_conditions(headers))
-        self.write_conditions: WriteConditions | None = or_none(lambda: write_conditions(headers, {}))
-        self.content_type: str | None = or_none(
-            lambda: stored_content_type(headers.get("Content-Type"), "header Content-Type", limits)
-        )
-        self.idempotency_key = or_none(lambda: parse_idempotency_key(headers))
+        self.idempotency_key = _if_valid(lambda: parse_idempotency_key(headers))
+        # These cache the results of the `parse_…` methods, so that most requests need no call. They are
+        # parsed on demand, because an invalid header is an error only on the routes that use it.
+        self.read_conditions: ReadConditions | None = None
+        self.write_conditions: WriteConditions | None = None
+        self.content_type: str | None = None
         # Whether these headers allow the fast path (`api/fast_path.py`), which makes none of these checks.
         self.plain = (
             refusal is None
@@ -129,6 +128,26 @@ class Head:
             and (self.idempotency_key is not None or "Idempotency-Key" not in headers)
         )
 
+    def parse_read_conditions(self) -> ReadConditions:
+        """Raises BadRequest, as the next two methods do."""
+        self.read_conditions = read_conditions(self.headers)
+        return self.read_conditions
+
+    def parse_write_conditions(self) -> WriteConditions:
+        self.write_conditions = write_conditions(self.headers, query={})
+        return self.write_conditions
+
+    def parse_content_type(self) -> str:
+        """Returns the type to store with the body."""
+        given = self.headers.get("Content-Type")
+        self.content_type = stored_content_type(given, "header Content-Type", self._limits)
+        return self.content_type
+
+    def restrict_to(self, sites: AllowedSites) -> None:
+        """Keeps a request that `sites` might reject off the fast path, which checks no origin or host."""
+        if not sites.always_accepts(self.host, self.headers):
+            self.plain = False
+
     def under_key(self, key: str) -> Head:
         """Returns a copy with an idempotency key that the client did not send."""
         return self._with_headers({**self.headers, "Idempotency-Key": key})
@@ -139,11 +158,17 @@ class Head:
 
     def _with_headers(self, headers: dict[str, str]) -> Head:
         return Head(
-            headers, self.length, self.ending, self.refusal, self._limits, self.host, self.from_browser
+            headers,
+            self.length,
+            self.ending,
+            self.refusal,
+            self._limits,
+            host=self.host,
+            from_browser=self.from_browser,
         )
 
 
-def or_none(parse: Callable[[], T]) -> T | None:
+def _if_valid(parse: Callable[[], T]) -> T | None:
     try:
         return parse()
     except RaftkvError:
@@ -167,9 +192,10 @@ class Heads:
     def read(self, lines: bytes) -> Head:
         """Parses and caches a head. `lines` runs from the minor version in the request line to the last CRLF.
         Raises the same errors as `read_headers`."""
-        head = read_headers(lines[3:], self._limits, is_http_1_0=lines.startswith(b"0"))
-        if head.from_browser and not self._sites.knows(head.host, head.headers):
-            head.plain = False  # Only a task checks the origin and the host.
+        minor_version, _, header_lines = lines.partition(b"\r\n")
+        head = read_headers(header_lines, self._limits, is_http_1_0=minor_version == b"0")
+        if head.from_browser:
+            head.restrict_to(self._sites)
         if (
             len(lines) <= self.HEAD_BYTES_MAX
             and head.refusal is None
@@ -185,34 +211,46 @@ def read_headers(lines: bytes, limits: Limits, *, is_http_1_0: bool) -> Head:
     """Parses CRLF-terminated header lines. Raises BadRequest, HeadersTooLarge or NotImplementedHere."""
     if not _HEADERS.fullmatch(lines):
         raise _malformed_header(lines)
+    *header_lines, _ = lines.split(b"\r\n")
+    if len(header_lines) > limits.headers_max:
+        raise over_limit(
+            HeadersTooLarge, "the request has", len(header_lines), limits, "headers_max", "headers"
+        )
     hosts: list[bytes] = []
-    framing_headers: list[tuple[bytes, bytes]] = []
+    lengths: list[bytes] = []
+    codings: list[bytes] = []
     options: list[bytes] = []
     pairs: list[tuple[bytes, bytes]] = []
-    for line in lines.split(b"\r\n")[:-1]:
+    for line in header_lines:
         name, _, value = line.partition(b":")
         name, value = name.lower(), value.strip(b" \t")
         if name == b"host":
             hosts.append(value)
-        elif name == b"content-length" or name == b"transfer-encoding":
-            framing_headers.append((name, value))
+        elif name == b"content-length":
+            lengths.append(value)
+        elif name == b"transfer-encoding":
+            codings.append(value)
         elif name == b"connection":
             options.append(value)
         else:
             pairs.append((name, value))
-    count = len(hosts) + len(framing_headers) + len(options) + len(pairs)
-    if count > limits.headers_max:
-        raise over_limit(HeadersTooLarge, "the request has", count, limits, "headers_max", "headers")
     if len(hosts) > 1 or (not hosts and not is_http_1_0):
         raise BadRequest(f"header Host: must be given once, not {len(hosts)} times")
-    length = _body_length(framing_headers) if framing_headers else 0
-    if length is None and is_http_1_0:
-        raise BadRequest(
-            "header Transfer-Encoding: not supported in HTTP/1.0; use Content-Length, or HTTP/1.1"
-        )
+    length = _body_length(lengths, codings, is_http_1_0=is_http_1_0) if lengths or codings else 0
     ending = _ending(options, is_http_1_0=is_http_1_0) if options or is_http_1_0 else PERSISTENT
+    host = hosts[0].decode("latin-1") if hosts else ""
+    headers, refusal = _collect_and_check(pairs, is_http_1_0=is_http_1_0)
+    return Head(
+        headers, length, ending, refusal, limits, host=host, from_browser=may_be_from_browser(dict(pairs))
+    )
+
+
+def _collect_and_check(
+    pairs: list[tuple[bytes, bytes]], *, is_http_1_0: bool
+) -> tuple[dict[str, str], RaftkvError | None]:
+    """Returns the headers that raftkv reads, and why they are unacceptable, if they are. That error is not
+    raised, because the end of the request is known, so the connection can go on."""
     headers: dict[str, str] = {}
-    refusal: RaftkvError | None = None
     try:
         headers = collect_headers(pairs)
         if is_http_1_0:
@@ -222,9 +260,8 @@ def read_headers(lines: bytes, limits: Limits, *, is_http_1_0: bool) -> Head:
         check_expect(headers)
         route_of(headers)
     except RaftkvError as error:
-        refusal = error
-    host = hosts[0].decode("latin-1") if hosts else ""
-    return Head(headers, length, ending, refusal, limits, host, may_be_from_browser(dict(pairs)))
+        return headers, error
+    return headers, None
 
 
 def _malformed_header(lines: bytes) -> BadRequest:
@@ -238,16 +275,18 @@ def _malformed_header(lines: bytes) -> BadRequest:
     raise AssertionError("every header line is well-formed")
 
 
-def _body_length(framing_headers: list[tuple[bytes, bytes]]) -> int | None:
+def _body_length(lengths: list[bytes], codings: list[bytes], *, is_http_1_0: bool) -> int | None:
     """Returns the length of the body, or None if it is chunked."""
-    lengths = [value for name, value in framing_headers if name == b"content-length"]
-    codings = [value for name, value in framing_headers if name == b"transfer-encoding"]
     if lengths and codings:
         raise BadRequest("headers Content-Length and Transfer-Encoding: cannot be combined")
     if codings:
         if len(codings) > 1 or codings[0].lower() != b"chunked":
             raise NotImplementedHere(
                 f"header Transfer-Encoding: {quoted(b', '.join(codings))} is not implemented; use chunked"
+            )
+        if is_http_1_0:
+            raise BadRequest(
+                "header Transfer-Encoding: not supported in HTTP/1.0; use Content-Length, or HTTP/1.1"
             )
         return None
     if len(lengths) > 1 or not _LENGTH.fullmatch(lengths[0]):
