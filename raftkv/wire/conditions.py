@@ -48,34 +48,34 @@ def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> Wr
     revision: int | None = query.get("if_revision")
     if if_match is None and if_none_match is None and revision is None:
         return NO_CONDITIONS
-    exists: bool | None = None
-    revisions: tuple[int, ...] = ()
     if if_none_match is not None:
-        if if_none_match != "*":
-            raise BadRequest(
-                f"header If-None-Match: must be * (only if absent) on a write, not {quoted(if_none_match)}; "
-                'to overwrite a specific revision, use If-Match: "57" or ?if_revision=57'
-            )
-        exists = False
-    if if_match is not None:
-        if if_none_match is not None:
-            raise BadRequest(
-                "headers If-Match and If-None-Match: cannot be combined, because they never both hold"
-            )
-        if if_match == "*":
-            exists = True
-        else:
-            revisions = _if_match_revisions(if_match)
-    if revision is not None and revisions:
-        if revisions != (revision,):
-            raise BadRequest(
-                f"query parameter if_revision: {revision} and header If-Match: {quoted(if_match or '')} "
-                "differ; send only one of them"
-            )
-        revisions = ()
+        _check_only_if_absent(if_none_match, if_match)
+        return WriteConditions(Condition(revision, exists=False))
+    if if_match is None:
+        return WriteConditions(Condition(revision))
+    if if_match == "*":
+        return WriteConditions(Condition(revision, exists=True))
+    revisions = _if_match_revisions(if_match)
+    if revision is not None and revisions != (revision,):
+        raise BadRequest(
+            f"query parameter if_revision: {revision} and header If-Match: {quoted(if_match)} differ; send "
+            "only one of them"
+        )
     if len(revisions) == 1:  # The command can check a single revision by itself.
-        revision, revisions = revisions[0], ()
-    return WriteConditions(Condition(revision, exists), revisions)
+        return WriteConditions(Condition(revisions[0]))
+    return WriteConditions(Condition(revision=None), revisions)
+
+
+def _check_only_if_absent(if_none_match: str, if_match: str | None) -> None:
+    if if_none_match != "*":
+        raise BadRequest(
+            f"header If-None-Match: must be * (only if absent) on a write, not {quoted(if_none_match)}; "
+            'to overwrite a specific revision, use If-Match: "57" or ?if_revision=57'
+        )
+    if if_match is not None:
+        raise BadRequest(
+            "headers If-Match and If-None-Match: cannot be combined, because they never both hold"
+        )
 
 
 def _if_match_revisions(if_match: str) -> tuple[int, ...]:
