@@ -13,7 +13,7 @@ from time import monotonic
 from typing import Final, cast
 
 from raftkv.api.relay.exchange import Exchange
-from raftkv.api.relay.leader import GiveUp, Leader, NoResponse, unless, unreachable
+from raftkv.api.relay.leader import GiveUp, Leader, NoResponse, unreachable, wait_unless
 from raftkv.api.request import Request, Streamed
 from raftkv.budget import Budget
 from raftkv.errors import CommitTimeout, Overloaded, RaftkvError
@@ -61,8 +61,9 @@ class _Batch:
             )
         try:
             with closing(self._leader.exchange_for(request, self._body())) as exchange:
-                yield await self._leader.send(exchange, self._give_up(exchange))
-                while chunk := await unless(self._give_up(exchange), exchange.read()):
+                reply = await self._leader.send(exchange, self._give_up(exchange))
+                yield reply.response
+                while chunk := await wait_unless(self._give_up(exchange), reply.read()):
                     yield chunk
         except NoResponse as lost:
             raise self._error_after(lost) from lost
@@ -83,7 +84,8 @@ class _Batch:
         self._response_due_since = monotonic()
 
     def _give_up(self, exchange: Exchange) -> GiveUp:
-        """A paused leader would hang the batch forever, and no other may be elected."""
+        """Returns the rule for one wait, which begins now. It also ends the wait for a silent leader that no
+        other has replaced, or a paused one would hang the batch forever."""
         waits_since = monotonic()
 
         def reason() -> str | None:
@@ -93,7 +95,7 @@ class _Batch:
                 silent_s = monotonic() - max(waits_since, self._response_due_since)
                 if silent_s > self._request.timeout_s + SILENCE_S:
                     return "the leader is not responding"
-            return self._leader.was_replaced(exchange)
+            return self._leader.reason_if_replaced(exchange)
 
         return reason
 

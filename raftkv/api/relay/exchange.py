@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from raftkv.system.clock import now_s
 from raftkv.wire.pause_detector import AWAY_S
@@ -29,12 +30,16 @@ Body = bytes | AsyncIterator[bytes]
 Way = Literal["tunnel", "pooled", "fresh"]
 
 
-@dataclass(slots=True)
+class Reply(NamedTuple):
+    response: Response  # without its body, if the exchange `streams` that
+    read: Callable[[], Awaitable[bytes]]  # returns the next piece of a streamed body, or b"" at its end
+
+
+@dataclass(slots=True, kw_only=True)
 class Exchange:
     """A request to `leader`, whose client URL is `origin`. A body that is a stream waits for 100 Continue.
 
-    Once the response has begun, `read` returns the next piece of a streamed one, or b"" at its end. Always
-    call `close`."""
+    Always call `close`, even if sending it fails."""
 
     way: Way
     leader: str
@@ -45,9 +50,14 @@ class Exchange:
     body: Body
     is_sent: bool = False  # From then on, the leader may have applied the request.
     began_s: float = field(default_factory=now_s)
-    # `tunnel.py` or `session.py` sets these two as it gets a connection and a response.
-    read: Callable[[], Awaitable[bytes]] = field(init=False)
-    close: Callable[[], None] = lambda: None
+    _cleanup: ExitStack = field(default_factory=ExitStack, init=False)
+
+    def on_close(self, release: Callable[[], object]) -> None:
+        """Registers the release of something that the exchange uses, such as its connection."""
+        self._cleanup.callback(release)
+
+    def close(self) -> None:
+        self._cleanup.close()
 
     def mark_sent(self) -> None:
         """Call this before sending. It raises if the request predates a pause (`wire/pause_detector.py`)."""

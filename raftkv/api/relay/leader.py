@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftkv.api.relay import tunnel
-from raftkv.api.relay.exchange import Body, Exchange, Way
+from raftkv.api.relay.exchange import Body, Exchange, Reply, Way
 from raftkv.api.request import Request
 from raftkv.api.telemetry.trace import trace_context
 from raftkv.errors import NoLeader
@@ -18,7 +18,6 @@ from raftkv.levels import WITH_TUNNEL
 from raftkv.net.tls.credentials import Credentials
 from raftkv.service.kv_service import KVService
 from raftkv.wire.parsing import origin_form
-from raftkv.wire.responses import Response
 
 if TYPE_CHECKING:
     from raftkv.api.relay.session import Session
@@ -59,7 +58,7 @@ class Leader:
     def exchange(
         self, method: str, target: str, headers: Mapping[str, str], body: Body, *, repeatable: bool = False
     ) -> Exchange:
-        """Prepares a request. Raises NoLeader."""
+        """Prepares a request, which is `repeatable` if sending it twice does no harm. Raises NoLeader."""
         leadership = self._service.leadership
         if leadership.leader is None or leadership.leader_url is None:
             raise unreachable()
@@ -69,10 +68,18 @@ class Leader:
             way = "pooled" if repeatable else "fresh"
         # The mark keeps the receiver from relaying the request again.
         headers = {**headers, "Raftkv-Forwarded-By": self._service.name}
-        return Exchange(way, leadership.leader, leadership.leader_url, method, target, headers, body)
+        return Exchange(
+            way=way,
+            leader=leadership.leader,
+            origin=leadership.leader_url,
+            method=method,
+            target=target,
+            headers=headers,
+            body=body,
+        )
 
     def exchange_for(self, request: Request, body: Body, *, repeatable: bool = False) -> Exchange:
-        """Prepares a client's request. Raises NoLeader."""
+        """Prepares a client's request, and leaves its audit to the leader. Raises NoLeader."""
         headers = {name: request.headers[name] for name in HEADERS_PASSED if name in request.headers}
         if (trace := request.trace or trace_context(request.headers)) is not None:
             headers["Traceparent"] = trace.traceparent
@@ -84,12 +91,12 @@ class Leader:
         request.went_to_leader = True
         return self.exchange(method, target, headers | identity_of(request), body, repeatable=repeatable)
 
-    async def send(self, exchange: Exchange, give_up: GiveUp) -> Response:
-        """Returns the response, without the body of a successful stream. Raises NoResponse."""
+    async def send(self, exchange: Exchange, give_up: GiveUp) -> Reply:
+        """Sends the request once. Raises NoResponse."""
         self.sent[exchange.method] += 1
-        return await unless(give_up, self._send(exchange))
+        return await wait_unless(give_up, self._send(exchange))
 
-    def was_replaced(self, exchange: Exchange) -> str | None:
+    def reason_if_replaced(self, exchange: Exchange) -> str | None:
         """A `GiveUp`. A paused leader never responds, so a request stops waiting once there is another."""
         return None if self._service.leadership.leader in (None, exchange.leader) else "the leader changed"
 
@@ -97,7 +104,7 @@ class Leader:
         if self._session is not None:
             await self._session.close()
 
-    async def _send(self, exchange: Exchange) -> Response:
+    async def _send(self, exchange: Exchange) -> Reply:
         if exchange.way == "tunnel":
             return await tunnel.send(exchange, self._service.consensus.open_tunnel)
         if self._loading is None:  # in a thread, since aiohttp takes a quarter of a second to load
@@ -109,7 +116,7 @@ class Leader:
         return await self._session.send(exchange)
 
 
-async def unless(give_up: GiveUp, work: Awaitable[T]) -> T:
+async def wait_unless(give_up: GiveUp, work: Awaitable[T]) -> T:
     """Awaits `work`. Raises NoResponse if it fails with an OSError, or once `give_up` names a reason."""
     loop = asyncio.get_running_loop()
     reason: str | None = None

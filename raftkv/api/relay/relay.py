@@ -12,9 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Mapping
-from contextlib import closing, suppress
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from random import Random
 from time import monotonic
@@ -22,7 +21,7 @@ from typing import Final
 
 from raftkv.api.relay.batch import relay_batch
 from raftkv.api.relay.exchange import Exchange
-from raftkv.api.relay.leader import Leader, NoResponse, identity_of, unless, unreachable
+from raftkv.api.relay.leader import Leader, NoResponse, identity_of, unreachable, wait_unless
 from raftkv.api.request import Request, Streamed
 from raftkv.budget import Budget, Part
 from raftkv.client.errors import Problem
@@ -55,12 +54,11 @@ END_LEASE_RETRY_S: Final = 0.2
 class Relay:
     """Sends requests to the leader on behalf of their clients.
 
-    Call `close` on shutdown. For `credentials`, see `Leader`.
+    Call `close` on shutdown. `credentials` verify an older leader's https URL.
     """
 
     def __init__(self, service: KVService, limits: Limits, credentials: Credentials | None = None) -> None:
         self.leader = Leader(service, credentials)
-        self.close = self.leader.close
         self._limits = limits
         self._keys = KeyGenerator(service.name)
         self._random = Random()
@@ -68,6 +66,9 @@ class Relay:
         self._waiter_slots = Budget(WAITERS_MAX)
         self._batch_slots = Budget(BATCHES_MAX)
         self._slot_freed = asyncio.Event()
+
+    async def close(self) -> None:
+        await self.leader.close()
 
     async def relay(self, request: Request) -> Response | Streamed:
         """Returns the leader's response, or this node's own if it leads by then.
@@ -77,18 +78,16 @@ class Relay:
             own_response = await _serve_if_leader(request)
             return own_response or await relay_batch(request, self.leader, self._batch_slots)
         body = await request.body.read(*self._body_limit(request))
-        key: GeneratedKey | None = None
-        if _takes_idempotency_key(request) and "Idempotency-Key" not in request.headers:
-            key = self._keys.make()
-            request.head = request.head.under_key(key.text)
         began = monotonic()
         try:
-            return await self._retry_until_settled(request, body)
+            if "Idempotency-Key" in request.headers or not _takes_idempotency_key(request):
+                return await self._retry_until_settled(request, body)
+            with self._keys.new_key() as key:
+                request.head = request.head.under_key(key)
+                return await self._retry_until_settled(request, body)
         finally:
-            if key is not None:
-                key.done()
             if _may_wait_for_lock(request) and request.went_to_leader:
-                request.waited(monotonic() - began)
+                request.waited(monotonic() - began)  # Waiting for a lock is not latency.
 
     async def call(self, method: str, target: str, headers: Mapping[str, str], body: bytes = b"") -> bool:
         """Sends a request of this node's own to the leader, once. Returns whether it succeeded."""
@@ -97,8 +96,8 @@ class Relay:
             suppress(NoResponse, NoLeader),
             closing(self.leader.exchange(method, target, headers, body)) as call,
         ):
-            response = await self.leader.send(call, lambda: None if seconds_until(deadline) else CUT_OFF)
-            return response.status == 200
+            reply = await self.leader.send(call, lambda: None if seconds_until(deadline) else CUT_OFF)
+            return reply.response.status == 200
         return False
 
     def _body_limit(self, request: Request) -> tuple[int, TooLarge]:
@@ -118,7 +117,7 @@ class Relay:
         attempts = Attempts(write=write, keyed=_takes_idempotency_key(request), random=self._random)
         cause: str | None = None  # why the last attempt without a response had none
         while True:
-            attempt = _Attempt(request)
+            attempt = _Attempt(request, self.leader)
             try:
                 response = await _serve_if_leader(request) or await self._send(attempt, body)
                 if isinstance(response, Streamed) or response.status < 400:
@@ -146,29 +145,15 @@ class Relay:
 
     async def _send(self, attempt: _Attempt, body: bytes) -> Response:
         """Waits for a slot, and returns the leader's response. Raises NoResponse or NoLeader."""
-        request, leader = attempt.request, self.leader
-        slot = Part(
-            self._waiter_slots if _may_wait_for_lock(request) else self._slots,
-            request.connection.who,
-            attempt,
-        )
+        slots = self._waiter_slots if _may_wait_for_lock(attempt.request) else self._slots
+        slot = Part(slots, attempt.request.connection.who, attempt)
         try:
             if not slot.resize(1):
-                await unless(attempt.reason_to_stop, self._wait_for(slot))
-            with closing(leader.exchange_for(request, body, repeatable=attempt.repeatable)) as exchange:
-                try:
-                    return await leader.send(exchange, partial(self._reason_to_stop, attempt, exchange))
-                finally:
-                    attempt.is_sent = exchange.is_sent
+                await wait_unless(attempt.reason_to_stop, self._wait_for(slot))
+            return await attempt.send(body)
         finally:
             slot.release()
             self._slot_freed.set()
-
-    def _reason_to_stop(self, attempt: _Attempt, exchange: Exchange) -> str | None:
-        """Returns why the leader's response is no longer worth waiting for, or None if it is."""
-        if exchange.is_sent and not attempt.repeatable:
-            return attempt.reason_to_stop()  # A leader that steps down still responds, which settles it.
-        return attempt.reason_to_stop() or self.leader.was_replaced(exchange)
 
     async def _wait_for(self, slot: Part) -> None:
         while not slot.resize(1):
@@ -179,20 +164,35 @@ class Relay:
         """Revokes the lease of a lock request whose client is gone and can't return to it. The leader can't
         do that itself, because this node may retry after a lost connection. If this fails, it expires."""
         lease, deadline = request.lease_to_revoke, deadline_in(OWN_CALL_S)
-        while lease is not None and seconds_until(deadline):
+        if lease is None:
+            return
+        while seconds_until(deadline):
             if await self.call("DELETE", f"/v1/leases/{lease:x}", identity_of(request)):
                 return
             await asyncio.sleep(END_LEASE_RETRY_S)  # the leader may not have granted the lease yet
 
 
-@dataclass(slots=True, eq=False)
 class _Attempt:
     """One attempt at a request, and the holder of its slot."""
 
-    request: Request
-    is_sent: bool = False  # If so, the leader may have applied it.
-    is_evicted: bool = False  # Only a `repeatable` attempt can be.
-    is_idle: bool = False  # The budget asks this of each holder, and an attempt never is.
+    is_idle = False  # It waits for the leader, never for its client.
+
+    def __init__(self, request: Request, leader: Leader) -> None:
+        self.request = request
+        self._leader = leader
+        self._exchange: Exchange | None = None  # None while it waits for a slot
+        self._is_evicted = False
+
+    async def send(self, body: bytes) -> Response:
+        self._exchange = self._leader.exchange_for(self.request, body, repeatable=self.repeatable)
+        with closing(self._exchange):
+            reply = await self._leader.send(self._exchange, self.reason_to_stop)
+        return reply.response
+
+    @property
+    def is_sent(self) -> bool:
+        """Whether the leader may have applied the request."""
+        return self._exchange is not None and self._exchange.is_sent
 
     @property
     def repeatable(self) -> bool:
@@ -204,47 +204,55 @@ class _Attempt:
         return _may_wait_for_lock(self.request) and self.request.body.abandoned()
 
     def evict(self) -> bool:
-        self.is_evicted = self.repeatable
-        return self.is_evicted
+        """Gives the slot up only if the request can be sent again."""
+        self._is_evicted = self.repeatable
+        return self._is_evicted
 
     def reason_to_stop(self) -> str | None:
-        if self.is_evicted:
+        """Returns why the attempt is no longer worth waiting for, or None if it is."""
+        if self._is_evicted:
             return "evicted for another client"
         if self.is_abandoned:
             return "the client is gone"
-        return None if seconds_until(self.request.deadline) else CUT_OFF
-
-
-class GeneratedKey:
-    """An idempotency key for a write that came without one. Call `done` when the write is over."""
-
-    __slots__ = ("_number", "_numbers", "text")
-
-    def __init__(self, client: str, numbers: KeyNumbers) -> None:
-        self._numbers = numbers
-        self._number = numbers.take()
-        self.text = f"{client}/{self._number}"
-
-    def done(self) -> None:
-        self._numbers.done(self._number)
+        if not seconds_until(self.request.deadline):
+            return CUT_OFF
+        # A leader that steps down still responds, and nothing else can settle such a request.
+        needs_this_leader = self.is_sent and not self.repeatable
+        if self._exchange is None or needs_this_leader:
+            return None
+        return self._leader.reason_if_replaced(self._exchange)
 
 
 class KeyGenerator:
-    """Generates keys of the form `<client>/<n>`. The store keeps one window of outcomes per client id. The
-    ids are random for each process, and there are only as many as the writes in flight need."""
+    """Generates idempotency keys of the form `<client>/<n>`, for writes that came without one.
+
+    The store keeps one window of outcomes per client id. The ids are random for each process, and there are
+    only as many as the writes in flight need."""
 
     def __init__(self, node: str) -> None:
         safe = "".join(char if char.isalnum() and char.isascii() else "-" for char in node)[:32]
         self._prefix = f"via-{safe}-{secrets.token_hex(8)}"
         self._clients: dict[str, KeyNumbers] = {}
 
-    def make(self) -> GeneratedKey:
+    @contextmanager
+    def new_key(self) -> Iterator[str]:
+        """Yields a key, whose number counts as in flight until the block ends."""
+        client = self._client_with_room()
+        numbers = self._clients[client]
+        number = numbers.take()
+        try:
+            yield f"{client}/{number}"
+        finally:
+            numbers.done(number)
+
+    def _client_with_room(self) -> str:
+        """Returns a client id whose window has a free number. It adds one if there is none."""
         for client, numbers in self._clients.items():
             if numbers.free():
-                return GeneratedKey(client, numbers)
+                return client
         client = f"{self._prefix}-{len(self._clients)}"
-        numbers = self._clients[client] = KeyNumbers()
-        return GeneratedKey(client, numbers)
+        self._clients[client] = KeyNumbers()
+        return client
 
 
 async def _serve_if_leader(request: Request) -> Response | Streamed | None:

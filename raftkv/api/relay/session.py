@@ -12,11 +12,10 @@ import aiohttp
 from aiohttp.abc import AbstractResolver
 from yarl import URL
 
-from raftkv.api.relay.exchange import CONNECT_S, Exchange, Way
+from raftkv.api.relay.exchange import CONNECT_S, Exchange, Reply, Way
 from raftkv.client.sessions import send_once
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Credentials
-from raftkv.wire.responses import Response
 
 PIECE_BYTES: Final = 256 << 10
 
@@ -34,15 +33,15 @@ class Session:
             ),
         }
 
-    async def send(self, exchange: Exchange) -> Response:
-        """See `Leader.send`. Raises OSError."""
+    async def send(self, exchange: Exchange) -> Reply:
+        """Raises OSError."""
         with _as_os_errors():
             response = await self._request(exchange)
-            exchange.read, exchange.close = partial(_read, response), response.close
+            exchange.on_close(response.close)
             if "Content-Length" not in response.headers and "Transfer-Encoding" not in response.headers:
                 raise ConnectionError("the leader's response has no length")
             body = b"" if exchange.streams(response.status) else await response.read()
-        return exchange.response(response.status, response.headers, body)
+        return Reply(exchange.response(response.status, response.headers, body), partial(_read, response))
 
     def _request(self, exchange: Exchange) -> Awaitable[aiohttp.ClientResponse]:
         body, headers = exchange.body, exchange.headers

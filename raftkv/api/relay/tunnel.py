@@ -9,29 +9,28 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from raftkv.api.relay.exchange import Exchange
+from raftkv.api.relay.exchange import Exchange, Reply
 from raftkv.wire.chunked import Chunks
-from raftkv.wire.responses import Response
 
 READ_BYTES = 64 << 10
 
 OpenTunnel = Callable[[str, asyncio.Protocol], Awaitable[asyncio.Transport]]
 
 
-async def send(exchange: Exchange, open_tunnel: OpenTunnel) -> Response:
-    """See `Leader.send`. Raises OSError."""
+async def send(exchange: Exchange, open_tunnel: OpenTunnel) -> Reply:
+    """Sends the request, and waits for the response. Raises OSError."""
     reader, body = asyncio.StreamReader(), exchange.body
     protocol = asyncio.StreamReaderProtocol(reader)
     # This needs no timeout of its own, because the stream ends with the connection if the leader is silent.
     transport = await open_tunnel(exchange.leader, protocol)
-    exchange.close = transport.abort
+    exchange.on_close(transport.abort)
     exchange.mark_sent()
     transport.write(_encode_request(exchange))
     try:
         status, headers = await _read_head(reader)
         if status == 100 and not isinstance(body, bytes):
             writer = asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
-            exchange.close = _start_upload(body, writer)
+            exchange.on_close(_start_upload(body, writer))
             status, headers = await _read_head(reader)
         if "content-length" in headers:
             pieces = _one(await reader.readexactly(int(headers["content-length"])))
@@ -39,9 +38,8 @@ async def send(exchange: Exchange, open_tunnel: OpenTunnel) -> Response:
             pieces = _chunks(reader)
     except asyncio.IncompleteReadError as error:
         raise ConnectionResetError("the connection to the leader was closed") from error
-    exchange.read = lambda: anext(pieces, b"")
     whole = b"" if exchange.streams(status) else b"".join([piece async for piece in pieces])
-    return exchange.response(status, headers, whole)
+    return Reply(exchange.response(status, headers, whole), read=lambda: anext(pieces, b""))
 
 
 def _encode_request(exchange: Exchange) -> bytes:
@@ -78,7 +76,8 @@ async def _chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
 
 
 def _start_upload(body: AsyncIterator[bytes], writer: asyncio.StreamWriter) -> Callable[[], None]:
-    """Sends the body while the response arrives. Returns a function that ends the exchange."""
+    """Sends the body while the response arrives. Returns a function that stops that. The function also keeps
+    `writer` alive, which would close the tunnel if it were collected."""
 
     async def upload() -> None:
         async for piece in body:
@@ -86,15 +85,15 @@ def _start_upload(body: AsyncIterator[bytes], writer: asyncio.StreamWriter) -> C
             await writer.drain()
         writer.write(b"0\r\n\r\n")
 
-    def close() -> None:
+    def abort() -> None:
         task.cancel()
         writer.transport.abort()
 
-    def close_if_failed(ended: asyncio.Task[None]) -> None:
+    def abort_if_failed(ended: asyncio.Task[None]) -> None:
         """Otherwise the leader would wait for the rest of the body, and this node for its response."""
         if not ended.cancelled() and ended.exception() is not None:
-            close()
+            abort()
 
     task = asyncio.create_task(upload())
-    task.add_done_callback(close_if_failed)
-    return close
+    task.add_done_callback(abort_if_failed)
+    return abort
