@@ -62,7 +62,7 @@ async def take_lock(request: Request) -> Response:
     ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
     wait_s = parse_wait_s(body.wait, "body.wait", request.limits)
     value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", request.limits)
-    lease, comeback = _choose_lease(request, body, prefix)
+    lease, comeback = _assign_lease(request, body, prefix)
     await _check_connected(request)
     deadline = request.deadline  # without the wait, which `LockRequest` takes separately
     request.extend_deadline(wait_s)  # The client has asked to wait that long, beyond its timeout.
@@ -71,7 +71,7 @@ async def take_lock(request: Request) -> Response:
     await lock_turn(request, prefix)
     key = prefix + b"%x" % lease
     if body.lease is UNSET:
-        _check_replay(request, key, value)
+        _recognize_replay(request, key, value)
     lock_request = LockRequest(
         prefix=prefix,
         key=key,
@@ -85,17 +85,23 @@ async def take_lock(request: Request) -> Response:
         owner=request.caller.id,
         forwards=request.may_forward,
     )
+    return await _acquire(request, lock_request)
+
+
+async def _acquire(request: Request, wanted: LockRequest) -> Response:
     try:
-        acquired = await acquire(request.service, lock_request, lock_client(request))
+        acquired = await acquire(request.service, wanted, lock_client(request))
     except LockHeld as error:
-        if not request.caller.may_all("read", prefix):
+        if not request.caller.may_all("read", wanted.prefix):
             error.holder = ""  # It is the value of a key that the caller may not read.
         raise
     token = acquired.item.create_revision
-    return json_response(200, schemas.LockAcquired(token=token, lease=f"{lease:x}", ttl_ms=acquired.ttl_ms))
+    return json_response(
+        200, schemas.LockAcquired(token=token, lease=f"{wanted.lease:x}", ttl_ms=acquired.ttl_ms)
+    )
 
 
-def _check_replay(request: Request, key: bytes, value: bytes) -> None:
+def _recognize_replay(request: Request, key: bytes, value: bytes) -> None:
     """Marks the response as replayed if an earlier request under the same idempotency key made the claim.
     Raises if that request had another value."""
     earlier = request.service.machine.lookup(key)
@@ -115,16 +121,20 @@ async def _check_connected(request: Request) -> None:
         raise ConnectionResetError("the client is gone")
 
 
-def _choose_lease(request: Request, body: LockBody, prefix: bytes) -> tuple[int, Comeback]:
-    """Returns the claim's lease, and when the client can come back to the claim."""
+def _assign_lease(request: Request, body: LockBody, prefix: bytes) -> tuple[int, Comeback]:
+    """Returns the claim's lease, and when the client can come back to the claim.
+
+    It also gives the request what the relay needs if the leader changes: an idempotency key, under which the
+    new leader finds the claim, and the lease to revoke if the client leaves for good.
+    """
     has_key = "Idempotency-Key" in request.headers
-    if not has_key:  # After a leader change, the request continues there and finds its claim by this key.
+    if not has_key:
         request.head = request.head.under_key(secrets.token_hex(16))
     if not isinstance(body.lease, UnsetType):
         return lease_of(body.lease, "body.lease"), Comeback.ALWAYS
     lease = _implicit_lease(request, prefix)
-    # `lease_to_revoke` is set if this node is serving the request again, under the key that it made up.
-    if has_key and request.lease_to_revoke is None:
+    is_served_again = request.lease_to_revoke is not None  # Then an earlier call has made the key up.
+    if has_key and not is_served_again:
         return lease, Comeback.AFTER_ERRORS
     request.lease_to_revoke = lease  # The client does not know the key, so it can't find the claim again.
     return lease, Comeback.NEVER

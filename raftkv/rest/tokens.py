@@ -11,6 +11,7 @@ import asyncio
 import re
 import secrets
 import time
+from collections.abc import Iterable
 from datetime import UTC, datetime
 
 import msgspec
@@ -55,8 +56,8 @@ class IdentityBody(msgspec.Struct, forbid_unknown_fields=True):
 class CreateBody(msgspec.Struct, forbid_unknown_fields=True):
     name: str
     grants: list[GrantBody]
-    rate: int = 0
-    expires_in_seconds: int = 0
+    rate: int = 0  # 0 means unlimited
+    expires_in_seconds: int = 0  # 0 means never
     identity: IdentityBody | None = None
 
 
@@ -70,8 +71,13 @@ async def create_token(request: Request) -> Response:
     token_id, text = new_token()
     token = _requested_token(body, token_id, request)
     request.audit_target = token_id
-    if body.identity is not None:
-        return await _create_identity_token(body.identity, token, request)
+    if body.identity is None:
+        return await _create_secret_token(text, token, request)
+    return await _create_identity_token(body.identity, token, request)
+
+
+async def _create_secret_token(text: str, token: Token, request: Request) -> Response:
+    """`text` is what its owner will present. Only the hash of its secret part is stored."""
     permit(request, CreateToken(token))
     request.service.check_leads()
     _check_token_count(request)
@@ -87,7 +93,8 @@ async def create_token(request: Request) -> Response:
 
 
 def _requested_token(body: CreateBody, token_id: str, request: Request) -> Token:
-    """Returns the requested token, still without its hash."""
+    """Returns the requested token, still without its hash. Unless a root token creates it, it ends with the
+    token that does."""
     if not NAME.fullmatch(body.name):
         raise BadRequest(
             "body.name: must be 1 to 64 of A-Z a-z 0-9 _ . @ -, starting with a letter or digit, not "
@@ -178,24 +185,32 @@ async def revoke_token(request: Request) -> Response:
     token = tokens.get(token_id)
     if token is not None:
         request.audit_target = token.id
-        if request.admission.guard is not None:
-            request.caller.check_token(token)
-        if token.is_root and sum(other.is_root for other in tokens) == 1:
-            refused = refusal(TokenRefused("last_admin"))
-            assert refused is not None
-            raise refused
+        _check_revocable(request, token, tokens)
     elif "Idempotency-Key" not in request.headers:  # with a key, this may be a retry
         raise NoSuchToken(f"there is no token with the id {quoted(token_id)}")
     result = await write(request, RevokeToken(token_id))
     assert isinstance(result, TokenRevoked)
-    # The tokens that end with this one are unusable already, so a failure to remove them does no harm. The
-    # caller's own token may be among them, so they are revoked last.
+    await _remove_derived(request, token_id)  # last, because the caller's own token may be among them
+    return json_response(200, schemas.TokenRevoked(revision=result.revision, revoked=token_id))
+
+
+def _check_revocable(request: Request, token: Token, all_tokens: Iterable[Token]) -> None:
+    """Raises Forbidden or LastAdmin."""
+    if request.admission.guard is not None:
+        request.caller.check_token(token)
+    if token.is_root and not any(other.is_root and other.id != token.id for other in all_tokens):
+        refused = refusal(TokenRefused("last_admin"))
+        assert refused is not None
+        raise refused
+
+
+async def _remove_derived(request: Request, token_id: str) -> None:
+    """Removes the tokens that have ended with this one. They are unusable already, so errors are ignored."""
     derived = request.service.machine.tokens.made_from(token_id)
     await asyncio.gather(
-        *(request.service.write(RevokeToken(other.id), deadline=request.deadline) for other in derived),
+        *(request.service.write(RevokeToken(token.id), deadline=request.deadline) for token in derived),
         return_exceptions=True,
     )
-    return json_response(200, schemas.TokenRevoked(revision=result.revision, revoked=token_id))
 
 
 def described(token: Token) -> schemas.Token:
