@@ -21,6 +21,7 @@ from raftkv.kv.operations.operation import Condition, KeyWrite
 from raftkv.kv.operations.parameter import INTEGER_MAX
 from raftkv.rest.bodies import (
     ON_KEY,
+    TOP_LEVEL,
     KeyBody,
     Member,
     Number,
@@ -42,7 +43,7 @@ class Line(msgspec.Struct, frozen=True, gc=False):
 
     operation: KeyWrites | Fenced | Get | None
     idempotency_key: bytes | None = None
-    prev: bool = False
+    prev: bool = False  # The response includes the item that was replaced.
 
 
 class PlainPut(StrictBody, gc=False):
@@ -120,7 +121,7 @@ def _plain_puts(lines: Sequence[bytes]) -> Sequence[PlainPut] | None:
 
 
 def _plain_line(body: PlainPut, limits: Limits) -> Line:
-    """The second half of `parse_line`, for a line that is already decoded."""
+    """Returns what `parse_line` would for the same line, and raises the same errors."""
     key = check_key(body.key.encode(), "line.key", limits)
     condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
     value, content_type = parse_value(body.value, body.base64, UNSET, body.content_type, "line", limits)
@@ -134,20 +135,20 @@ def _plain_line(body: PlainPut, limits: Limits) -> Line:
 def parse_line(line: bytes, limits: Limits) -> Line:
     """Raises BadRequest, KeyTooLarge, ValueTooLarge."""
     check_utf8(line, "line")
-    head = decode_json(_head_decoder, line, "line", {"": "op and key"})
+    head = decode_json(_head_decoder, line, "line", {TOP_LEVEL: "op and key"})
     if head.end:
         return Line(operation=None)
     if head.op not in LINE_BODIES:
         raise BadRequest(f"line.op: must be one of {', '.join(LINE_BODIES)}, not {quoted(head.op)}")
     allowed = ", ".join(LINE_BODIES[head.op].__struct_fields__)
-    body: Any = decode_json(_line_decoders[head.op], line, "line", {"": allowed})
+    body: Any = decode_json(_line_decoders[head.op], line, "line", {TOP_LEVEL: allowed})
     if not issubclass(ON_KEY[head.op], KeyWrite):
-        return Line(key_operation(head.op, body, condition=None, at="line", limits=limits))
+        return Line(key_operation(head.op, body, "line", limits))
     is_exported = getattr(body, "mod_revision", UNSET) is not UNSET
     if is_exported:
         body.lease = UNSET  # an export names a lease of the cluster that it came from
     condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
-    operation = _fenced(key_operation(head.op, body, condition, "line", limits), body, limits)
+    operation = _fenced(key_operation(head.op, body, "line", limits, condition), body, limits)
     return Line(operation, _idempotency_key(body.idempotency_key), getattr(body, "prev", False))
 
 

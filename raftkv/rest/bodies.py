@@ -30,6 +30,7 @@ Text = str | UnsetType
 Number = int | UnsetType
 Ttl = str | int | float | UnsetType  # a string with a unit, or seconds
 
+TOP_LEVEL: Final = ""  # the place of the whole body
 _NULL: Final = msgspec.Raw(b"null")
 
 # The operations on a single key that requests can name.
@@ -59,26 +60,28 @@ class Member(NamedTuple):
 
 def members_of(takes: Iterable[Parameter]) -> dict[str, Member]:
     """Returns the members that stand for an operation's parameters, by name."""
-    members: dict[str, Member] = {}
-    for parameter in takes:
-        kind: Any = Text
-        default: Any = UNSET
-        match parameter.kind:
-            case "value":
-                members |= {name: Member(name, Text) for name in ("value", "base64")}
-                members["json"] = Member("json", msgspec.Raw | UnsetType)
-                members["content_type"] = Member("content_type", str | None, None)
-                continue
-            case "boolean":
-                kind, default = bool, False
-            case "integer":
-                kind = Number
-            case "choice":
-                kind, default = Literal[parameter.choices], parameter.default
-            case "ttl":
-                kind = Ttl
-        members[parameter.name] = Member(parameter.name, kind, default)
-    return members
+    return {member.name: member for parameter in takes for member in _members_for(parameter)}
+
+
+def _members_for(parameter: Parameter) -> list[Member]:
+    match parameter.kind:
+        case "value":
+            return [
+                Member("value", Text),
+                Member("base64", Text),
+                Member("json", msgspec.Raw | UnsetType),
+                Member("content_type", str | None, default=None),
+            ]
+        case "boolean":
+            return [Member(parameter.name, bool, default=False)]
+        case "integer":
+            return [Member(parameter.name, Number)]
+        case "choice":
+            return [Member(parameter.name, Literal[parameter.choices], parameter.default)]
+        case "ttl":
+            return [Member(parameter.name, Ttl)]
+        case _:
+            return [Member(parameter.name, Text)]
 
 
 def parse_arguments(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -> dict[str, Any]:
@@ -124,7 +127,7 @@ def parse_value(
     """
     if document == _NULL and (value is not UNSET or encoded is not UNSET):
         document = UNSET  # Generated clients send null for a member that was not given.
-    given = (value is not UNSET) + (encoded is not UNSET) + (document is not UNSET)
+    given = (value is not UNSET, encoded is not UNSET, document is not UNSET).count(True)
     if given != 1:
         what = "given twice" if given else "missing"
         raise BadRequest(f"{at}: the value is {what}; give exactly one of value, base64 and json")
@@ -144,7 +147,9 @@ def parse_value(
     return check_value(data, location, limits), stored_type
 
 
-def key_operation(name: str, payload: Any, condition: Condition | None, at: str, limits: Limits) -> Any:
+def key_operation(
+    name: str, payload: Any, at: str, limits: Limits, condition: Condition | None = None
+) -> Any:
     """Builds the operation `ON_KEY[name]` from its decoded JSON object."""
     kind = ON_KEY[name]
     return kind.of(
@@ -181,8 +186,7 @@ def optional_bytes(body: KeyBody, name: str, at: str) -> bytes | None:
 def decode_json(decoder: msgspec.json.Decoder[T], body: bytes, what: str, allowed: dict[str, str]) -> T:
     """Ignores a byte order mark, as RFC 8259 §8.1 allows. Raises BadRequest.
 
-    `allowed` describes what is valid within each member, for the message. Its key "" stands for the whole
-    body.
+    `allowed` describes what is valid within each member and at the `TOP_LEVEL`, for the message.
     """
     try:
         return decoder.decode(body.removeprefix(BOM_UTF8))
@@ -211,14 +215,14 @@ def _explain(error: Exception, what: str, body: bytes, allowed_at: dict[str, str
     if isinstance(error, RecursionError):
         return f"{what}: nested too deeply; the limit is a few hundred levels"
     if not body.strip():
-        return f"{what}: empty; expected a JSON object with {allowed_at['']}"
+        return f"{what}: empty; expected a JSON object with {allowed_at[TOP_LEVEL]}"
     text = str(error)
     location = _LOCATION.search(text)
     path = location[1] if location else ""
     if location:
         text = text[: location.start()]
     last = _LAST_NAME.search(path)
-    allowed = allowed_at.get(last[1] if last else "", "")
+    allowed = allowed_at.get(last[1] if last else TOP_LEVEL, "")
     hint = f"; allowed: {allowed}" if allowed else ""
     if not text.startswith("JSON"):
         text = text[:1].lower() + text[1:]

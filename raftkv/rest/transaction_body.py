@@ -27,6 +27,7 @@ from raftkv.kv.operations.parameter import INTEGER_MAX
 from raftkv.kv.prefixes import prefix_end
 from raftkv.rest.bodies import (
     ON_KEY,
+    TOP_LEVEL,
     KeyBody,
     StrictBody,
     Text,
@@ -104,7 +105,7 @@ _RANGE = "key, prefix, or start and end, each as text or as NAME_base64"
 _OPERATIONS = f"one of {', '.join(OperationBody.__struct_fields__)}"
 # What a schema error lists as valid, by the last name in its path.
 _ALLOWED = {
-    "": "compare, success, failure",
+    TOP_LEVEL: "compare, success, failure",
     "compare": f"{_RANGE}; target, op, value, base64",
     "success": _OPERATIONS,
     "failure": _OPERATIONS,
@@ -118,24 +119,30 @@ def parse_transaction(body: bytes, limits: Limits) -> Transaction:
     """Raises BadRequest, KeyTooLarge, ValueTooLarge, BodyTooLarge."""
     check_utf8(body, "body")
     parsed = decode_json(_transaction_decoder, body, "body", _ALLOWED)
-    count = _count(parsed, depth=1)
+    count = _count_within_depth(parsed, depth=1)
     if count > limits.transaction_operations_max:
-        what, name = "body: the transaction has", "transaction_operations_max"
-        raise over_limit(BodyTooLarge, what, count, limits, name, "compares and operations")
+        raise over_limit(
+            BodyTooLarge,
+            "body: the transaction has",
+            count,
+            limits,
+            "transaction_operations_max",
+            unit="compares and operations",
+        )
     if not count:
         raise BadRequest("body: the transaction is empty; expected the lists compare, success and failure")
     return _transaction(parsed, at="", limits=limits)
 
 
-def _count(body: TransactionBody, depth: int) -> int:
-    """Counts compares and operations, including those of nested transactions."""
+def _count_within_depth(body: TransactionBody, depth: int) -> int:
+    """Counts compares and operations, including nested ones. Raises BadRequest if they nest too deeply."""
     if depth > TRANSACTION_DEPTH_MAX:
         raise BadRequest(f"body: transactions are nested more than {TRANSACTION_DEPTH_MAX} deep")
     count = len(body.compare)
     for operation in body.success + body.failure:
         count += 1
         if operation.txn is not UNSET:
-            count += _count(operation.txn, depth + 1)
+            count += _count_within_depth(operation.txn, depth + 1)
     return count
 
 
@@ -165,10 +172,10 @@ def _branch(operations: list[OperationBody], at: str, limits: Limits) -> tuple[S
 
 
 def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
-    """Builds one step of a branch. An operation of `ON_RANGE` applies to a range unless it names a key."""
+    """Builds one step of a branch."""
     payloads = astuple(body)
     if body.put is not UNSET and payloads.count(UNSET) == len(payloads) - 1:  # the most common operation
-        return key_operation("put", body.put, None, at + ".put", limits)
+        return key_operation("put", body.put, at + ".put", limits)
     # The names of the members that are set. Unlike a comprehension, this loop runs in C.
     present = list(compress(OperationBody.__struct_fields__, map(is_not, payloads, repeat(UNSET))))
     if len(present) != 1:
@@ -177,8 +184,13 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
     payload, at = getattr(body, name), f"{at}.{name}"
     if name == "txn":
         return _transaction(payload, f"{at}.", limits, nested=True)
-    if name not in ON_RANGE:
-        return key_operation(name, payload, None, at, limits)
+    if name in ON_RANGE:
+        return _key_or_range_operation(name, payload, at, limits)
+    return key_operation(name, payload, at, limits)
+
+
+def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Limits) -> Any:
+    """Builds an operation that has both forms. It applies to a range unless it names a key."""
     if optional_bytes(payload, "key", at) is None:
         start, end = _range(payload, at, limits)
         ranged = ON_RANGE[name]
@@ -189,7 +201,7 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
             raise BadRequest(
                 f"{at}.{parameter.name}: applies only to ranges; use it with prefix, or start and end"
             )
-    return key_operation(name, payload, None, at, limits)
+    return key_operation(name, payload, at, limits)
 
 
 def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | None]:
@@ -211,39 +223,40 @@ def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | No
 
 def _compare(body: CompareBody, at: str, limits: Limits) -> Compare | RangeCompare:
     """A `Compare` has no target lease, so that becomes the comparison of a range with one key."""
-    target, value = _compared(body, at)
-    if target != "lease" and (body.key is not UNSET or body.key_base64 is not UNSET):
+    target, value = body.target, _expected_value(body, at)
+    names_key = body.key is not UNSET or body.key_base64 is not UNSET
+    if names_key and target != "lease":
         return Compare(parse_key(body, at, limits), target, body.op, value)
     start, end = _range(body, at, limits)
     return RangeCompare(start, end, target, body.op, value)
 
 
-def _compared(body: CompareBody, at: str) -> tuple[RangeTarget, bytes | bool | int]:
-    """Returns the target, and the value to compare it with in the target's type."""
+def _expected_value(body: CompareBody, at: str) -> bytes | bool | int:
+    """Returns the value to compare the target with, in the target's type."""
     expected: object = body.value
     if not isinstance(body.base64, UnsetType):
         if body.target != "value" or not isinstance(body.value, UnsetType):
             raise BadRequest(f"{at}.base64: replaces value, and is valid only for target value")
-        return "value", decode_base64(body.base64, at + ".base64")
+        return decode_base64(body.base64, at + ".base64")
     if body.target in ("value", "lease"):
         if not isinstance(expected, str):
             raise BadRequest(f"{at}.value: must be a string (or use base64), not {_describe(expected)}")
         if body.target == "lease":
             means_no_lease = not expected.strip("0")
-            return "lease", 0 if means_no_lease else lease_of(expected, at + ".value")
-        return "value", expected.encode()
+            return 0 if means_no_lease else lease_of(expected, at + ".value")
+        return expected.encode()
     if body.target == "exists":
         if not isinstance(expected, bool):
             raise BadRequest(f"{at}.value: must be true or false, not {_describe(expected)}")
         if body.op not in ("==", "!="):
             raise BadRequest(f"{at}.op: must be == or != for target exists, not {body.op}")
-        return "exists", expected
+        return expected
     if isinstance(expected, bool) or not isinstance(expected, int) or not 0 <= expected <= INTEGER_MAX:
         raise BadRequest(
             f"{at}.value: must be an integer from 0 to {INTEGER_MAX} for target {body.target}, not "
             f"{_describe(expected)}"
         )
-    return body.target, expected
+    return expected
 
 
 def _describe(value: object) -> str:
