@@ -19,7 +19,7 @@ from raftkv.wire.http2.grpc_calls import LazyStream
 
 
 def open_keepalive(calls: UnaryCalls, endpoint: Endpoint, stream: LazyStream) -> None:
-    stream.on_event = _KeepAliveCall(calls, endpoint, stream).advance
+    stream.listen(_KeepAliveCall(calls, endpoint, stream).advance)
 
 
 class _KeepAliveCall(Call):
@@ -81,6 +81,6 @@ class _KeepAliveCall(Call):
 
     def _end(self, status: Status) -> None:
         """The call's start is counted only now, because a task would have counted it itself."""
-        self._lazy.on_event = None
+        self._lazy.stop_listening()
         self.calls.metrics.start(self._endpoint.label, self.stream.headers)
         self.calls.end(self.stream, status)

@@ -18,7 +18,7 @@ from raftkv.wire.responses import NDJSON
 FORM = "application/x-www-form-urlencoded"  # what `curl -d` declares, whatever it sends
 
 
-# The headers that the service reads, by lower-case name. Only `LIST_HEADERS` may be repeated.
+# The headers that raftkv reads, by lower-case name. Only `LIST_HEADERS` may be repeated.
 HEADERS = {
     name.lower().encode(): name
     for name in (
@@ -69,7 +69,7 @@ LIST_HEADERS = {
 
 
 def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
-    """Returns the headers that the service reads, under their canonical names."""
+    """Returns the headers that raftkv reads, under their canonical names."""
     headers: dict[str, str] = {}
     for raw_name, raw_value in raw:
         name = HEADERS.get(raw_name.lower())
@@ -177,7 +177,8 @@ def check_expect(headers: Mapping[str, str]) -> None:
 
 
 def route_of(headers: Mapping[str, str]) -> str | None:
-    """Returns `forward`, `redirect`, `local`, or None for the default. Nothing is forwarded twice."""
+    """Returns what a follower is to do if the request needs the leader: `forward`, `redirect`, `local`, or
+    None for the node's default. A request that has been relayed once is always `local`."""
     value = headers.get("Raftkv-Route")
     if value is not None and value not in ("forward", "redirect", "local"):
         raise BadRequest(f"header Raftkv-Route: must be forward, redirect or local, not {quoted(value)}")

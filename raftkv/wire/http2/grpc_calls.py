@@ -157,18 +157,23 @@ class UnaryStream(Stream):
 
 
 class LazyStream(Stream):
-    """A stream of gRPC requests that gets a task only if its handler asks for one.
+    """A stream of gRPC requests that gets a task only if its handler asks for one."""
 
-    Until then, `on_event` is called when something arrives, when the stream is lost, and once a second."""
-
-    __slots__ = ("_start_task", "on_event")
+    __slots__ = ("_on_event", "_start_task")
 
     def __init__(
         self, link: Link, number: int, received: RequestHeaders, start_task: Callable[[Stream], object]
     ) -> None:
         super().__init__(link, number, received)
-        self.on_event: Callable[[], None] | None = None
+        self._on_event: Callable[[], None] | None = None
         self._start_task = start_task
+
+    def listen(self, on_event: Callable[[], None]) -> None:
+        """Calls `on_event` when something arrives, when the stream is lost, and once a second."""
+        self._on_event = on_event
+
+    def stop_listening(self) -> None:
+        self._on_event = None
 
     def peek(self) -> bytes:
         """Returns what `take` would consume."""
@@ -176,7 +181,7 @@ class LazyStream(Stream):
 
     def continue_in_task(self) -> None:
         """Leaves the rest of the stream, and its slot, to a task that runs `Grpc.serve`."""
-        self.on_event = None
+        self.stop_listening()
         self._start_task(self)
 
     def receive(self, data: bytes, *, ends: bool) -> None:
@@ -192,8 +197,8 @@ class LazyStream(Stream):
         self._notify()
 
     def _notify(self) -> None:
-        if self.on_event is not None:
-            self.on_event()
+        if self._on_event is not None:
+            self._on_event()
 
     def _on_end(self) -> None:
         if self.task is None and self.slot is not None:

@@ -11,7 +11,7 @@ Responses don't use the dynamic table, so the same headers encode to the same by
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
@@ -27,8 +27,7 @@ CACHED_BYTES_MAX: Final = 2048  # the decoded size of a cached block
 
 
 class RequestHeaders:
-    """`fields` holds the headers as received, without pseudo-headers. `headers` holds them as text, with
-    repeats joined. gRPC's `timeout` is in neither, since it differs from call to call."""
+    """The validated headers of a request. Many requests may share one, so it never changes."""
 
     __slots__ = ("authority", "fields", "grpc", "headers", "method", "path", "timeout")
 
@@ -45,13 +44,12 @@ class RequestHeaders:
         self.method = method
         self.path = path
         self.authority = authority
-        self.fields = fields
-        self.headers = headers
-        self.grpc = grpc
-        self.timeout = timeout
+        self.fields = fields  # as received, without pseudo-headers
+        self.headers = headers  # the same as text, with repeats joined
+        self.grpc = grpc  # The content type is gRPC's.
+        self.timeout = timeout  # grpc-timeout, which the fields lack, since it differs from call to call
 
     def with_timeout(self, timeout: str) -> RequestHeaders:
-        """Returns a copy, since many requests share this object."""
         return RequestHeaders(
             self.method, self.path, self.authority, self.fields, self.headers, self.grpc, timeout
         )
@@ -77,7 +75,7 @@ class HeaderBlocks:
         fields, size = self._decode(block)
         small = size <= CACHED_BYTES_MAX
         try:
-            request = read_request(fields, _cached_request if small else _read_request)
+            request = _request_of(fields, cacheable=small)
         except Malformed as error:
             raise Broken(PROTOCOL_ERROR, str(error), stream) from error
         if small and changes == self._table.changes:
@@ -90,7 +88,8 @@ class HeaderBlocks:
         return fields
 
     def _decode(self, block: bytes) -> tuple[list[Field], int]:
-        """A block changes the table even if its request is then rejected."""
+        """Returns the fields and their size, and empties the cache if it is full or out of date. A block
+        changes the table even if its request is then rejected."""
         changes = self._table.changes
         decoded = self._table.decode(block)
         if changes != self._table.changes or len(self._cache) >= CACHED_MAX:
@@ -98,13 +97,15 @@ class HeaderBlocks:
         return decoded
 
 
-def read_request(fields: list[Field], read: Callable[[tuple[Field, ...]], RequestHeaders]) -> RequestHeaders:
-    """Calls `read` with all fields but grpc-timeout, which would defeat its cache. Raises Malformed."""
+def _request_of(fields: list[Field], *, cacheable: bool) -> RequestHeaders:
+    """Removes grpc-timeout from `fields`, where it would defeat the cache, and validates the rest. Raises
+    Malformed."""
+    validate = _validate_cached if cacheable else _validate
     for at in range(len(fields) - 1, -1, -1):  # clients send it near the end
         if fields[at].name == b"grpc-timeout":
             timeout = fields.pop(at).value.decode("latin-1")  # only `wire.grpc.timeout_s` reads it
-            return read(tuple(fields)).with_timeout(timeout)
-    return read(tuple(fields))
+            return validate(tuple(fields)).with_timeout(timeout)
+    return validate(tuple(fields))
 
 
 _PSEUDO = frozenset({b":method", b":scheme", b":authority", b":path"})
@@ -116,7 +117,7 @@ _CONNECTION_HEADERS = frozenset(
 )
 
 
-def _read_request(fields: tuple[Field, ...]) -> RequestHeaders:
+def _validate(fields: tuple[Field, ...]) -> RequestHeaders:
     """Validates a request against RFC 9113 §8.2 and §8.3."""
     pseudo: dict[bytes, bytes] = {}
     for name, value, _ in fields:
@@ -139,7 +140,7 @@ def _read_request(fields: tuple[Field, ...]) -> RequestHeaders:
     )
 
 
-_cached_request = lru_cache(maxsize=1024)(_read_request)
+_validate_cached = lru_cache(maxsize=1024)(_validate)
 
 
 def check_fields(fields: Iterable[Field]) -> None:

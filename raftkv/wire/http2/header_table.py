@@ -27,6 +27,15 @@ TABLE_BYTES_MAX: Final = 4096  # the default size of a client's dynamic table
 FIELD_OVERHEAD: Final = 32  # what a field counts beyond its name and value (§4.1)
 INTEGER_BYTES_MAX: Final = 4  # after the first byte; no valid integer needs more
 
+# The patterns in the table above, each with the mask of its x.
+_INDEXED: Final = 0x80
+_INDEXED_MASK: Final = 0x7F
+_ADDED: Final = 0x40
+_ADDED_MASK: Final = 0x3F
+_NEW_SIZE: Final = 0x20
+_NEW_SIZE_MASK: Final = 0x1F
+_NOT_ADDED_MASK: Final = 0x0F
+
 
 class Field(NamedTuple):
     name: bytes
@@ -62,17 +71,17 @@ class Table:
         try:
             while at < end:
                 first = block[at]
-                if 0x80 < first < 0xFF:  # 1xxxxxxx: an indexed field
-                    field = fields[first - 0x80]
+                if _INDEXED < first < 0xFF:  # Most fields are an index that fits this byte.
+                    field = fields[first - _INDEXED]
                     at += 1
-                elif first & 0xE0 == 0x20:  # 001xxxxx: a new size of the table
+                elif _NEW_SIZE <= first < _ADDED:
                     if decoded:
                         raise _broken("the table changes its size within a block")
-                    maximum, at = _integer(block, at, 0x1F)
+                    maximum, at = _integer(block, at, _NEW_SIZE_MASK)
                     self._resize(maximum)
                     continue
                 else:
-                    field, at = self._take(block, at, first)
+                    field, at = self._decode_field(block, at, first)
                 size += field.size
                 if size > self._list_bytes_max:
                     raise Broken(
@@ -83,23 +92,22 @@ class Table:
             raise _broken("it ends too early, or names a field that is not in the table") from None
         return decoded, size
 
-    def _take(self, block: bytes, at: int, first: int) -> tuple[Field, int]:
-        """Returns the field at `at` and its end offset."""
+    def _decode_field(self, block: bytes, at: int, first: int) -> tuple[Field, int]:
+        """Returns the field at `at` and its end offset, and adds it to the table if the client says so."""
         fields = self._fields
-        if first >= 0x80:  # 1xxxxxxx, where x is 0 or large
-            index, at = _integer(block, at, 0x7F)
+        if first & _INDEXED:
+            index, at = _integer(block, at, _INDEXED_MASK)
             if not index:
                 raise IndexError
             return fields[index], at
-        # 01xxxxxx: a literal that is added to the table. 0000xxxx and 0001xxxx: for this block only.
-        index, at = _integer(block, at, 0x3F if first & 0x40 else 0x0F)
+        index, at = _integer(block, at, _ADDED_MASK if first & _ADDED else _NOT_ADDED_MASK)
         if index:
             name = fields[index].name
         else:
             name, at = _string(block, at)
         value, at = _string(block, at)
         field = Field(name, value, len(name) + len(value) + FIELD_OVERHEAD)
-        if first & 0x40:
+        if first & _ADDED:
             self.changes += 1
             fields.insert(_STATIC_END, field)
             self._bytes += field.size
