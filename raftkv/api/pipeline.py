@@ -181,8 +181,8 @@ class Pipeline(RequestPipeline):
                 probe=not endpoint.uses_store,
             )
             self.requests.ended(ended, request.span)
-        if endpoint.uses_store and self.causes.due():
-            self.causes.note(request.caller.who, _key_or_prefix(request))
+        if endpoint.uses_store and self.causes.count_request():
+            self.causes.sample(request.caller.who, _key_or_prefix(request))
 
 
 def _allow_origin(request: Request) -> None:

@@ -81,7 +81,7 @@ def _route(
     name: str,
     request_line: str,
     summary: str,
-    responses: dict[int, str],
+    responses: Mapping[int, str],
     *,
     access: Access,
     at_leader: bool = False,
@@ -106,7 +106,10 @@ def _route(
     if keyed:
         headers += ("Idempotency-Key",)
     if at_leader:
-        responses[307] = "With `Raftkv-Route: redirect`: send the request to the leader, at Location."
+        responses = {
+            **responses,
+            307: "With `Raftkv-Route: redirect`: send the request to the leader, at Location.",
+        }
         headers += ("Raftkv-Route",)
         problems += ("no_leader", "not_leader", "not_ready", "draining")
     headers += ("Request-Id",)

@@ -74,6 +74,13 @@ def alarms(service: KVService, status: NodeStatus, security: Security, audit: Au
     yield from _backup_alarms(status)
     yield from _value_alarms(status)
     yield from _capacity_alarms(service.capacity, machine.bytes, machine.idempotency.memory_bytes)
+    yield from _retention_alarms(service)
+    yield from _security_alarms(security, audit)
+
+
+def _retention_alarms(service: KVService) -> Iterator[Alarm]:
+    """Yields the alarms about what is kept for a while: stored responses, and the history."""
+    machine = service.machine
     if service.writes.keys.is_full:
         yield Alarm(
             "idempotency_full", f"keyed writes are rejected, even deletes: {service.writes.keys.refusal()}"
@@ -86,9 +93,6 @@ def alarms(service: KVService, status: NodeStatus, security: Security, audit: Au
             "that it reached on every node, or free disk space if that is low. The alarm ends with the "
             "next compaction that succeeds",
         )
-    yield from _security_alarms(security)
-    if audit.failure:
-        yield Alarm("audit_failing", f"the audit file can't be written: {audit.failure}")
 
 
 def _value_alarms(status: NodeStatus) -> Iterator[Alarm]:
@@ -169,7 +173,7 @@ def _capacity_alarms(capacity: Capacity, state_bytes: int, outcome_bytes: int) -
         )
 
 
-def _security_alarms(security: Security) -> Iterator[Alarm]:
+def _security_alarms(security: Security, audit: Audit) -> Iterator[Alarm]:
     ending = [cert for port in security.ports for cert in port.certificates if cert.expires_soon()]
     first = min(ending, key=lambda cert: cert.not_after, default=None)
     if first is not None:
@@ -183,6 +187,8 @@ def _security_alarms(security: Security) -> Iterator[Alarm]:
         yield Alarm("certificate_reload_failing", "; ".join(security.problems))
     if errors := security.issuer_errors():
         yield Alarm("issuer_failing", "; ".join(errors))
+    if audit.failure:
+        yield Alarm("audit_failing", f"the audit file can't be written: {audit.failure}")
 
 
 def _node_alarms(status: NodeStatus) -> Iterator[Alarm]:

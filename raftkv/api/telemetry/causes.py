@@ -29,6 +29,8 @@ class _Cause(NamedTuple):
 
 
 class Causes:
+    """The table of the largest causes, with their estimated numbers of requests since the start."""
+
     def __init__(self, random: Random | None = None) -> None:
         self._random = random or Random()
         self._requests: dict[_Cause, int] = {}
@@ -36,12 +38,12 @@ class Causes:
         self._unsampled = 0  # requests since the last sample
         self._interval = 1  # between samples. It begins at 1, so that a quiet node reports something.
 
-    def due(self) -> bool:
-        """Counts a request. If this returns True, call `note` with it."""
+    def count_request(self) -> bool:
+        """Counts a request. If this returns True, call `sample` with it."""
         self._unsampled += 1
         return self._unsampled >= self._interval
 
-    def note(self, caller: str, key: bytes) -> None:
+    def sample(self, caller: str, key: bytes) -> None:
         """Records a sample. `key` is the request's key or prefix, or empty if it has neither."""
         cause, count = _Cause(caller, prefix_of(key)), self._unsampled
         self._unsampled = 0

@@ -26,9 +26,7 @@ AnySpan = Any  # the type depends on the tracing library
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A completed request. `body` is read only for errors. A stream never counts as slow, since it is
-    long-lived by design. A probe never counts as failed, since an error is its normal response on an
-    unhealthy node."""
+    """A completed request."""
 
     method: str
     route: str
@@ -36,9 +34,9 @@ class Ended:
     seconds: float
     request_id: str
     headers: Mapping[str, str]
-    body: bytes
-    streamed: bool = False
-    probe: bool = False
+    body: bytes  # of the response; it is read only for errors
+    streamed: bool = False  # A stream is long-lived by design, so it never counts as slow.
+    probe: bool = False  # An error is its normal response on an unhealthy node, so it never counts as failed.
 
 
 class Spans(Protocol):
@@ -77,10 +75,12 @@ class RequestLog:
         self._suppressed = 0  # since the last line that was written
 
     def ended(self, request: Ended, span: AnySpan = None) -> None:
-        if span is not None and self.spans is not None:
-            self.spans.end(span, request)
-        elif self.spans is not None:
-            self.spans.record(request)
+        """Reports a request. `span` is the result of `Spans.begin`, if that was called for it."""
+        if self.spans is not None:
+            if span is None:
+                self.spans.record(request)
+            else:
+                self.spans.end(span, request)
         slow = request.seconds >= self._slow_s and not request.streamed
         if slow:
             self.slow += 1

@@ -57,24 +57,8 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     status: NodeStatus = service.consensus.status()
     machine = service.machine
     yield from _state_samples(service, status)
-    problem = _readiness_problem(status, lacks_token=service.lacks_token)
-    for reason in NOT_READY_REASONS:
-        help = (
-            "1 for the reason why this node is not ready: stopping, other_members (the cluster has not "
-            "formed), leader (none is known), catching_up, disk (it hangs), certificate (it has expired), "
-            "first_token, or leader_url (requests can't be forwarded)."
-        )
-        yield _gauge("not_ready", help, reason == problem, reason=reason)
-    if status.log_archive is not None:
-        yield from _log_archive_samples(status.log_archive)
-    if status.archive is not None:
-        yield from _archive_samples(status.archive)
-    if status.drill is not None:
-        yield from _drill_samples(status.drill)
-    if status.scrub is not None:
-        yield from _scrub_samples(status.scrub)
-    if status.mirror is not None and status.mirror.lag_s is not None:
-        yield _gauge("mirror_lag_seconds", "How far the mirror is behind the store.", status.mirror.lag_s)
+    yield from _readiness_samples(service, status)
+    yield from _backup_samples(status)
     yield _gauge(
         "info",
         "Always 1. The labels identify the node and its release.",
@@ -151,6 +135,17 @@ def _state_samples(service: KVService, status: NodeStatus) -> Iterable[Sample]:
     )
 
 
+def _readiness_samples(service: KVService, status: NodeStatus) -> Iterable[Sample]:
+    problem = _readiness_problem(status, lacks_token=service.lacks_token)
+    for reason in NOT_READY_REASONS:
+        help = (
+            "1 for the reason why this node is not ready: stopping, other_members (the cluster has not "
+            "formed), leader (none is known), catching_up, disk (it hangs), certificate (it has expired), "
+            "first_token, or leader_url (requests can't be forwarded)."
+        )
+        yield _gauge("not_ready", help, reason == problem, reason=reason)
+
+
 def _readiness_problem(status: NodeStatus, *, lacks_token: bool) -> str | None:
     """Returns why the node is not ready, as one of `NOT_READY_REASONS`, or None. /readyz gives the
     details."""
@@ -209,6 +204,20 @@ def tls_samples(security: Security) -> Iterable[Sample]:
             "tls_reload_failures", "Reloads that found invalid files.", port.failures, port=port.use
         )
         yield _counter("tls_handshakes_refused", "TLS handshakes that failed.", port.refused, port=port.use)
+
+
+def _backup_samples(status: NodeStatus) -> Iterable[Sample]:
+    """Yields the metrics of those jobs on the backup store that this node has."""
+    if status.log_archive is not None:
+        yield from _log_archive_samples(status.log_archive)
+    if status.archive is not None:
+        yield from _archive_samples(status.archive)
+    if status.drill is not None:
+        yield from _drill_samples(status.drill)
+    if status.scrub is not None:
+        yield from _scrub_samples(status.scrub)
+    if status.mirror is not None and status.mirror.lag_s is not None:
+        yield _gauge("mirror_lag_seconds", "How far the mirror is behind the store.", status.mirror.lag_s)
 
 
 def _log_archive_samples(status: LogArchiveStatus) -> Iterable[Sample]:

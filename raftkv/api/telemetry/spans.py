@@ -46,12 +46,7 @@ class OtlpSpans:
     def __init__(
         self, endpoint: str, *, node: str, version: str, situation: Callable[[], tuple[str, int]]
     ) -> None:
-        # The library warns of each invalid `tracestate`, so any client could fill the log. An application
-        # that embeds the node still gets the warnings of its own threads.
-        thread = threading.get_ident()
-        self._from_other_thread: Callable[[logging.LogRecord], bool] = lambda _: (
-            threading.get_ident() != thread
-        )
+        self._node_thread = threading.get_ident()
         _SPAN_LOG.addFilter(self._from_other_thread)
         self._node = node
         self._situation = situation
@@ -65,8 +60,13 @@ class OtlpSpans:
         )
         self._tracer = self._provider.get_tracer("raftkv", version)
 
+    def _from_other_thread(self, record: logging.LogRecord) -> bool:
+        """A log filter. The library warns of each invalid `tracestate`, so any client could fill the log. An
+        application that embeds the node still gets the warnings of its own threads."""
+        return threading.get_ident() != self._node_thread
+
     def begin(self, method: str, route: str, parent: TraceContext | None) -> tuple[Span, TraceContext]:
-        """See `Spans.begin`."""
+        """Starts the span of a request that may be relayed. Also returns the context to send with it."""
         span = self._tracer.start_span(f"{method} {route}", context=_context(parent), kind=SpanKind.SERVER)
         context = span.get_span_context()
         return span, TraceContext(

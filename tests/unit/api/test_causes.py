@@ -13,8 +13,8 @@ def test_estimate_is_close_to_the_actual_load() -> None:
     for _ in range(200_000):
         caller = "shop" if random.random() < 0.8 else "mail"
         actual[caller] += 1
-        if causes.due():
-            causes.note(caller, f"{caller}/{random.random()}".encode())
+        if causes.count_request():
+            causes.sample(caller, f"{caller}/{random.random()}".encode())
     estimated = {sample.labels["caller"]: sample.value for sample in causes.samples()}
     assert {sample.labels["prefix"] for sample in causes.samples()} == {"shop/", "mail/"}
     for caller, count in actual.items():
@@ -24,8 +24,8 @@ def test_estimate_is_close_to_the_actual_load() -> None:
 def test_large_cause_survives_churn_of_small_ones() -> None:
     causes = Causes(Random(1))
     for number in range(2_000_000):
-        if causes.due():
-            causes.note("large" if number // 100 % 2 else f"small{number}", b"a/b")
+        if causes.count_request():
+            causes.sample("large" if number // 100 % 2 else f"small{number}", b"a/b")
     reported = {sample.labels["caller"]: sample.value for sample in causes.samples()}
     assert 950_000 < reported["large"] < 1_050_000
     assert sum(reported.values()) <= 2_000_000
@@ -38,9 +38,9 @@ def test_one_prefix_for_each_user_gives_few_series_that_never_decrease() -> None
     seen = set[str]()
     for _ in range(50):
         for _ in range(40_000):
-            if causes.due():
+            if causes.count_request():
                 user = random.randrange(10_000)
-                causes.note("app", b"large/1" if user % 2 else b"user%d/1" % user)
+                causes.sample("app", b"large/1" if user % 2 else b"user%d/1" % user)
         reported = {sample.labels["prefix"]: sample.value for sample in causes.samples()}
         assert all(value >= before.get(prefix, 0) for prefix, value in reported.items())
         before = reported
