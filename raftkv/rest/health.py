@@ -34,6 +34,7 @@ async def livez(request: Request) -> Response:
 
 
 async def readyz(request: Request) -> Response:
+    """With `exclude=linearizable_read`, it needs no quorum, but still fails before the node stops."""
     if "linearizable_read" in request.query.get("exclude", ()) and not request.service.retiring:
         return await startupz(request)
     try:
@@ -63,8 +64,10 @@ async def _check_ready(request: Request) -> None:
         if not patient.done() or patient.exception():
             raise
     finally:
-        if not patient.cancel():
+        if patient.done():
             patient.exception()  # Otherwise asyncio would log it.
+        else:
+            patient.cancel()
 
 
 def _is_in_contact(service: KVService) -> bool:

@@ -82,7 +82,8 @@ class Downloads:
 
 
 class Operations:
-    """Long-running operations. Only one of each kind runs at a time; a second request joins it."""
+    """Long-running operations. Their kind is "snapshot", or "verify-" and a snapshot's id. Only one of each
+    kind runs at a time, and a second request joins it."""
 
     def __init__(self) -> None:
         self._tasks: dict[str, asyncio.Task[None]] = {}  # of the running operations, by id
@@ -100,7 +101,7 @@ class Operations:
         async def create() -> schemas.Snapshot:
             return describe_snapshot(await service.consensus.snapshots.create())
 
-        return self._accept("snapshot", create, base_url)
+        return self._join_or_start("snapshot", create, base_url)
 
     async def verify_snapshot(self, request: Request) -> Response:
         await no_body(request)
@@ -110,7 +111,7 @@ class Operations:
         async def verify() -> dict[str, Any]:
             return {**describe_snapshot(await snapshots.verify(name)), "verified": True}
 
-        return self._accept(f"verify-{name}", verify)
+        return self._join_or_start(f"verify-{name}", verify)
 
     async def get_operation(self, request: Request) -> Response:
         name = path_parameter(request, "id")
@@ -129,7 +130,9 @@ class Operations:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _accept(self, kind: str, work: Callable[[], Awaitable[object]], base_url: str = "") -> Response:
+    def _join_or_start(
+        self, kind: str, work: Callable[[], Awaitable[object]], base_url: str = ""
+    ) -> Response:
         operation = self._running(kind) or self._start(kind, work)
         return json_response(202, operation, ("Location", f"{base_url}/v1/operations/{operation['id']}"))
 
@@ -160,7 +163,7 @@ class Operations:
             operation.update({"state": "failed", "detail": "the node shut down"})
             raise
         finally:
-            if operation["state"] == "running":
+            if operation["state"] == "running":  # An unexpected exception is on its way.
                 operation.update({"state": "failed", "detail": "internal error"})
             self._tasks.pop(operation["id"], None)
 
