@@ -467,7 +467,7 @@ async def test_lines_that_arrive_together_share_one_timeout(node: Node) -> None:
 @pytest.mark.parametrize("limits", [replace(DEFAULT, exports_max=1)])
 async def test_exports_over_the_limit_are_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     # otherwise a slow export is evicted for the next one
-    monkeypatch.setattr("raftkv.wire.body.EVICTION_GRACE_S", math.inf)
+    monkeypatch.setattr("raftkv.http.connection.EVICTION_GRACE_S", math.inf)
     for number in range(6000):
         node.consensus.machine.apply(number + 1, 0, Put(b"%d" % number, b"x" * 5000))
     async with node.http.connect() as connection:
