@@ -37,7 +37,8 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.reads import Freshness
 from raftkv.system.clock import Deadline
 from raftkv.values.cache import Read
-from raftkv.wire.body import Body, Carrier
+from raftkv.wire.body import Body
+from raftkv.wire.carrier import Carrier
 from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import Response
 

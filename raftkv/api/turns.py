@@ -10,7 +10,7 @@ import asyncio
 from raftkv.api.request import Request
 from raftkv.errors import Overloaded
 from raftkv.system.clock import seconds_until
-from raftkv.wire.body import no_room
+from raftkv.wire.carrier import no_room
 
 
 async def take(request: Request) -> None:

@@ -28,7 +28,7 @@ from raftkv.etcd.responses import MESSAGE
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.system.futures import for_each
 from raftkv.wire import grpc
-from raftkv.wire.body import BodyServer, no_room
+from raftkv.wire.carrier import BodyServer, no_room
 from raftkv.wire.headers import as_bearer, collect_headers
 from raftkv.wire.http2.frames import INTERNAL_ERROR
 from raftkv.wire.http2.grpc_calls import Unary

@@ -157,7 +157,7 @@ class ApiServer:
         # State shared by all connections.
         self.connections: MutableSet[AnyConnection] = set()
         self.watch_streams: set[WatchStream] = set()
-        # `wire.body.BodyServer` says what each budget is for.
+        # `wire.carrier.BodyServer` says what each budget is for.
         self.slots = Budget(limits.connections_max)
         self.ops_slots = Budget(OPS_CONNECTIONS_MAX)
         self.memory = Budget(limits.buffered_body_bytes_max)

@@ -19,7 +19,7 @@ from raftkv.errors import RaftkvError
 from raftkv.http.flusher import Flusher
 from raftkv.http.response_heads import ResponseHeads
 from raftkv.net.tls.transports import client_certificate, unsent_mark
-from raftkv.wire.body import EVICTION_GRACE_S, BodyServer
+from raftkv.wire.carrier import EVICTION_GRACE_S, BodyServer
 from raftkv.wire.pause_detector import PauseDetector
 from raftkv.wire.request_head import Heads
 

@@ -38,7 +38,8 @@ from raftkv.http.http1_states import (
     State,
 )
 from raftkv.http.http1_streaming import write_streamed
-from raftkv.wire.body import Body, no_room
+from raftkv.wire.body import Body
+from raftkv.wire.carrier import no_room
 from raftkv.wire.pause_detector import reset
 from raftkv.wire.request_head import CLOSES, NO_HEAD, NO_LINE, PERSISTENT, Head
 from raftkv.wire.responses import Response, fields_of

@@ -18,7 +18,8 @@ from raftkv.api.request import Request, Streamed
 from raftkv.errors import Overloaded, RaftkvError
 from raftkv.http.connection import Server, send_streamed
 from raftkv.http.http2_transport import StreamTransport
-from raftkv.wire.body import Body, no_room
+from raftkv.wire.body import Body
+from raftkv.wire.carrier import no_room
 from raftkv.wire.http2.frames import INTERNAL_ERROR, PROTOCOL_ERROR, Broken, header_frames
 from raftkv.wire.http2.header_blocks import RequestHeaders, encoded, encoded_once
 from raftkv.wire.http2.streams import Link, Stream

@@ -5,6 +5,7 @@ rejection names the limit that was exceeded.
 
     request_head.py    parses request lines and headers, and caches what repeated headers mean
     body.py            receives request bodies within the memory budget
+    carrier.py         what bodies and streams need of their connection
     chunked.py         finds the end of an HTTP/1.1 body
     parsing.py         parses paths, keys, durations and ids; `query.py` and `headers.py` build on it
     content.py         checks a body against its digest and its Content-Range

@@ -25,7 +25,7 @@ from raftkv.access.certificates import Certificate
 from raftkv.budget import Budget, Part
 from raftkv.config.limits import Limits
 from raftkv.system.futures import wake
-from raftkv.wire.body import EVICTION_GRACE_S
+from raftkv.wire.carrier import EVICTION_GRACE_S
 from raftkv.wire.http2.frames import (
     CANCEL,
     DATA,
