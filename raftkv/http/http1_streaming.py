@@ -9,7 +9,7 @@ from typing import Final
 from raftkv.api.request import Request, Streamed
 from raftkv.http.connection import Server, send_streamed
 from raftkv.http.http1_socket import JOINED_BYTES_MAX, ClientSocket
-from raftkv.wire.responses import fields_of
+from raftkv.wire.responses import streamed_fields_of
 
 LAST_CHUNK: Final = b"0\r\n\r\n"
 
@@ -30,7 +30,7 @@ async def write_streamed(
 async def _send(
     server: Server, socket: ClientSocket, request: Request, response: Streamed, *, chunked: bool
 ) -> None:
-    fields = fields_of(response.head, chunked=chunked)
+    fields = streamed_fields_of(response.head, chunked=chunked)
     socket.write(server.response_heads.http1(request, response.head, fields, request.ending, monotonic()))
     await socket.drain()  # the next protocol would not learn that writing is paused
     if request.method == "HEAD":

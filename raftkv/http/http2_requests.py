@@ -24,7 +24,7 @@ from raftkv.wire.http2.frames import INTERNAL_ERROR, PROTOCOL_ERROR, Broken, hea
 from raftkv.wire.http2.header_blocks import RequestHeaders, encoded, encoded_once
 from raftkv.wire.http2.streams import Link, Stream
 from raftkv.wire.request_head import NO_HEAD, NO_LINE, REQUEST_LINE, Head, check_unfinished
-from raftkv.wire.responses import Response, fields_of
+from raftkv.wire.responses import Response, fields_of, streamed_fields_of
 
 
 class RequestStream(Stream):
@@ -122,7 +122,7 @@ class RequestStream(Stream):
             self._leave_to(response.then(False))
 
     async def _send_chunks(self, request: Request, response: Streamed) -> None:
-        self._begin(request, response.head, fields_of(response.head, chunked=False), ends=False)
+        self._begin(request, response.head, streamed_fields_of(response.head, chunked=False), ends=False)
         if request.method != "HEAD":
             async for chunk in response.chunks:
                 await self.write(chunk)

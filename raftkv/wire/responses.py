@@ -15,6 +15,8 @@ JSON = "application/json"
 NDJSON = "application/x-ndjson"
 EVENTS = "text/event-stream"
 
+_NO_PROXY_BUFFERING = "X-Accel-Buffering: no\r\n"  # Otherwise nginx delays events until its buffer fills.
+
 encode_json = msgspec.json.Encoder().encode
 
 
@@ -84,25 +86,31 @@ def written_response(status: int, revision: int) -> Response:
 
 def head_only(response: Response, length: int, *headers: tuple[str, str]) -> Response:
     """Returns the head of a response whose body has `length` bytes and is streamed, or omitted for HEAD."""
-    fields = f"Content-Type: {response.content_type}\r\nContent-Length: {length}\r\nX-Accel-Buffering: no\r\n"
-    fields += "".join(f"{name}: {value}\r\n" for name, value in (*response.headers, *headers))
-    return Response(response.status, fields=fields)
+    fields = f"Content-Type: {response.content_type}\r\nContent-Length: {length}\r\n{_NO_PROXY_BUFFERING}"
+    return Response(response.status, fields=fields + _lines(response.headers + headers))
 
 
-def fields_of(response: Response, *, chunked: bool | None = None) -> str:
-    """Returns the response's own header lines. `chunked` is None for a body of known length, True for a
-    chunked body, and False for one that ends with the connection. Values must not contain line breaks."""
+def fields_of(response: Response) -> str:
+    """Returns the header lines of a complete response."""
     if response.fields:
         return response.fields
     fields = ""
-    if response.status != 304:
-        fields = f"Content-Type: {response.content_type}\r\n"
-        if chunked is None:
-            fields += f"Content-Length: {len(response.body)}\r\n"
-        else:
-            fields += "X-Accel-Buffering: no\r\n"  # otherwise nginx delays events until its buffer fills
-    for name, value in response.headers:
-        fields += f"{name}: {value}\r\n"
-    if chunked:
-        fields += "Transfer-Encoding: chunked\r\n"
-    return fields
+    if response.status != 304:  # Not Modified has no body to describe.
+        fields = f"Content-Type: {response.content_type}\r\nContent-Length: {len(response.body)}\r\n"
+    return fields + _lines(response.headers) if response.headers else fields
+
+
+def streamed_fields_of(head: Response, *, chunked: bool) -> str:
+    """Returns the header lines of a response whose body follows in pieces."""
+    if head.fields:  # `head_only` has given it a length.
+        return head.fields
+    fields = f"Content-Type: {head.content_type}\r\n{_NO_PROXY_BUFFERING}{_lines(head.headers)}"
+    return fields + "Transfer-Encoding: chunked\r\n" if chunked else fields
+
+
+def _lines(headers: tuple[tuple[str, str], ...]) -> str:
+    """The values must not contain line breaks."""
+    lines = ""
+    for name, value in headers:
+        lines += f"{name}: {value}\r\n"
+    return lines

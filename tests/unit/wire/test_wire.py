@@ -27,7 +27,7 @@ from raftkv.wire.conditions import entity_tags, read_conditions, write_condition
 from raftkv.wire.headers import collect_headers, stored_content_type
 from raftkv.wire.parsing import decoded, split_target
 from raftkv.wire.query import parse_query
-from raftkv.wire.responses import Response, fields_of
+from raftkv.wire.responses import Response, fields_of, streamed_fields_of
 
 DEFAULT_LIMITS = Limits()
 keys = st.text(min_size=1, max_size=200).filter(lambda key: not any("\ud800" <= c <= "\udfff" for c in key))
@@ -155,10 +155,10 @@ def test_response_headers() -> None:
     kind = "Content-Type: application/json\r\n"
     assert fields_of(response) == f'{kind}Content-Length: 2\r\nETag: "1"\r\n'
     assert (
-        fields_of(response, chunked=True)
+        streamed_fields_of(response, chunked=True)
         == f'{kind}X-Accel-Buffering: no\r\nETag: "1"\r\nTransfer-Encoding: chunked\r\n'
     )
-    assert fields_of(response, chunked=False) == f'{kind}X-Accel-Buffering: no\r\nETag: "1"\r\n'
+    assert streamed_fields_of(response, chunked=False) == f'{kind}X-Accel-Buffering: no\r\nETag: "1"\r\n'
     assert fields_of(Response(304)) == ""
 
 
