@@ -53,17 +53,18 @@ class _OpenSegment:
     """The segment that is written to, and how its frames are encoded."""
 
     def __init__(
-        self, file: File, header: SegmentHeader, key: bytes | None, *, offset: int, limit: int
+        self, file: File, header: SegmentHeader, key: bytes | None, *, offset: int, sequence: int, limit: int
     ) -> None:
         self.file = file
         self._seed = header.seed
         self._cipher = None if key is None else BodyCipher(key, header)
         self._limit = limit  # No frame may end beyond this offset.
         self.offset = offset  # where the next frame begins
+        self.sequence = sequence  # of that frame
 
-    def encode(self, group: Group, sequence: int, *, may_space: bool) -> bytes | None:
+    def encode(self, group: Group, *, may_space: bool) -> bytes | None:
         """Returns the group as the frame at `offset`, or None if that would not fit."""
-        body, count = group.parts, group.record_count
+        body, count, sequence = group.parts, group.record_count, self.sequence
         if self._cipher is not None:
             body = [self._cipher.encrypt(sequence, count, body)]
         if may_space:
@@ -72,8 +73,17 @@ class _OpenSegment:
             frame = encode_frame(self._seed, sequence, count, body)
         return frame if self.offset + len(frame) <= self._limit else None
 
+    def write_first_frames(self, groups: Sequence[Group]) -> None:
+        """These need no spaced bodies, because they can't be torn once the file has its name."""
+        for group in groups:
+            frame = self.encode(group, may_space=False)
+            assert frame is not None, "the segment was sized for these frames"
+            self.file.write(self.offset, frame)
+            self.move_past(frame)
+
     def move_past(self, frame: bytes) -> None:
         self.offset += len(frame)
+        self.sequence += 1
 
 
 class Writer:
@@ -100,7 +110,7 @@ class Writer:
         self._disk = disk
         self._journal_id = journal_id
         self._next_number = number  # of a segment
-        self._next_sequence = sequence  # of a frame
+        self._first_sequence = sequence
         self._segment_bytes_max = segment_bytes_max
         self._clock = clock
         self._key = keys.newest
@@ -115,7 +125,7 @@ class Writer:
 
     def begin(self, groups: Sequence[Group], last_index: int) -> None:
         """Writes a segment that restarts the journal with `groups`, and supersedes all older segments."""
-        self._publish(groups, anew=True)
+        self._publish(groups, self._first_sequence, anew=True)
         self.segments.note_entries(last_index)
 
     def resume(self, segments: Segments, last: SegmentHeader, end: int) -> None:
@@ -130,7 +140,9 @@ class Writer:
         with self._fail_on_error(f"rewriting {name}"):
             data = self._disk.read(name)
             file = self._disk.reopen(name)
-            self._open = _OpenSegment(file, last, self._key, offset=end, limit=limit)
+            self._open = _OpenSegment(
+                file, last, self._key, offset=end, sequence=self._first_sequence, limit=limit
+            )
             # The head of a torn frame goes last, because only the head explains the bytes after it.
             head_end = min(end + FRAME_HEAD_BYTES, len(data))
             file.write(0, data[:head_end].ljust(len(data), b"\0"))
@@ -153,17 +165,16 @@ class Writer:
         size = group.frame_bytes
         if size > GROUP_BYTES_MAX:
             raise self._fail(JournalFailed(f"a group commit of {size} bytes is more than a frame can hold"))
-        frame = segment.encode(group, self._next_sequence, may_space=self._may_space)
+        frame = segment.encode(group, may_space=self._may_space)
         if frame is None:
             # A new segment opens with the state so far, so that the older ones can be deleted.
             opening = Group((encode_carry(batch.before), *group.parts), group.record_count + 1)
-            self._publish([opening], anew=False, minimal=batch.frees_space)
+            self._publish([opening], segment.sequence, anew=False, minimal=batch.frees_space)
         else:
             with self._fail_on_error(WRITING_FRAME, len(frame)):
                 segment.file.write(segment.offset, frame)
                 self._sync(segment.file)
             segment.move_past(frame)
-            self._next_sequence += 1
         self._note_indexes(batch)
 
     def begin_append(self, batch: Batch, done: Callable[[JournalFailed | None], None]) -> bool:
@@ -175,7 +186,7 @@ class Writer:
         """
         segment = self._usable_segment()
         assert batch.group is not None
-        frame = segment.encode(batch.group, self._next_sequence, may_space=self._may_space)
+        frame = segment.encode(batch.group, may_space=self._may_space)
         if frame is None:
             return False
         started = self._clock()
@@ -184,7 +195,6 @@ class Writer:
             if error is None:
                 self._note_sync(started)
                 segment.move_past(frame)
-                self._next_sequence += 1
                 self._note_indexes(batch)
                 done(None)
             else:
@@ -222,10 +232,11 @@ class Writer:
             self.segments.note_truncation(batch.truncated_from)
         self.segments.note_entries(batch.last_index)
 
-    def _publish(self, groups: Sequence[Group], *, anew: bool, minimal: bool = False) -> None:
+    def _publish(self, groups: Sequence[Group], sequence: int, *, anew: bool, minimal: bool = False) -> None:
         """Creates the next segment with these frames, in the order that the module docstring gives.
 
-        With `anew`, it supersedes all older segments. With `minimal`, it is only as large as these frames.
+        They are numbered from `sequence`. With `anew`, the segment supersedes all older ones. With `minimal`,
+        it is only as large as these frames.
         """
         content_bytes = HEADER_BYTES if self._key is None else HEADER_BYTES_MAX
         content_bytes += sum(map(self._frame_bytes, groups))
@@ -235,10 +246,14 @@ class Writer:
         file, preallocated = self._allocate(size)
         with self._fail_on_error(f"making {name}", size):
             self.close()
-            header = self._next_header(len(groups), anew=anew, preallocated_bytes=size if preallocated else 0)
-            self._open = _OpenSegment(file, header, self._key, offset=header.bytes, limit=size)
+            header = self._next_header(
+                sequence, len(groups), anew=anew, preallocated_bytes=size if preallocated else 0
+            )
+            self._open = _OpenSegment(
+                file, header, self._key, offset=header.bytes, sequence=sequence, limit=size
+            )
             file.write(0, encode_header(header))
-            self._write_first_frames(self._open, groups)
+            self._open.write_first_frames(groups)
             self._sync(file)
             self._disk.rename(unfinished_name(self._next_number), name)
             self._disk.sync_directory()
@@ -265,26 +280,19 @@ class Writer:
             raise failure from error
         return file, preallocated
 
-    def _next_header(self, frame_count: int, *, anew: bool, preallocated_bytes: int) -> SegmentHeader:
+    def _next_header(
+        self, sequence: int, frame_count: int, *, anew: bool, preallocated_bytes: int
+    ) -> SegmentHeader:
         encryption = None if self._key is None else Encryption(key_id(self._key), self._draw_salt(SALT_BYTES))
         return SegmentHeader(
             journal_id=self._journal_id,
             number=self._next_number,
-            first_sequence=self._next_sequence,
-            settled_sequence=self._next_sequence + frame_count - 1,
+            first_sequence=sequence,
+            settled_sequence=sequence + frame_count - 1,
             anew=anew,
             preallocated_bytes=preallocated_bytes,
             encryption=encryption,
         )
-
-    def _write_first_frames(self, segment: _OpenSegment, groups: Sequence[Group]) -> None:
-        """These need no spaced bodies, because they can't be torn once the file has its name."""
-        for group in groups:
-            frame = segment.encode(group, self._next_sequence, may_space=False)
-            assert frame is not None, "the segment was sized for these frames"
-            segment.file.write(segment.offset, frame)
-            segment.move_past(frame)
-            self._next_sequence += 1
 
     def _frame_bytes(self, group: Group) -> int:
         """Returns the frame's size in a new segment."""
