@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from raftkv.config.load import Config
@@ -57,16 +58,22 @@ class CapacityCheck:
     async def _measure(self, space: DiskSpace | None) -> None:
         """Gives `Capacity` a new reading. `space` is None until the node has joined a cluster."""
         service, capacity = self._service, self._service.capacity
-        reading = await asyncio.to_thread(
+        host = await asyncio.to_thread(
             resources.read, self._data_dir, memory_bytes_max=self._memory_bytes_max
         )
-        reading = replace(reading, taken_at=asyncio.get_running_loop().time())
-        if self._memory_bytes_max:
-            reading = replace(reading, memory_reserved=RESERVED_BYTES_PER_KEY * service.machine.keys)
+        reading_with = partial(
+            Reading,
+            disk_free=host.disk_free,
+            memory_available=host.memory_available,
+            memory_resident=host.memory_resident,
+            memory_reserved=RESERVED_BYTES_PER_KEY * service.machine.keys if self._memory_bytes_max else 0,
+            taken_at=asyncio.get_running_loop().time(),
+        )
+        reading = reading_with(room=None)
         try:
             if space is not None:
                 room = await space.measure(capacity.disks.room_bytes_min)
-                reading = _with_others(replace(reading, room=room, gauge=space), space)
+                reading = _with_others(reading_with(room=room, gauge=space), space)
                 self._measured_space = space
         finally:  # a reserve that can't be kept must not turn off the other checks
             capacity.read(reading, memory_of(service.machine))
