@@ -47,7 +47,8 @@ class Wakeup:
     """An event that its creator waits for, and that any thread may set.
 
     Unlike `threading.Event` it has no lock, which a signal handler could find held by the thread that it has
-    interrupted. Under gevent, waiting blocks only the current greenlet.
+    interrupted. Under gevent, waiting blocks only the current greenlet. Creating one there also
+    records its hub in the current context, so that `in_thread` can send jobs back to it.
     """
 
     def __init__(self) -> None:

@@ -27,13 +27,14 @@ EXPIRES_SOON_SHARE = 0.25
 # OpenSSL's x509_vfy.h: the certificate is not yet valid, or has expired.
 X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED = 9, 10
 X509_V_ERR_INVALID_PURPOSE = 26
+_FLIGHTS_MAX = 4  # of a handshake; TLS 1.3 has three
 
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
     """A summary of a PEM file: the first certificate of a chain, or the CA that expires first."""
 
-    use: str
+    use: str  # such as "api" or "peer"; that of a CA ends in "_ca"
     file: str
     names: tuple[str, ...]
     not_before: datetime
@@ -227,7 +228,7 @@ def _check_handshake(
     called = server.wrap_bio(server_in, server_out, server_side=True)
     calling = client.wrap_bio(client_in, client_out, server_hostname=host)
     try:
-        for _ in range(4):  # flights; TLS 1.3 has three
+        for _ in range(_FLIGHTS_MAX):
             for end in (calling, called):
                 with contextlib.suppress(ssl.SSLWantReadError):
                     end.do_handshake()
@@ -235,6 +236,7 @@ def _check_handshake(
                 client_in.write(server_out.read())
     except ssl.SSLCertVerificationError as error:
         if error.verify_code == X509_V_ERR_INVALID_PURPOSE:
+            # `end` is the one that has rejected the other's certificate.
             usage = "clientAuth" if end is called else "serverAuth"
             raise ConfigError(
                 f"{subject} would be refused by {peer}: {error.verify_message}. Members connect to each "
