@@ -19,6 +19,7 @@ Time comes with the entries. One thread does all the work, so a command's cost m
     bounds.py        which revisions can be read; `adoption.py` makes them jump after a restore
     segment.py       a part of the history, and the index of its keys
     history_pages.py the history in a snapshot; `format_5.py` is the same for older releases
+    sorting.py       orders a range by key, value or revision
     past.py          reads a range at a past revision
     idempotency.py   stored outcomes, so that a retried write is applied once; `results.py` encodes them
     tokens.py        tokens, users and roles

@@ -215,8 +215,8 @@ async def _filter_and_sort(query: GetRange, items: Table, rank: Rank) -> tuple[l
 
     may_order_cold_values = query.order == "value" and table.extra_bytes is not None
     if not (may_order_cold_values and await run(has_cold_match)):
-        return await run(partial(query.first, matching))
+        return await run(partial(query.sorting.first, matching))
     # Only the store can order cold values, so all matches are ranked before the limit is applied.
     by_key = msgspec.structs.replace(query, order="key", descending=False, limit=ALL_KEYS)
-    keys, records = await run(partial(by_key.first, matching))
-    return await run(partial(query.ranked, keys, records, await rank(records)))
+    keys, records = await run(partial(by_key.sorting.first, matching))
+    return await run(partial(query.sorting.ranked, keys, records, await rank(records)))

@@ -1,27 +1,20 @@
 """`get`: reads one key, or items of a range, within a transaction.
 
-A range is read in three stages: filter by revision, sort, and cut at the limits. `service/scans.py` uses the
-first two for ranges outside of transactions too.
-
-A long range is read on a thread, which must not keep the event loop waiting for the interpreter's lock. So no
-single call of a built-in function gets all keys, and long lists are hidden from the garbage collector and
-freed in steps (`kv/collector.py`).
+A range is read in three stages: filter by revision, sort (`kv/sorting.py`), and cut at the limits.
+`service/scans.py` uses the first two for ranges outside of transactions too.
 """
 
 from __future__ import annotations
 
-import heapq
-from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from itertools import accumulate, compress, islice
+from itertools import accumulate, compress
 from operator import add
-from typing import Any, ClassVar, Final, Literal, Self, get_args
+from typing import ClassVar, Final, Self, get_args
 
 import msgspec
 
 from raftkv.kv import record
-from raftkv.kv.collector import release, untracked
 from raftkv.kv.columns import Field, Heads, Items
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
@@ -37,15 +30,14 @@ from raftkv.kv.operations.operation import (
 )
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.record import Key, Record
+from raftkv.kv.sorting import Order as Order
+from raftkv.kv.sorting import Sorting
 from raftkv.kv.table import Block
 from raftkv.levels import WITH_RANGES
 from raftkv.model import Item, Reference, Result
 
-Order = Literal["key", "value", "version", "create_revision", "mod_revision"]
-
 ANY_REVISION: Final = (0, 0)  # the bounds that filter out nothing
 _ABOVE_ALL_REVISIONS: Final = 1 << 64
-SORTED_AT_ONCE: Final = 50_000  # One call of `sorted` holds the GIL, for about 15 ms with this many.
 
 
 class Got(Result, frozen=True, gc=False, tag="g"):
@@ -129,7 +121,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
                 {key: record.with_value(row, machine.value(row)) for key, row in block.items()}
                 for block in blocks
             ]
-        return GotRange(self._fitting(*self.first(blocks)), sum(map(len, blocks)))
+        return GotRange(self._fitting(*self.sorting.first(blocks)), sum(map(len, blocks)))
 
     def permit(self, caller: Rights) -> None:
         caller.check_between("read", self.start, self.end)
@@ -168,77 +160,13 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         return self.create_revisions != ANY_REVISION or self.mod_revisions != ANY_REVISION
 
     def matching(self, blocks: Iterable[Block]) -> list[Block]:
-        """Returns the pairs whose revisions are within the bounds. See `Table.blocks`."""
+        """Returns the pairs whose revisions are within the bounds."""
         blocks = _within(blocks, "create_revision", *self.create_revisions)
         return _within(blocks, "mod_revision", *self.mod_revisions)
 
-    def first(self, blocks: list[Block]) -> tuple[list[Key], list[Record]]:
-        """Returns the first `limit` keys in `order`, and their records. Ties are in key order."""
-        return self._first_by_key(blocks) if self.order == "key" else self._first_by_rank(blocks)
-
-    def _first_by_key(self, blocks: list[Block]) -> tuple[list[Key], list[Record]]:
-        """The blocks are in key order already, so only those that are returned need sorting."""
-        limit = max(self.limit, 0)
-        keys: list[Key] = []
-        records: list[Record] = []
-        if len(blocks) > 1:
-            keys, records = untracked(keys), untracked(records)
-        for block in reversed(blocks) if self.descending else blocks:
-            if len(keys) == limit:
-                break
-            ordered = sorted(block, reverse=self.descending)[: limit - len(keys)]
-            keys += ordered
-            records += map(block.__getitem__, ordered)
-        return keys, records
-
-    def _first_by_rank(self, blocks: list[Block]) -> tuple[list[Key], list[Record]]:
-        """A key's rank is the field that it is sorted by."""
-        keys: list[Key] = []
-        records: list[Record] = []
-        ranks: list[Any] = []
-        if len(blocks) > 1:
-            keys, records, ranks = untracked(keys), untracked(records), untracked(ranks)
-        if self.limit < len(blocks):
-            # Order the blocks by their best rank. The first n keys can only be in the first n blocks.
-            best = max if self.descending else min
-            chosen = self._positions([best(self._ranks(block.values())) for block in blocks])
-            blocks = [blocks[at] for at in sorted(chosen)]
-        for block in blocks:
-            ordered = sorted(block)
-            keys += ordered
-            records += map(block.__getitem__, ordered)
-            ranks += self._ranks(records[-len(block) :])
-        return self.ranked(keys, records, ranks)
-
-    def ranked(
-        self, keys: list[Key], records: list[Record], ranks: list[Any]
-    ) -> tuple[list[Key], list[Record]]:
-        """Returns the first `limit` rows by rank. The caller must not use its three lists again."""
-        first_keys: list[Key] = []
-        first_records: list[Record] = []
-        if len(ranks) > SORTED_AT_ONCE:
-            first_keys, first_records = untracked(first_keys), untracked(first_records)
-        for at in self._positions(ranks):
-            first_keys.append(keys[at])
-            first_records.append(records[at])
-        for column in keys, records, ranks:
-            release(column, len(column))
-        return first_keys, first_records
-
-    def _positions(self, ranks: Sequence[Any]) -> Iterable[int]:
-        """Returns where the first `limit` ranks are, in this query's direction. Ties keep their order."""
-        limit, rank, positions = max(self.limit, 0), ranks.__getitem__, range(len(ranks))
-        if len(ranks) <= SORTED_AT_ONCE:
-            return sorted(positions, key=rank, reverse=self.descending)[:limit]
-        runs = [
-            array("I", sorted(positions[at : at + SORTED_AT_ONCE], key=rank, reverse=self.descending))
-            for at in positions[::SORTED_AT_ONCE]
-        ]
-        return islice(heapq.merge(*runs, key=rank, reverse=self.descending), min(limit, len(ranks)))
-
-    def _ranks(self, records: Iterable[Record]) -> Iterable[Any]:
-        assert self.order != "key"
-        return map(record.value, records) if self.order == "value" else Heads(records).column(self.order)
+    @property
+    def sorting(self) -> Sorting:
+        return Sorting(self.order, self.descending, limit=max(self.limit, 0))
 
     def _fitting(self, keys: list[Key], records: list[Record]) -> Items:
         """Returns the items up to the one that reaches `bytes_max`."""

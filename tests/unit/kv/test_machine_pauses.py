@@ -17,10 +17,10 @@ from typing import cast
 import pytest
 
 from raftkv.api.request import Request
-from raftkv.kv import collector
+from raftkv.kv import collector, sorting
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import BeginTerm, GetRange, Put, get
+from raftkv.kv.operations import BeginTerm, GetRange, Put
 from raftkv.kv.portions import Portion
 from raftkv.kv.table import BLOCK_KEYS_MAX, Table
 from raftkv.rest.ranges import export_lines
@@ -134,9 +134,9 @@ def test_only_a_large_table_is_freed_by_another_thread(keys: int, monkeypatch: p
 @pytest.mark.parametrize("descending", [False, True])
 @pytest.mark.parametrize("order", ["value", "version", "mod_revision"])
 def test_sorting_in_runs_equals_one_stable_sort(
-    order: get.Order, descending: bool, limit: int, monkeypatch: pytest.MonkeyPatch
+    order: sorting.Order, descending: bool, limit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(get, "SORTED_AT_ONCE", 7)
+    monkeypatch.setattr(sorting, "SORTED_AT_ONCE", 7)
     machine, rng = Machine(), random.Random(3)
     for index in range(1, 900):
         machine.apply(index, 0, Put(b"%d" % rng.randrange(600), b"%d" % rng.randrange(5)))
