@@ -28,9 +28,9 @@ Value = bytes
 HEAD_BYTES = 28
 REFERENCE_BYTES = 57
 _HEAD = struct.Struct("<QQQI")
-_REVISION = struct.Struct("<Q")
+_U64 = struct.Struct("<Q")
 _REFERENCE = struct.Struct("<QQQ32s?")
-_LEASE_END = HEAD_BYTES + _REVISION.size
+_LEASE_END = HEAD_BYTES + _U64.size
 _MOD_REVISION_AT, _VERSION_AT = 8, 16
 # The flags in `content_type_length`. A length below `_IN_STORE` has neither.
 _LEASED = 1 << 31
@@ -40,9 +40,10 @@ _LENGTH_MASK = _IN_STORE - 1
 _FLAGS_AT = HEAD_BYTES - 1
 _LEASED_BIT = _LEASED >> 24
 _IN_STORE_BIT = _IN_STORE >> 24
+_LARGE_AT = -1  # in a record with a reference
 _pack_head = _HEAD.pack
 unpack_head = _HEAD.unpack_from  # the first four fields, for hot paths
-_unpack_revision = _REVISION.unpack_from
+_unpack_u64 = _U64.unpack_from
 assert _HEAD.size == HEAD_BYTES
 assert _REFERENCE.size == REFERENCE_BYTES
 
@@ -57,7 +58,15 @@ def pack(
     if not lease:
         return _pack_head(create_revision, mod_revision, version, len(encoded)) + encoded + value
     head = _pack_head(create_revision, mod_revision, version, len(encoded) | _LEASED)
-    return b"".join((head, _REVISION.pack(lease), encoded, value))
+    return b"".join((head, _U64.pack(lease), encoded, value))
+
+
+def successor(old: Record | None, revision: int, content_type: str, value: bytes, lease: int) -> Record:
+    """Returns the record that a put at `revision` leaves. `old` is None if the key is absent."""
+    if old is None:
+        return pack(revision, revision, 1, content_type, value, lease)
+    created, _, old_version, _ = unpack_head(old)
+    return pack(created, revision, old_version + 1, content_type, value, lease)
 
 
 def revisions(record: Record) -> tuple[int, int, int]:
@@ -67,7 +76,8 @@ def revisions(record: Record) -> tuple[int, int, int]:
 
 
 def fields(record: Record) -> tuple[int, int, int, int, int]:
-    """Returns `(create_revision, mod_revision, version, lease, offset of the value)`. See `value`."""
+    """Returns `(create_revision, mod_revision, version, lease, offset of the value)`, in a plain
+    tuple because a list calls this for each key. Raises LookupError if the value is in the store."""
     create_revision, mod_revision, version, extras = unpack_head(record)
     if extras < _IN_STORE:
         return create_revision, mod_revision, version, 0, HEAD_BYTES + extras
@@ -75,23 +85,23 @@ def fields(record: Record) -> tuple[int, int, int, int, int]:
 
 
 def create_revision(record: Record) -> int:
-    revision: int = _unpack_revision(record, 0)[0]
+    revision: int = _unpack_u64(record, 0)[0]
     return revision
 
 
 def mod_revision(record: Record) -> int:
-    revision: int = _unpack_revision(record, _MOD_REVISION_AT)[0]
+    revision: int = _unpack_u64(record, _MOD_REVISION_AT)[0]
     return revision
 
 
 def version(record: Record) -> int:
-    count: int = _unpack_revision(record, _VERSION_AT)[0]
+    count: int = _unpack_u64(record, _VERSION_AT)[0]
     return count
 
 
 def lease(record: Record) -> int:
     """Returns the lease id, or 0 for none."""
-    lease_id: int = _unpack_revision(record, HEAD_BYTES)[0] if record[_FLAGS_AT] & _LEASED_BIT else 0
+    lease_id: int = _unpack_u64(record, HEAD_BYTES)[0] if record[_FLAGS_AT] & _LEASED_BIT else 0
     return lease_id
 
 
@@ -192,7 +202,7 @@ def cold_bytes(record: Record) -> int:
 
     Page limits count this, so that a page ends at the same key wherever its values are.
     """
-    if not record[_FLAGS_AT] & _IN_STORE_BIT or record[-1]:  # A reference ends with `large`.
+    if not record[_FLAGS_AT] & _IN_STORE_BIT or record[_LARGE_AT]:
         return 0
     return value_length(record) - REFERENCE_BYTES
 

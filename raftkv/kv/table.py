@@ -25,7 +25,7 @@ copy costs a pointer for each block, and another thread may use it while the ori
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from operator import lt
 from weakref import WeakSet
 
@@ -252,12 +252,15 @@ class Table:
         for block in self.blocks(start, end):
             size += sum(map(len, block))
             if not keys_only:
-                size += sum(map(len, block.values()))
-                if self.extra_bytes is not None:
-                    size += sum(map(self.extra_bytes, block.values()))
+                size += self.bytes_of(block.values())
             if size > limit:
                 break
         return size
+
+    def bytes_of(self, values: Collection[bytes]) -> int:
+        """Returns the size of these values as `read` counts it."""
+        size = sum(map(len, values))
+        return size if self.extra_bytes is None else size + sum(map(self.extra_bytes, values))
 
     def delete_first(self, start: bytes, end: bytes | None, count: int) -> tuple[list[bytes], list[bytes]]:
         """Deletes the first `count` keys in [start, end). Returns them, in order, and their values.

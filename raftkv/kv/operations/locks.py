@@ -39,22 +39,30 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
     ) -> Written | LeaseRefused:
         if not self.lease:
             return LeaseRefused("missing")
-        if self.ttl_ms:
-            was_renewed = machine.leases.renew(self.lease, machine.log_time_ms)
-            if not was_renewed:
-                granted = GrantLease(self.ttl_ms, self.lease).apply(machine, revision)
-                if isinstance(granted, LeaseRefused):
-                    return granted
+        refused = self._renew_or_grant(machine, revision) if self.ttl_ms else None
+        if refused is not None:
+            return refused
         result: Written | LeaseRefused = Written(machine.revision, created=False)
         if old is None:
             result = super().write(machine, block, old, revision)
         elif self.replaces and not record.has_value(old, self.value):
             super().write(machine, block, old, revision)  # etcd reports the revision before this write
-        if machine.leases.waiter(self.lease, self.key) is not None:  # The key is attached to this lease.
+        self._note_waiter(machine, old)
+        return result
+
+    def _renew_or_grant(self, machine: Machine, revision: int) -> LeaseRefused | None:
+        if machine.leases.renew(self.lease, machine.log_time_ms):
+            return None
+        granted = GrantLease(self.ttl_ms, self.lease).apply(machine, revision)
+        return granted if isinstance(granted, LeaseRefused) else None
+
+    def _note_waiter(self, machine: Machine, old: Record | None) -> None:
+        """Decides which request may abandon the claim. `old` is the claim before this command."""
+        is_attached = machine.leases.waiter(self.lease, self.key) is not None
+        if is_attached:
             # An earlier request may have told the client that it holds the lock. Then no request abandons it.
             held_before = old is not None and machine.holder(self._prefix) == record.create_revision(old)
             machine.leases.set_waiter(self.lease, self.key, NO_WAITER if held_before else self.waiter)
-        return result
 
     @property
     def _prefix(self) -> Key:

@@ -116,11 +116,7 @@ class Incoming(dict[Key, int]):
         noted = 0 if keys_only else self._noted_within(start, end)
         if self._range_keys <= RANGE_KEYS_MAX or limit <= 0:  # few enough keys to measure exactly
             keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)
-            key_bytes = sum(map(len, keys))
-            if keys_only:
-                return key_bytes
-            cold = 0 if items.extra_bytes is None else sum(map(items.extra_bytes, records))
-            return key_bytes + sum(map(len, records)) + cold + noted
+            return sum(map(len, keys)) + (0 if keys_only else items.bytes_of(records)) + noted
         if self.machine.level < WITH_UNLIMITED_KEYS:
             return TOO_MUCH
         # Measuring whole blocks needs no sorting, and counts at most a few hundred keys too many.

@@ -51,6 +51,7 @@ class Put(KeyWrite, frozen=True, tag="p"):
     def write(
         self, machine: Machine, block: Block, old: Record | None, revision: int
     ) -> Written | LeaseRefused:
+        # This is `record.successor`, spelled out to save the most common write a call.
         key = self.key
         if old is None:
             new = record.pack(revision, revision, 1, self.content_type, self.value)
@@ -85,8 +86,7 @@ class LeasedPut(Put, frozen=True, tag="P"):
         if refused is not None:
             return refused
         lease = self.lease or machine.own_lease(self.ttl_ms)
-        created, _, version = (revision, 0, 0) if old is None else record.revisions(old)
-        new = record.pack(created, revision, version + 1, self.content_type, self.value, lease)
+        new = record.successor(old, revision, self.content_type, self.value, lease)
         machine.store(block, self.key, old, revision, new)
         previous = record.item(self.key, old) if old is not None and self.return_previous else None
         return Written(revision, old is None, previous)

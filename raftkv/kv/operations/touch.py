@@ -62,9 +62,7 @@ class Touch(KeyWrite, frozen=True, tag="u"):
         if self.ttl_ms and not lease:
             lease = machine.own_lease(self.ttl_ms)
         item = record.item(self.key, old)
-        new = record.pack(
-            item.create_revision, revision, item.version + 1, item.content_type, item.value, lease
-        )
+        new = record.successor(old, revision, item.content_type, item.value, lease)
         if item.reference is not None:
             new = record.with_reference(new, item.reference)
         machine.store(block, self.key, old, revision, new)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from raftkv.kv.operations.operation import (
-    ClusterOperation,
-)
+from raftkv.kv.operations.operation import ClusterOperation
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Refused, Result
 

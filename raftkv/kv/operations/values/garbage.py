@@ -9,9 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations.operation import (
-    Idempotency,
-)
+from raftkv.kv.operations.operation import Idempotency
 from raftkv.kv.operations.values.base import ObjectsChanged, ValueCommand
 from raftkv.model import Unsigned
 

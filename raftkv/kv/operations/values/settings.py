@@ -10,9 +10,7 @@ from typing import ClassVar
 
 from raftkv.kv.machine import Machine
 from raftkv.kv.objects import Mode, ObjectTable
-from raftkv.kv.operations.operation import (
-    Idempotency,
-)
+from raftkv.kv.operations.operation import Idempotency
 from raftkv.kv.operations.values.base import ObjectsChanged, ValueCommand
 from raftkv.levels import WITH_NAMED_STORES, WITH_STORE_LIST, WITH_STORED_VALUES
 from raftkv.model import Unsigned

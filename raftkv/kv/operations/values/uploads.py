@@ -169,8 +169,7 @@ class PutReference(KeyWrite, frozen=True, tag="Vp"):
             if refused is not None:
                 return refused
             lease = self.lease or machine.own_lease(self.ttl_ms)
-        created, _, version = (revision, 0, 0) if old is None else record.revisions(old)
-        head = record.pack(created, revision, version + 1, self.content_type, value=b"", lease=lease)
+        head = record.successor(old, revision, self.content_type, value=b"", lease=lease)
         machine.store(block, self.key, old, revision, record.with_reference(head, self.reference))
         machine.objects.set(
             StoredObject(number, "live", size, live=size, first_index=machine.applied_index, large=True)
