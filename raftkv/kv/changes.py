@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from raftkv.kv import record
 from raftkv.kv.columns import Heads
+from raftkv.kv.leases import NO_LEASE
 from raftkv.kv.record import Key, Record
 
 DELETED: Final = b""  # in place of a change's new record
@@ -100,11 +101,11 @@ class Changes:
         self.singles += later.singles
 
     def lease_moves(self) -> list[tuple[Key, int, int]]:
-        """Returns `(key, lease before, lease after)` for `LeaseTable.move_all`. 0 means no lease."""
+        """Returns `(key, lease before, lease after)` for `LeaseTable.move_all`."""
         moves: list[tuple[Key, int, int]] = []
         for piece in self.pieces():
             if isinstance(piece, DeletedRun):
-                moves += [(key, lease, 0) for key, lease in piece.leased()]
+                moves += [(key, lease, NO_LEASE) for key, lease in piece.leased()]
             else:
                 moves += [(key, lease_of(old), lease_of(new)) for _, key, old, new in piece]
         return moves
@@ -116,5 +117,5 @@ def is_gone(new: Record) -> bool:
 
 
 def lease_of(stored: Record | None) -> int:
-    """Returns the record's lease. It is 0 if there is none, or if the key is absent or `DELETED`."""
-    return record.lease(stored) if stored else 0
+    """Returns the record's lease. A key that is absent or `DELETED` has `NO_LEASE`."""
+    return record.lease(stored) if stored else NO_LEASE

@@ -71,7 +71,6 @@ _CLIENT = struct.Struct("<QQQQ")
 _OUTCOME_KEY = struct.Struct(">QQ")
 _DROPPING = struct.Struct("<cQQQ")
 
-_FINGERPRINT, _RESULT = -2, -1  # The rows of both `plain` and `outcomes` end with these.
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
@@ -104,6 +103,11 @@ class Slot(NamedTuple):
     session: int | None = None  # None if the client has none yet
     highest: int = 0  # the highest `n` of the session
     queued_ms: int = 0  # the log time at which the client last entered the queue
+
+
+class _Outcome(NamedTuple):
+    fingerprint: bytes
+    result: list[Any]  # as `results.to_array` returns it
 
 
 class IdempotencyTable:
@@ -161,7 +165,7 @@ class IdempotencyTable:
         match = _CLIENT_KEY.fullmatch(key)
         if match is None:
             stored = self.plain.get(key)
-            return Slot(key) if stored is None else _replay(_decode(stored), fingerprint)
+            return Slot(key) if stored is None else _replay(_outcome(stored), fingerprint)
         client, n = match[1], int(match[2])
         header = self.clients.get(client)
         if header is None:
@@ -175,12 +179,12 @@ class IdempotencyTable:
         stored = self.outcomes.get(_OUTCOME_KEY.pack(session, n))
         if stored is None:  # A later request of this client has overtaken it.
             return Slot(client, n, session, highest, queued_ms)
-        return _replay(_decode(stored), fingerprint)
+        return _replay(_outcome(stored), fingerprint)
 
     def fingerprint(self, key: bytes) -> bytes | None:
         """Returns the fingerprint of the request whose outcome is stored under the key, if there is one."""
         stored = self._row(key)
-        return None if stored is None else _decode(stored)[_FINGERPRINT]
+        return None if stored is None else _outcome(stored).fingerprint
 
     def _row(self, key: bytes) -> bytes | None:
         match = _CLIENT_KEY.fullmatch(key)
@@ -201,7 +205,7 @@ class IdempotencyTable:
                 while not view.is_over:
                     _, rows = view.read(_SCANNED_AT_ONCE, _SCANNED_BYTES_MAX)
                     if rows:
-                        yield [from_array(_decode(row)[_RESULT]) for row in rows if _DIGEST_HEADER in row]
+                        yield [from_array(_outcome(row).result) for row in rows if _DIGEST_HEADER in row]
 
     def adds_outcome(self, keyed: Keyed) -> bool:
         """Whether the key needs more memory, and not just a place in the window of a known client."""
@@ -259,11 +263,11 @@ class IdempotencyTable:
             self.due_ms = _NEVER
             return
         position, entry = head
-        if position[-1:] == _PLAIN_TAG:
+        if position.endswith(_PLAIN_TAG):
             queued_ms, *_ = _decode(_queued_row(self.plain, entry))
             self.due_ms = queued_ms + KEEP_MS
-        elif entry[:1] == _CLIENT_TAG:
-            _, _, _, queued_ms = _CLIENT.unpack(_queued_row(self.clients, entry[1:]))
+        elif entry.startswith(_CLIENT_TAG):
+            _, _, _, queued_ms = _CLIENT.unpack(_queued_row(self.clients, entry.removeprefix(_CLIENT_TAG)))
             self.due_ms = queued_ms + KEEP_MS
         else:
             self.due_ms = 0  # The outcomes of a forgotten client need not wait.
@@ -273,11 +277,11 @@ class IdempotencyTable:
         head = self.queue.first_if_added_in_order()
         assert head is not None
         position, entry = head
-        if position[-1:] == _PLAIN_TAG:
+        if position.endswith(_PLAIN_TAG):
             self.plain.delete(entry)
             self.queue.delete(position)
-        elif entry[:1] == _CLIENT_TAG:
-            self._expire_client(position, entry[1:], now_ms)
+        elif entry.startswith(_CLIENT_TAG):
+            self._expire_client(position, entry.removeprefix(_CLIENT_TAG), now_ms)
         else:
             _, session, n, highest = _DROPPING.unpack(entry)
             self.outcomes.delete(_OUTCOME_KEY.pack(session, n))
@@ -312,8 +316,13 @@ def _queued_row(table: Table, key: bytes) -> bytes:
     return row
 
 
-def _replay(outcome: list[Any], fingerprint: bytes) -> Known:
-    *_, original, result = outcome
-    if original != fingerprint:
+def _outcome(row: bytes) -> _Outcome:
+    """Decodes a row of `plain` or of `outcomes`, which end with the same two fields."""
+    *_, fingerprint, result = _decode(row)
+    return _Outcome(fingerprint, result)
+
+
+def _replay(outcome: _Outcome, fingerprint: bytes) -> Known:
+    if outcome.fingerprint != fingerprint:
         return Known(IdempotencyMismatch(), replayed=False)
-    return Known(from_array(result), replayed=True)
+    return Known(from_array(outcome.result), replayed=True)

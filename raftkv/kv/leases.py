@@ -45,6 +45,13 @@ class Lease(NamedTuple):
     renewed_ms: int = 0  # in log time; 0 if it was last granted or renewed below level 5
 
 
+class TimerUpdate(NamedTuple):
+    """A lease was granted, renewed or ended. One that has ended has no time remaining."""
+
+    lease: int
+    remaining_ms: int
+
+
 def is_id(lease: int) -> bool:
     """Whether the number is a valid lease id. The log may contain invalid ones, and they must not raise: an
     exception in `apply` would stop every node, and again after each restart.
@@ -53,17 +60,17 @@ def is_id(lease: int) -> bool:
 
 
 class LeaseTable:
-    """The two tables of the module docstring. A lease's count of keys equals its number of rows in `keys`."""
+    """The leases and their keys. A lease's count of keys equals its number of rows in `keys`."""
 
-    __slots__ = ("_drawn", "keys", "leases", "news")
+    __slots__ = ("_drawn_index", "_drawn_number", "keys", "leases", "news")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         self.leases = Table(changes)
         self.keys = Table(changes)
-        # What has changed since this node's timers last cleared the list: (id, remaining time in ms) for each
-        # lease that was granted or renewed, and (id, 0) for each that has ended.
-        self.news: list[tuple[int, int]] = []
-        self._drawn = (0, 0)  # (log index, number) of the last generated id
+        # The rest is local to this node.
+        self.news: list[TimerUpdate] = []  # a queue for this node's timers, which empty it
+        self._drawn_index = 0  # the log entry for which an id was last generated
+        self._drawn_number = 0  # that id's number within the entry
 
     @property
     def count(self) -> int:
@@ -109,11 +116,10 @@ class LeaseTable:
     def draw(self, index: int) -> int:
         """Generates an id for a lease of the entry at `index`. No id is generated twice, because an entry
         creates fewer leases than `_NUMBER_BITS` can count. Ids that clients have taken are skipped."""
-        last_index, last_number = self._drawn
-        number = last_number + 1 if last_index == index else 0
+        number = self._drawn_number + 1 if self._drawn_index == index else 0
         while self.get((index << _NUMBER_BITS) + number) is not None:
             number += 1
-        self._drawn = (index, number)
+        self._drawn_index, self._drawn_number = index, number
         return (index << _NUMBER_BITS) + number
 
     def add(self, lease: int, ttl_ms: int, index: int, now_ms: int | None, *, own: bool = False) -> None:
@@ -121,7 +127,7 @@ class LeaseTable:
         ttl_ms = max(0, ttl_ms)  # a log may hold any number, as with ids
         renewed = b"" if now_ms is None else _RENEWED.pack(now_ms)
         self.leases.set(_ID.pack(lease), _LEASE.pack(ttl_ms, index, 0, own) + renewed)
-        self.news.append((lease, ttl_ms))
+        self.news.append(TimerUpdate(lease, ttl_ms))
 
     def renew(self, lease: int, now_ms: int) -> int:
         """Returns the lease's time to live in ms, or 0 if it does not exist."""
@@ -131,19 +137,19 @@ class LeaseTable:
         self.leases.set(_ID.pack(lease), encoded[: _LEASE.size] + _RENEWED.pack(now_ms))
         ttl_ms: int
         ttl_ms, _, _, _ = _LEASE.unpack_from(encoded)
-        self.news.append((lease, ttl_ms))
+        self.news.append(TimerUpdate(lease, ttl_ms))
         return ttl_ms
 
     def restart_timer(self, lease: int, remaining_ms: int) -> None:
         """Tells this node's timers that the lease has this much time left. It changes no replicated state."""
-        self.news.append((lease, remaining_ms))
+        self.news.append(TimerUpdate(lease, remaining_ms))
 
     def waiter(self, lease: int, key: bytes) -> bytes | None:
         """Returns what `set_waiter` noted for the key, or None if the key is not attached to the lease."""
         return self.keys.get(_ID.pack(lease) + key) if is_id(lease) else None
 
     def set_waiter(self, lease: int, key: bytes, waiter: bytes) -> None:
-        """Notes which request waits for the lock with this key; b"" means none. The key must be attached."""
+        """Notes which request, if any, waits for the lock with this key. The key must be attached."""
         self.keys.set(_ID.pack(lease) + key, waiter or _NO_WAITER)
 
     def with_locks(self) -> list[int]:
@@ -159,7 +165,7 @@ class LeaseTable:
     def remove(self, lease: int) -> None:
         """The lease must have no keys."""
         self.leases.delete(_ID.pack(lease))
-        self.news.append((lease, 0))
+        self.news.append(TimerUpdate(lease, remaining_ms=0))
 
     def move(self, key: bytes, before: int, after: int) -> None:
         """Moves the key from one lease to another. Either may be `NO_LEASE`."""
