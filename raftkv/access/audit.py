@@ -43,6 +43,7 @@ class Touched:
     each of them, so this poses as a caller that may do everything."""
 
     def __init__(self) -> None:
+        # Sets that keep the order of the request.
         self.reads: dict[bytes, None] = {}
         self.writes: dict[bytes, None] = {}
 
@@ -67,7 +68,7 @@ class Touched:
 
 
 class Audit:
-    """`denials` counts all denied requests by error code, logged or not.
+    """The audit log of one node.
 
     `recorded` selects which keys go to `file`: none, those written, or those read as well. With a `key`, only
     their HMAC-SHA256 is written. With `required`, a request that can't be recorded is rejected."""
@@ -82,15 +83,15 @@ class Audit:
         required: bool = False,
     ) -> None:
         self.file = file
-        self.writes = recorded != "admin"
-        self.reads = recorded == "all"
-        self._key = key
+        self.writes = recorded != "admin"  # whether written keys are recorded
+        self._records_reads = recorded == "all"
+        self._hmac_key = key
         self._required = required
         self._clock = clock
         self._second = 0  # of the clock, at the last denial
         self._logged_denials: Counter[str] = Counter()  # in this second, by caller
         self._suppressed: Counter[str] = Counter()  # since each caller's last logged denial
-        self.denials: Counter[str] = Counter()
+        self.denials: Counter[str] = Counter()  # by error code, whether or not they were logged
         self.actions = 0  # the administrative requests that were recorded
 
     @property
@@ -109,7 +110,7 @@ class Audit:
 
     def check_touched(self, touched: Touched) -> None:
         """Like `check`, but only if the request uses keys that are recorded."""
-        if touched.writes or (self.reads and touched.reads):
+        if touched.writes or (self._records_reads and touched.reads):
             self.check()
 
     def touched(
@@ -118,16 +119,25 @@ class Audit:
         """Records the keys of a completed request, whether or not it succeeded."""
         file = self.file
         writes = touched.writes
-        reads = touched.reads if self.reads else ()
-        if file is not None and (writes or reads):
-            used = self._render_keys(writes), self._render_keys(reads)
-            file.add(file.access_line(who, what, *used, status, revision, request_id))
+        reads = touched.reads if self._records_reads else ()
+        if file is None or not (writes or reads):
+            return
+        line = file.access_line(
+            who,
+            what,
+            writes=self._render_keys(writes),
+            reads=self._render_keys(reads),
+            status=status,
+            revision=revision,
+            request_id=request_id,
+        )
+        file.add(line)
 
     def _render_keys(self, keys: Collection[bytes]) -> Sequence[str]:
         if not keys:
             return ()
-        if self._key is not None:
-            return [hmac.digest(self._key, key, "sha256").hex() for key in keys]
+        if self._hmac_key is not None:
+            return [hmac.digest(self._hmac_key, key, "sha256").hex() for key in keys]
         return [key.decode(errors="backslashreplace") for key in keys]
 
     def done(

@@ -10,9 +10,9 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 WAITING_MAX: Final = 10_000  # queued lines; if auditing is required, further requests are rejected
 QUEUED_MAX: Final = 2 * WAITING_MAX  # further lines are dropped; requests that were admitted already fit
@@ -23,11 +23,27 @@ RETRY_S: Final = 1.0
 log = logging.getLogger("raftkv.server")
 
 
+class AccessFormatter(Protocol):
+    """Formats the line of a `data_access` event, several times faster than `logging` would."""
+
+    def __call__(
+        self,
+        who: str,
+        what: str,
+        *,
+        writes: Sequence[str],
+        reads: Sequence[str],
+        status: int,
+        revision: int,
+        request_id: str,
+    ) -> str: ...
+
+
 class AuditFile(logging.Handler):
     """`failure` says why the last write failed, or is empty. Call `stop` on shutdown."""
 
-    def __init__(self, path: Path, formatter: logging.Formatter, access_line: Callable[..., str]) -> None:
-        """`access_line` formats `data_access` events, several times faster than `logging`. Raises OSError."""
+    def __init__(self, path: Path, formatter: logging.Formatter, access_line: AccessFormatter) -> None:
+        """Opens the file, and starts the thread. Raises OSError."""
         super().__init__()
         self.setFormatter(formatter)
         self.path = path
