@@ -52,7 +52,8 @@ class Part:
         budget = self._budget
         if growth > 0 and budget.taken + growth > budget.capacity and not budget.make_room(self, growth):
             return False
-        budget.change(self, growth)
+        self.size += growth
+        budget.account(self, growth)
         return True
 
     def move(self, caller: str) -> None:
@@ -60,10 +61,12 @@ class Part:
         size = self.size
         self.release()
         self.caller = caller
-        self._budget.change(self, size)
+        self.size = size
+        self._budget.account(self, size)
 
     def release(self) -> None:
-        self._budget.change(self, -self.size)
+        size, self.size = self.size, 0
+        self._budget.account(self, -size)
 
 
 class Budget:
@@ -94,12 +97,11 @@ class Budget:
     def held_by(self, caller: str) -> int:
         return self._held.get(caller, 0)
 
-    def change(self, part: Part, growth: int) -> None:
-        """Updates the accounting. Only `Part` may call this."""
+    def account(self, part: Part, growth: int) -> None:
+        """Updates the totals after `part` has grown, or shrunk if `growth` is negative."""
         if not growth:
             return
         caller = part.caller
-        part.size += growth
         self.taken += growth
         held = self._held[caller] = self._held.get(caller, 0) + growth
         if part.size:
@@ -116,14 +118,14 @@ class Budget:
         needed = self.held_by(part.caller) + growth
         while self.taken + growth > self.capacity:
             largest = max(self._held, key=self._held.__getitem__)
-            if needed > self._held[largest]:  # This caller would become the largest, so it pays itself.
-                largest = part.caller
-            if not self._evict_one(largest, part, busy=self.held_by(largest) > needed):
+            # A caller that would become the largest has to make room among its own holders.
+            victim = part.caller if needed > self._held[largest] else largest
+            if not self._evict_one(victim, excluded=part, even_if_busy=self.held_by(victim) > needed):
                 return False
         return True
 
-    def _evict_one(self, caller: str, excluded: Part, *, busy: bool) -> bool:
-        """Tries to evict one of the caller's parts. Busy ones are eligible only if `busy` is set."""
+    def _evict_one(self, caller: str, *, excluded: Part, even_if_busy: bool) -> bool:
+        """Tries to evict one of the caller's parts, preferably an idle one."""
         parts = self._parts.get(caller, {})
         candidates = [part for part in islice(parts, EVICTION_CANDIDATES_MAX) if part is not excluded]
         busy_parts = []
@@ -132,7 +134,7 @@ class Budget:
                 busy_parts.append(part)
             elif _try_evict(part):
                 return True
-        if busy and any(map(_try_evict, busy_parts)):
+        if even_if_busy and any(map(_try_evict, busy_parts)):
             return True
         for part in candidates:  # rotate, so that the next call examines other parts
             parts[part] = parts.pop(part)
