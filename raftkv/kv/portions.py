@@ -77,6 +77,10 @@ def read_pairs(
 
 def _truncate(keys: list[bytes], values: list[bytes], room: int, extra_bytes: ExtraBytes | None) -> int:
     """Removes the pairs after the one that fills `room`. Returns the size of those that remain."""
+    if extra_bytes is None:  # Most portions fit, which is cheaper to see than where one must be cut.
+        size = sum(map(len, keys)) + sum(map(len, values))
+        if size <= room:
+            return size
     sizes = map(add, map(len, keys), map(len, values))
     if extra_bytes is not None:
         sizes = map(add, sizes, map(extra_bytes, values))
