@@ -69,12 +69,6 @@ def successor(old: Record | None, revision: int, content_type: str, value: bytes
     return pack(created, revision, old_version + 1, content_type, value, lease)
 
 
-def revisions(record: Record) -> tuple[int, int, int]:
-    """Returns `(create_revision, mod_revision, version)`."""
-    create_revision, mod_revision, version, _ = unpack_head(record)
-    return create_revision, mod_revision, version
-
-
 def fields(record: Record) -> tuple[int, int, int, int, int]:
     """Returns `(create_revision, mod_revision, version, lease, offset of the value)`, in a plain
     tuple because a list calls this for each key. Raises LookupError if the value is in the store."""

@@ -81,4 +81,5 @@ class CommittedLog:
         """No client changes the lease of an old value, so only a large value is written as a reference."""
         reference = record.reference(stored)
         value = record.value(stored) if reference is None else self.values.large_value(reference)
-        return Item(key.decode(), value.decode(), *record.revisions(stored), record.lease(stored))
+        created, modified, version, _ = record.unpack_head(stored)
+        return Item(key.decode(), value.decode(), created, modified, version, record.lease(stored))
