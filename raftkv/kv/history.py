@@ -146,6 +146,10 @@ class History(Bounds):
             self._drop_to(self.floor)
             self.free_some()
 
+    def note_announced(self, revision: int) -> None:
+        """Notes that this node's watchers have heard of `revision`, so only later changes can overflow."""
+        self.announced = revision
+
     def note_snapshot_begun(self) -> None:
         self.unsaved_writes = 0
 

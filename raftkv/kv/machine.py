@@ -102,7 +102,7 @@ class Machine:
 
         # The command that is being applied.
         self._undo: UndoLog | None = None  # None outside of a transaction
-        self.attached: dict[bytes, Value] = {}  # cold values by digest, within `attaching`
+        self.attached: dict[bytes, Value] = {}  # the cold values that it may read, by digest
 
         # These are local to the node.
         self._lock_holders = LockHolders()
@@ -171,11 +171,15 @@ class Machine:
         self.seal()
         return self._hashes.hash
 
+    def attach(self, values: Iterable[tuple[bytes, Value]]) -> None:
+        """Makes values from the store, each given with its digest, available to `value`."""
+        self.attached = {**self.attached, **dict(values)}
+
     @contextmanager
     def attaching(self, values: Iterable[tuple[bytes, Value]]) -> Iterator[None]:
-        """Makes values from the store, each given with its digest, available to `value`. Calls may nest."""
+        """Attaches the values for one command only. Calls may nest."""
         outer = self.attached
-        self.attached = {**outer, **dict(values)}
+        self.attach(values)
         try:
             yield
         finally:

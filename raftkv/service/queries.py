@@ -70,7 +70,8 @@ class Queries:
         async with self._long_read:
             command = await self._with_cold_values(transaction, deadline)
             copy = copy_of_items(self._consensus.machine)
-            copy.attached = dict(command.values) if isinstance(command, WithValues) else {}
+            if isinstance(command, WithValues):
+                copy.attach(command.values)
             return await asyncio.to_thread(work.visited_keys, transaction, copy, limit)
 
     async def _with_cold_values(self, command: Command, deadline: Deadline) -> Command:

@@ -158,7 +158,7 @@ class Watches:
         machine = self._machine()
         history = machine.history
         before, self._announced = self._announced, machine.revision
-        history.announced = machine.revision
+        history.note_announced(machine.revision)
         if history.overflow:
             self._next_tick.request()
         if self._feeds and machine.revision > before:
