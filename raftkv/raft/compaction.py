@@ -258,7 +258,7 @@ class Compaction:
 
     def resume(self) -> None:
         self._suspended = False
-        if self._next_requesters:
+        if self._next_requesters and not self.running:
             self.start()
 
     def request(self, done: Done) -> None:
@@ -317,7 +317,7 @@ class Compaction:
             self.published(result)
         for done in attempt.requesters:
             done(result)
-        if self._next_requesters:
+        if self._next_requesters and not self.running:
             self.start()
 
     def _note_failure(self, error: BaseException) -> None:

@@ -88,6 +88,21 @@ def test_a_request_gets_a_snapshot_with_every_write_before_it() -> None:
     assert (solo.request(), solo.snapshots.snapshots_taken) == (second, 2)
 
 
+def test_requests_from_the_callback_of_a_snapshot_start_one_at_a_time() -> None:
+    solo, outcomes = Solo(), []
+
+    def request_twice(_) -> None:
+        solo.snapshots.request(outcomes.append)
+        solo.snapshots.request(outcomes.append)
+
+    solo.node.held_lanes = {"snapshot"}
+    solo.snapshots.request(request_twice)
+    solo.write()
+    solo.node.held_lanes = set()
+    solo.settle()
+    assert [manifest.index for manifest in outcomes] == [3, 3]
+
+
 def test_a_failed_snapshot_drops_nothing_and_is_retried_after_a_pause() -> None:
     solo = Solo(log_entries_max=9)
     solo.write()
