@@ -19,8 +19,8 @@ from raftkv.journal.writer import journal_failure
 from raftkv.kv.machine import Machine
 from raftkv.model import Membership
 from raftkv.raft import protocol
-from raftkv.raft.compaction import SNAPSHOTS_KEPT
 from raftkv.raft.entries import MEMBERSHIP
+from raftkv.raft.local_snapshots import SNAPSHOTS_KEPT
 from raftkv.raft.membership import decode_membership
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore

@@ -151,4 +151,4 @@ class DiskSpace:
             gain_bytes_min = snapshot_gain_bytes_min(room, self._engine.machine.image_bytes)
             compaction.save_space(usable_bytes(room), gain_bytes_min=gain_bytes_min)
         else:
-            compaction.save_space(room_bytes=None)
+            compaction.stop_saving_space()

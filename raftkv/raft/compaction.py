@@ -1,43 +1,45 @@
 """Keeps the log short by writing a snapshot of the state and dropping the entries before it. No I/O.
 
 The order matters: the snapshot is durable (synced, then renamed into place) before the journal drops an
-entry. `Compaction` keeps that order among three parts: `snapshot_schedule.py` says when a snapshot is due,
-`snapshot_job.py` writes it, and `log_trimming.py` drops the entries.
+entry. `Compaction` keeps that order among four parts:
+
+    snapshot_schedule.py   says when a snapshot is due
+    snapshot_job.py        writes it, slowly enough to leave the CPU to clients
+    log_trimming.py        drops the entries that it covers
+    local_snapshots.py     deletes the snapshots before it
 
 A snapshot is taken before it is due if the disk is nearly full (`save_space`), if a follower needs one
-(`manifest_to_offer`), if the latest one is damaged (`replace`), or on `request`.
+(`prepare_offer`), if the latest one is damaged (`replace`), or on `request`.
 
-A large state has rare snapshots and a long journal, of which only the end stays in memory. The rest is read
-from disk for a follower that lacks it (`raft/log_catch_up.py`), and at a restart (`node/checkpoint.py`).
+At most one is written at a time. After a failure there is a pause, which only a request cuts short.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+import sys
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from raftkv.errors import Fatal
-from raftkv.journal.wal import Wal
 from raftkv.kv.image import Layout
 from raftkv.kv.machine import Machine
 from raftkv.raft.core import Core
-from raftkv.raft.log_trimming import CompactionLimits, LogPoint, LogSize, LogTrimmer
+from raftkv.raft.full_journal import FullJournal
+from raftkv.raft.local_snapshots import SNAPSHOTS_KEPT, LocalSnapshots
+from raftkv.raft.log_trimming import LogPoint, LogTrimmer
 from raftkv.raft.ports import Ports
 from raftkv.raft.snapshot_job import SnapshotJob, Throttle
 from raftkv.raft.snapshot_schedule import SnapshotSchedule
-from raftkv.snapshot.codec import Manifest, encode_manifest
-from raftkv.snapshot.directory import DirectoryStore
+from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.store import HistoryDisagrees, SnapshotWriter
 
 log = logging.getLogger("raftkv.snapshot")
 
-NO_ARCHIVE = 1 << 62  # Without a backup, every index counts as backed up.
-DROP_INTERVAL_S = 1.0  # how often to retry dropping the entries that were kept for others
-# The delay after a failed snapshot, which usually means that the disk is full.
-RETRY_S = 10.0
-SNAPSHOTS_KEPT = 2
+RETRY_S = 10.0  # the pause after a failed snapshot, which usually means that the disk is full
 ENTRY_OVERHEAD_BYTES = 64  # roughly what the journal adds to an entry that has a frame of its own
+_AMPLE_ROOM_BYTES = sys.maxsize  # The room on a disk limits nothing until that is nearly full.
 
 Done = Callable[[Manifest | BaseException], None]
 
@@ -47,80 +49,64 @@ class _Attempt:
     """The snapshot that is being written."""
 
     job: SnapshotJob
+    end: LogPoint  # the last entry that it covers
     started_at: float
     requesters: list[Done]  # They get its result.
-    follower_waits: bool = False  # A follower can't catch up without it, so it is not throttled.
+    follower_waits: bool = False  # A follower can't catch up without it.
+
+
+class _Failure(NamedTuple):
+    log_index: int  # the last entry that the snapshot would have covered
+    retry_at: float
 
 
 class Compaction:
-    """Takes one snapshot at a time. `manifest` is the latest durable one, or None before the first."""
+    """Decides when a member's next snapshot starts, and acts on its result."""
 
     def __init__(
         self,
         core: Core,
-        wal: Wal,
         *,
         machine: Callable[[], Machine],
-        store: DirectoryStore,
+        snapshots: LocalSnapshots,
+        schedule: SnapshotSchedule,
+        trimmer: LogTrimmer,
+        full_journal: FullJournal,
         ports: Ports,
-        snapshot: Manifest | None,
-        limits: CompactionLimits,
         fail: Callable[[BaseException], None],
-        archived: Callable[[], int],
-        served: Callable[[], Collection[str]],
-        on_adopted: Callable[[], None],
-        journal_waits: Callable[[], bool],
     ) -> None:
-        """`snapshot` is the latest one on this disk. `fail` stops the node."""
+        """`machine` returns the current state machine, and `fail` stops the node."""
         self._core = core
-        self._wal = wal
         self._machine = machine
-        self._fail = fail
-        self._clock = core.clock
-        self._store = store
+        self._snapshots = snapshots
+        self._schedule = schedule
+        self._trimmer = trimmer
+        self._full_journal = full_journal
         self._ports = ports
-        self._limits = limits
-        self.archived = archived  # the last index that is backed up
-        self.served = served  # the snapshots that followers are fetching
-        self._on_adopted = on_adopted  # called when `manifest` has changed
-        self._journal_waits = journal_waits  # whether a write of the journal is waiting for disk space
-
-        # When the next snapshot starts, and how it is written.
-        self._schedule = SnapshotSchedule(core, machine, limits)
-        self._next_requesters: list[Done] = []
-        self._suspended = False  # from `suspend` until `resume`
-        self._retry_at = float("-inf")  # After a failure, only a request starts one before this time.
-        self._failed_index: int | None = None  # of the last snapshot that failed
-        self._forced_layout: Layout | None = None  # see `HistoryDisagrees`; it lasts until a restart
-        self._room_bytes: int | None = None  # what a nearly full disk has left; None if it has enough
-        # This lifts the throttle, since a snapshot keeps the old records of all keys that change before it
-        # has read them.
-        self.memory_is_tight = False
+        self._fail = fail
+        self._throttle = Throttle(is_lifted=self._is_urgent)
 
         self._attempt: _Attempt | None = None  # None unless a snapshot is being written
-        self._throttle = Throttle(is_lifted=self._is_urgent)
-        self._last_progress = 0.0  # how far the previous attempt came
+        self._next_requesters: list[Done] = []  # They wait for the attempt after that.
+        self._suspended = False  # From `suspend` until `resume`, no attempt starts.
+        self._last_failure: _Failure | None = None  # None if no attempt has failed yet
+        self._forced_layout: Layout | None = None  # Once set, it replaces that of the cluster's level.
 
-        # The log.
-        self._trimmer = LogTrimmer(core, wal)
-        self._attempt_end = LogPoint(index=0, offset=0)  # where the latest attempt ends
-        self._cached_snapshot_end: LogPoint | None = None  # None until `_snapshot_end` looks it up
-        self._eviction_index = 0  # the applied index at the last eviction
-        self._next_drop_at = float("-inf")
+        # The node's resources, as it has last reported them.
+        self._room_bytes = _AMPLE_ROOM_BYTES
+        self._memory_is_tight = False
 
         # Statistics since startup.
         self.snapshots_taken = 0
         self.failures = 0
         self.failures_in_row = 0
         self.seconds_last = 0.0
+        self._last_progress = 0.0
 
-        # The snapshots on this disk.
-        self.manifest: Manifest | None = None
-        self.manifest_bytes: bytes | None = None  # the same, encoded for offers
-        self._kept_is_complete = False  # Until the store is first listed, `kept` may lack older snapshots.
-        self.kept: tuple[Manifest, ...] = () if snapshot is None else (snapshot,)  # oldest first
-        if snapshot is not None:
-            self._adopt(snapshot)
+    @property
+    def manifest(self) -> Manifest | None:
+        """The latest durable snapshot, or None before the first."""
+        return self._snapshots.latest
 
     @property
     def running(self) -> bool:
@@ -140,113 +126,75 @@ class Compaction:
     def replaceable_bytes(self) -> int:
         """Disk space that is available to the next snapshot although it is in use: that of older snapshots
         which nobody reads, and what is written of it already."""
-        staying = {*self.served(), *self._store.held}
-        if self.manifest is not None:
-            staying.add(self.manifest.id)
-        older = sum(manifest.bytes for manifest in self.kept if manifest.id not in staying)
-        return older + (0 if self._attempt is None else self._attempt.job.written_bytes)
+        written_bytes = 0 if self._attempt is None else self._attempt.job.written_bytes
+        return self._snapshots.deletable_bytes + written_bytes
 
     @property
     def journal_bytes(self) -> int:
         """Roughly the disk space of the entries after the latest snapshot."""
-        entries, size = self._growth()
-        return size + entries * ENTRY_OVERHEAD_BYTES
-
-    def keep_one_snapshot(self) -> None:
-        """Deletes the older snapshots, to save space."""
-        if len(self.kept) > 1 or not self._kept_is_complete:
-            self._retain(1)
-
-    def save_space(self, room_bytes: int | None, *, gain_bytes_min: int = 0) -> None:
-        """Frees space on a nearly full disk that has `room_bytes` left. None says that the disk has enough.
-
-        While the disk is nearly full, fewer entries are kept for followers and the backup. A snapshot starts
-        as soon as it would free `gain_bytes_min`, or regardless of the gain if the journal waits for space.
-        """
-        self._room_bytes = room_bytes
-        if room_bytes is None:
-            return
-        if self.manifest is not None:  # A snapshot from the leader may be ahead of what is applied here.
-            self._trimmer.release(min(self.manifest.index, self._core.last_applied, self._wal.durable_index))
-            self._drop_entries()
-        if (self._gain_bytes() >= gain_bytes_min or self._journal_waits()) and self._may_start():
-            self.start()
-
-    def _gain_bytes(self) -> int:
-        """Estimates what a new snapshot would free: the journal, and as much as the state has shrunk."""
-        shrunk_bytes = 0 if self.manifest is None else self.manifest.image_bytes - self._machine().image_bytes
-        return self.journal_bytes + max(0, shrunk_bytes)
+        growth = self._trimmer.growth()
+        return growth.bytes + growth.entries * ENTRY_OVERHEAD_BYTES
 
     def tick(self) -> None:
-        """Continues the current snapshot, starts one if it is due, and trims the log in memory."""
+        """Continues the current snapshot, starts one if it is due, and trims the log."""
+        schedule, now = self._schedule, self._core.clock()
         self._throttle.tick()
-        if self._trimmer.holds_released_entries and self._clock() >= self._next_drop_at:
-            self._next_drop_at = self._clock() + DROP_INTERVAL_S
-            self._drop_entries()
-        if self.failures_in_row and self._may_start():  # Repeat a failed snapshot even if none is due.
-            self.start()
-        if self._schedule.poll_lull(self._clock()):
-            self.start_if_idle()
-        growth = self._growth()
-        if self._schedule.may_be_due(growth):  # The exact checks cost half of a tick.
-            if self._schedule.is_due(growth):
-                self.start_if_idle()
-            self._evict_if_due()
+        self._trimmer.tick(now, self._room_bytes)
+        if self.failures_in_row:  # A failed snapshot is repeated even if none is due.
+            self.start_if_useful()
+        if schedule.poll_lull(now):
+            self.start_if_useful()
+        growth = self._trimmer.growth()
+        if not schedule.may_be_due(growth):  # The exact checks cost half of a tick.
+            return
+        if schedule.is_due(growth):
+            self.start_if_useful()
+        if schedule.allows_long_journal:  # Otherwise the next snapshot frees the memory soon enough.
+            self._trimmer.trim_memory(self._room_bytes)
 
-    def _is_urgent(self) -> bool:
-        """Whether finishing the snapshot matters more than the CPU that it takes from clients."""
-        assert self._attempt is not None
-        disk_is_tight = self._room_bytes is not None
-        if self._attempt.follower_waits or self.memory_is_tight or disk_is_tight:
-            return True
-        return self._schedule.is_overdue(self._growth())
+    def request(self, done: Done) -> None:
+        """Requests a snapshot of the current state or a later one. `done` gets its manifest or the error."""
+        if self.manifest is not None and self.manifest.index == self._core.last_applied:
+            done(self.manifest)
+            return
+        self._next_requesters.append(done)
+        self._start_if_requested()
 
-    def _growth(self) -> LogSize:
-        """Returns the size of the log after the latest snapshot."""
-        return self._trimmer.size_after(self._snapshot_end())
-
-    def _snapshot_end(self) -> LogPoint:
-        """Where the latest snapshot ends in the log. It is remembered, because that entry may be evicted."""
-        if self._cached_snapshot_end is None:
-            # Without a snapshot, the log is measured from entry 1, the founding membership.
-            index = 1 if self.manifest is None else self.manifest.index
-            self._cached_snapshot_end = self._trimmer.point_at(index)
-        return self._cached_snapshot_end
-
-    def start_if_idle(self) -> None:
-        if self._may_start():
-            self.start()
-
-    def _is_idle(self) -> bool:
-        """Whether no snapshot is being written, and none has failed recently."""
-        return not self.running and self._clock() >= self._retry_at
-
-    def _may_start(self) -> bool:
-        """Whether an unrequested snapshot may start, and would cover any new entries."""
-        if self._failed_index == self._core.last_applied and self._journal_waits():
+    def start_if_useful(self) -> None:
+        """Starts a snapshot if one may start, would cover new entries, and is not bound to fail."""
+        applied, failure = self._core.last_applied, self._last_failure
+        if failure is not None and failure.log_index == applied and self._full_journal.waits:
             # The same snapshot would fail again, and the journal would take the reserve that it had released.
-            return False
-        return self._is_idle() and self._core.last_applied > self._snapshot_end().index
+            return
+        if self._may_start_unrequested() and applied > self._trimmer.snapshot_end().index:
+            self._start()
 
-    def _evict_if_due(self) -> None:
-        """Keeps the log in memory within the limits while the journal grows beyond them."""
-        start = self._trimmer.point_at(max(self._eviction_index, self._snapshot_end().index))
-        if not self._schedule.allows_long_journal:
-            return  # The next snapshot comes soon enough.
-        if self._limits.are_reached(self._trimmer.size_after(start), factor=1.0):
-            self._eviction_index = min(self._core.last_applied, self._wal.durable_index)
-            self._trimmer.release_most(self._eviction_index, self._limits)
-            self._drop_entries()
+    def prepare_offer(self) -> bytes | None:
+        """Returns the encoded manifest of a snapshot from which a follower can continue with this log.
 
-    def manifest_to_offer(self) -> bytes | None:
-        """Returns the latest snapshot if the log continues it. Otherwise starts a newer one."""
-        if self.manifest is not None and self.manifest.index >= self._wal.memory.readable_index:
-            return self.manifest_bytes
-        if self._is_idle():
-            self.start()
+        If there is none, it has one written as fast as possible, and returns None until that is done.
+        """
+        if self._trimmer.continues_latest_snapshot():
+            return self._snapshots.latest_encoded
+        if self._may_start_unrequested():
+            self._start()
         if self._attempt is not None:
             self._attempt.follower_waits = True
         return None
+
+    def replace(self, damaged: str) -> None:
+        """Takes a new snapshot, even of the same state, if `damaged` is the ID of the latest one."""
+        is_latest = self.manifest is not None and self.manifest.id == damaged
+        if is_latest and self._may_start_unrequested():
+            self._start()
+
+    def adopt_foreign(self, manifest: Manifest) -> None:
+        """Adopts a durable snapshot that came from the leader. The engine aligns the log with it."""
+        if self.manifest is None or manifest.index > self.manifest.index:
+            self._snapshots.set_latest(manifest)
+            self._trimmer.snapshot_received()
+            self.failures_in_row = 0  # It replaces the ones that failed, so there is nothing to retry.
+            self._snapshots.retain(SNAPSHOTS_KEPT, room_bytes=self._room_bytes)
 
     def suspend(self, when_idle: Callable[[], None]) -> None:
         """Starts no snapshot until `resume`. Calls `when_idle` as soon as none is being written."""
@@ -258,41 +206,71 @@ class Compaction:
 
     def resume(self) -> None:
         self._suspended = False
-        if self._next_requesters and not self.running:
-            self.start()
+        self._start_if_requested()
 
-    def request(self, done: Done) -> None:
-        """Requests a snapshot of the current state or a later one. `done` gets its manifest or the error."""
-        if self.manifest is not None and self.manifest.index == self._core.last_applied:
-            done(self.manifest)
-            return
-        self._next_requesters.append(done)
-        if not self.running:
-            self.start()
+    def note_memory(self, *, is_tight: bool) -> None:
+        """While memory is tight, snapshots are written at full speed. A slow one costs memory, because it
+        keeps the old records of all keys that change before it has read them."""
+        self._memory_is_tight = is_tight
 
-    def replace(self, damaged: str) -> None:
-        """Takes a new snapshot if the `damaged` one is still being offered to followers."""
-        offered = self.manifest is not None and self.manifest.id == damaged
-        if offered and self._is_idle():
-            self.start()
+    def keep_one_snapshot(self) -> None:
+        """Deletes the older snapshots, to save space."""
+        if self._snapshots.may_have_older:
+            self._snapshots.retain(1, room_bytes=self._room_bytes)
 
-    def start(self) -> None:
-        """Starts a snapshot of the applied state. No other may be running."""
-        if self._suspended:
-            return
+    def save_space(self, room_bytes: int, *, gain_bytes_min: int = 0) -> None:
+        """Frees space on a nearly full disk that has `room_bytes` left.
+
+        A snapshot starts if it would free `gain_bytes_min`, or regardless of the gain if the journal waits
+        for space. Until `stop_saving_space`, fewer entries are kept for followers and the backup.
+        """
+        self._room_bytes = room_bytes
+        self._trimmer.trim_disk(room_bytes)
+        if self._gain_bytes() >= gain_bytes_min or self._full_journal.waits:
+            self.start_if_useful()
+
+    def stop_saving_space(self) -> None:
+        self._room_bytes = _AMPLE_ROOM_BYTES
+
+    def _gain_bytes(self) -> int:
+        """Estimates what a new snapshot would free: the journal, and as much as the state has shrunk."""
+        shrunk_bytes = 0 if self.manifest is None else self.manifest.image_bytes - self._machine().image_bytes
+        return self.journal_bytes + max(0, shrunk_bytes)
+
+    def _is_urgent(self) -> bool:
+        """Whether finishing the snapshot matters more than the CPU that it takes from clients."""
+        assert self._attempt is not None
+        disk_is_tight = self._room_bytes < _AMPLE_ROOM_BYTES
+        if self._attempt.follower_waits or self._memory_is_tight or disk_is_tight:
+            return True
+        return self._schedule.is_overdue(self._trimmer.growth())
+
+    def _may_start(self) -> bool:
+        return self._attempt is None and not self._suspended
+
+    def _may_start_unrequested(self) -> bool:
+        is_pausing = self._last_failure is not None and self._core.clock() < self._last_failure.retry_at
+        return self._may_start() and not is_pausing
+
+    def _start_if_requested(self) -> None:
+        if self._next_requesters and self._may_start():
+            self._start()
+
+    def _start(self) -> None:
+        """Starts a snapshot of the applied state."""
+        assert self._may_start()
         core = self._core
         index = core.last_applied
         term = core.term_at(index)
         assert term is not None, f"the entry at last_applied {index} is not in the log"
-        started_at = self._clock()
-        self._attempt_end = self._trimmer.point_at(index)
+        started_at = core.clock()
         if self._schedule.allows_long_journal:  # Such a journal takes the disk space of one snapshot.
-            self._retain(SNAPSHOTS_KEPT - 1)
+            self._snapshots.retain(SNAPSHOTS_KEPT - 1, room_bytes=self._room_bytes)
         membership = core.members.at(index)
         image = self._machine().image(self._forced_layout or Layout.at(membership.level))
         self._machine().open_history.note_snapshot_begun()
         writer = SnapshotWriter(
-            self._store,
+            self._snapshots.store,
             cluster=core.membership.cluster,
             index=index,
             term=term,
@@ -300,7 +278,7 @@ class Compaction:
             image=image,
         )
         job = SnapshotJob(image, writer, ports=self._ports, throttle=self._throttle, done=self._finish)
-        self._attempt = _Attempt(job, started_at, requesters=self._next_requesters)
+        self._attempt = _Attempt(job, self._trimmer.point_at(index), started_at, self._next_requesters)
         self._next_requesters = []
         job.start()
 
@@ -309,79 +287,32 @@ class Compaction:
         assert attempt is not None
         self._last_progress = attempt.job.progress
         if isinstance(result, BaseException):
-            self._note_failure(result)
+            self._handle_failure(result, attempt.end)
         else:
             self.snapshots_taken += 1
             self.failures_in_row = 0
-            self.seconds_last = self._clock() - attempt.started_at
-            self.published(result)
+            self.seconds_last = self._core.clock() - attempt.started_at
+            self._adopt_own(result, attempt.end)
         for done in attempt.requesters:
             done(result)
-        if self._next_requesters and not self.running:
-            self.start()
+        self._start_if_requested()
 
-    def _note_failure(self, error: BaseException) -> None:
-        self.failures += 1
-        self._failed_index = self._attempt_end.index
-        self.failures_in_row += 1
+    def _adopt_own(self, manifest: Manifest, end: LogPoint) -> None:
+        """Adopts a snapshot that is now durable, and drops older entries and snapshots."""
+        if self.manifest is not None and manifest.index < self.manifest.index:
+            return  # A newer one has come from the leader meanwhile.
+        self._snapshots.set_latest(manifest)
+        self._trimmer.snapshot_taken(end, self._room_bytes)
+        self._snapshots.retain(SNAPSHOTS_KEPT, room_bytes=self._room_bytes)
+
+    def _handle_failure(self, error: BaseException, end: LogPoint) -> None:
         log.error("snapshot_failed node=%s error=%s", self._core.name, error)
-        self._retry_at = self._clock() + RETRY_S
+        self.failures += 1
+        self.failures_in_row += 1
+        self._last_failure = _Failure(end.index, retry_at=self._core.clock() + RETRY_S)
         if isinstance(error, HistoryDisagrees):
+            # The usual layout stores a record once if the keys and the history both have it. That fails for
+            # as long as the two differ, so from now on each gets its own copy.
             self._forced_layout = Layout.REPEATED
         if isinstance(error, Fatal):
             self._fail(error)
-
-    def published(self, manifest: Manifest) -> None:
-        """Adopts a snapshot that is now durable, and drops older entries and snapshots."""
-        if self.manifest is not None and manifest.index < self.manifest.index:
-            return
-        self._adopt(manifest)
-        self._cached_snapshot_end = self._attempt_end
-        self._trimmer.release_most(manifest.index, self._limits)
-        self._drop_entries()
-        self._retain()
-
-    def adopt_foreign(self, manifest: Manifest) -> None:
-        """Adopts a durable snapshot that came from the leader. The engine aligns the log with it."""
-        if self.manifest is None or manifest.index > self.manifest.index:
-            self._adopt(manifest)
-            self._cached_snapshot_end = None
-            self.failures_in_row = 0  # It replaces the ones that failed, so there is nothing to retry.
-            self._retain()
-
-    def _retain(self, count: int = SNAPSHOTS_KEPT) -> None:
-        """Deletes all but the newest `count` snapshots and those that are being read."""
-        has_room = self._room_bytes is None or self._room_bytes > 0
-        served = self.served() if has_room else ()  # A follower can start over with the newest one.
-
-        def retain() -> list[Manifest]:
-            self._store.retain(count, served)
-            return self._store.list()
-
-        self._ports.run("snapshot", retain, self._retained)
-
-    def _retained(self, result: list[Manifest] | BaseException) -> None:
-        if isinstance(result, BaseException):
-            log.warning("snapshot_retention_failed node=%s error=%s", self._core.name, result)
-        else:
-            self.kept, self._kept_is_complete = tuple(result), True
-
-    def _adopt(self, manifest: Manifest) -> None:
-        self.manifest = manifest
-        self.manifest_bytes = encode_manifest(manifest)
-        self._on_adopted()
-
-    def _drop_entries(self) -> None:
-        """Drops the entries that nobody needs, and those that exceed the backlog limit.
-
-        They leave memory at once, and the disk as far as the latest snapshot covers them.
-        """
-        # A follower that is cut off for a moment resumes its transfer, and then needs the log after it.
-        fetched = [manifest.index for manifest in self.kept if manifest.id in self.served()]
-        needed_index = min(self.archived(), self._core.replication.matched_by_all, *fetched)
-        backlog_bytes = self._limits.backlog_bytes_max
-        if self._room_bytes is not None:  # Entries kept for others may take only half of the room left.
-            backlog_bytes = min(backlog_bytes, max(0, self._room_bytes) // 2)
-        self._trimmer.evict(needed_index, backlog_bytes)
-        if self.manifest is not None:
-            self._trimmer.compact(self.manifest)

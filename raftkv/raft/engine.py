@@ -39,7 +39,9 @@ from raftkv.raft.full_journal import FullJournal
 from raftkv.raft.hooks import NO_HOOKS, Hooks
 from raftkv.raft.journal_syncs import JournalSyncs
 from raftkv.raft.lease_deadlines import Deadlines
+from raftkv.raft.local_snapshots import LocalSnapshots
 from raftkv.raft.log_catch_up import LogCatchUp
+from raftkv.raft.log_trimming import LogTrimmer
 from raftkv.raft.membership import Change
 from raftkv.raft.membership_changes import MembershipChanges
 from raftkv.raft.messages import (
@@ -64,6 +66,7 @@ from raftkv.raft.ports import Ports
 from raftkv.raft.proposals import Done, Proposals
 from raftkv.raft.read_index import ReadIndex
 from raftkv.raft.snapshot_fetch import ChunkSource
+from raftkv.raft.snapshot_schedule import SnapshotSchedule
 from raftkv.raft.snapshot_sender import SnapshotSender
 from raftkv.raft.sync_timer import SyncTimer
 from raftkv.raft.tenure import Tenure
@@ -179,21 +182,18 @@ class Engine:
         self, state: InitialState, settings: EngineSettings, backup_store: ChunkSource | None, hooks: Hooks
     ) -> None:
         core, ports, store = self.core, self._ports, state.store
+        snapshots = LocalSnapshots(core, store, ports, latest=state.snapshot, on_latest=hooks.on_snapshot)
         self.compaction = Compaction(
             core,
-            self.wal,
             machine=self._current_machine,
-            store=store,
+            snapshots=snapshots,
+            schedule=SnapshotSchedule(core, self._current_machine, settings.compaction),
+            trimmer=LogTrimmer(core, self.wal, snapshots, settings.compaction, hooks.archived),
+            full_journal=self.full_journal,
             ports=ports,
-            snapshot=state.snapshot,
-            limits=settings.compaction,
             fail=self.fail,
-            archived=hooks.archived,
-            served=lambda: self._snapshot_sender.recently_served(),
-            on_adopted=hooks.on_snapshot,
-            journal_waits=lambda: self.full_journal.waits,
         )
-        self._snapshot_sender: SnapshotSender = SnapshotSender(core, self.compaction, store, ports)
+        self._snapshot_sender = SnapshotSender(core, self.compaction, snapshots, ports)
         self.catch_up = CatchUp(
             self, core, compaction=self.compaction, store=store, ports=ports, backup_store=backup_store
         )
@@ -523,19 +523,12 @@ class Engine:
                 self._snapshot_sender.installed_by(peer)
                 self.core.receive(peer, instance, message)
             case FitnessReport():
-                self._on_fitness_report(peer, message)
+                self.fitness.on_report(peer, message)
+                self._snapshot_sender.rescue_if_full(peer, message, self.machine.image_bytes)
             case StateHash():
                 self.agreement.on_message(peer, message)
             case _:
                 self.core.receive(peer, instance, message)
-
-    def _on_fitness_report(self, peer: str, report: FitnessReport) -> None:
-        """A follower reports `space_bytes` when its journal has filled its disk. A snapshot may free it."""
-        self.fitness.on_report(peer, report)
-        if report.space_bytes is not None and self.core.is_leader and peer in self.core.members.peers:
-            self._snapshot_sender.rescue(
-                peer, report.applied_index, report.space_bytes, self.machine.image_bytes
-            )
 
     def _send_or_deliver(self, peer: str, message: Message) -> None:
         """A new leader forwards the writes that it still holds to itself."""

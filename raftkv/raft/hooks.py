@@ -6,9 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.model import Member
-from raftkv.raft.compaction import NO_ARCHIVE
 from raftkv.raft.fitness import Condition
 from raftkv.raft.forward_receiver import ForwardedWrites
+
+NO_ARCHIVE = 1 << 62  # Without a backup, every index counts as backed up.
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """Sends a follower the entries that have left the leader's memory but are still in its journal. No I/O.
 
-With a large state, the journal is far longer than the log in memory (`raft/compaction.py`). Reading from it
+With a large state, the journal is far longer than the log in memory (`log_trimming.py`). Reading from it
 spares a snapshot for a follower that was away for a while. It also lets a follower that does need a snapshot
 catch up afterwards, although the cluster kept writing during the transfer.
 """

@@ -4,24 +4,32 @@ An entry leaves in three steps. It is *released* once this member no longer need
 *evicted* from memory once the followers and the backup have it too, or have fallen too far behind. It is
 *compacted*, and so leaves the disk, once a durable snapshot also covers it.
 
-`compaction.py` decides when to release entries, and takes the snapshots.
+Entries are released after each snapshot, which `compaction.py` takes. A large state has rare snapshots, so
+they are also released in between. The journal is then longer than the log in memory, and is read from disk
+for a follower that lacks it (`log_catch_up.py`), and at a restart (`node/checkpoint.py`).
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 from raftkv.journal.record import PAYLOAD
 from raftkv.journal.wal import Wal
 from raftkv.raft.core import Core
+from raftkv.raft.entries import FOUNDED_INDEX
+from raftkv.raft.local_snapshots import LocalSnapshots
 from raftkv.snapshot.codec import Manifest
 
 LOG_BYTES_MAX = 64 << 20  # the default
 KEPT_SHARE_DIVISOR = 10  # This share of the limits stays in memory; see `CompactionLimits`.
+DROP_INTERVAL_S = 1.0  # how often to retry dropping the entries that were kept for others
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class CompactionLimits:
     """When to take a snapshot, and how much of the log to keep in memory.
 
@@ -37,11 +45,11 @@ class CompactionLimits:
     log_bytes_max: int = LOG_BYTES_MAX
     backlog_bytes_max: int = 256 << 20
 
-    @property
+    @cached_property
     def log_entries_kept(self) -> int:
         return self.log_entries_max // KEPT_SHARE_DIVISOR
 
-    @property
+    @cached_property
     def log_bytes_kept(self) -> int:
         return self.log_bytes_max // KEPT_SHARE_DIVISOR
 
@@ -57,7 +65,7 @@ class LogPoint:
     """The end of an entry. The log can be measured from here even after the entry is evicted."""
 
     index: int
-    offset: int  # see `MemoryLog.bytes_through`
+    offset: int  # a running total of the payloads' bytes, of which only differences mean anything
 
 
 class LogSize(NamedTuple):
@@ -66,30 +74,92 @@ class LogSize(NamedTuple):
 
 
 class LogTrimmer:
-    def __init__(self, core: Core, wal: Wal) -> None:
+    """Takes entries through the three steps. `archived` returns the last index that is backed up.
+
+    `room_bytes` is what the disk has left. The entries that are kept for others may take half of it.
+    """
+
+    def __init__(
+        self,
+        core: Core,
+        wal: Wal,
+        snapshots: LocalSnapshots,
+        limits: CompactionLimits,
+        archived: Callable[[], int],
+    ) -> None:
         self._core = core
         self._wal = wal
+        self._snapshots = snapshots
+        self._limits = limits
+        self._archived = archived
         self._released_index = 0  # The entries before it are released. It never decreases.
+        self._trimmed_index = 0  # how far the log was applied and durable when `trim_memory` last acted
+        self._next_drop_at = -math.inf
+        self._cached_snapshot_end: LogPoint | None = None  # None until `snapshot_end` looks it up
 
     def point_at(self, index: int) -> LogPoint:
         """Returns the end of the entry in memory that is closest to `index`."""
         index = min(max(index, self._core.first_index), self._core.last_index)
         return LogPoint(index, self._wal.memory.bytes_through(index))
 
-    def size_after(self, start: LogPoint) -> LogSize:
-        end = self.point_at(self._core.last_index)
-        return LogSize(end.index - start.index, end.offset - start.offset)
+    def snapshot_end(self) -> LogPoint:
+        """Returns where the latest snapshot ends. That is remembered, because its entry may be evicted."""
+        if self._cached_snapshot_end is None:
+            latest = self._snapshots.latest
+            self._cached_snapshot_end = self.point_at(FOUNDED_INDEX if latest is None else latest.index)
+        return self._cached_snapshot_end
 
-    @property
-    def holds_released_entries(self) -> bool:
-        return self._released_index > self._core.first_index
+    def continues_latest_snapshot(self) -> bool:
+        """Whether there is a snapshot, and all entries after it can be read from memory or the journal."""
+        latest = self._snapshots.latest
+        return latest is not None and latest.index >= self._wal.memory.readable_index
 
-    def release(self, index: int) -> None:
+    def growth(self) -> LogSize:
+        """Returns the size of the log after the latest snapshot."""
+        return self._size_after(self.snapshot_end())
+
+    def _size_after(self, start: LogPoint) -> LogSize:
+        last_index = self._core.last_index
+        return LogSize(last_index - start.index, self._wal.memory.bytes_through(last_index) - start.offset)
+
+    def tick(self, now: float, room_bytes: int) -> None:
+        """Drops the released entries that the followers and the backup have received meanwhile."""
+        if now >= self._next_drop_at and self._released_index > self._core.first_index:
+            self._next_drop_at = now + DROP_INTERVAL_S
+            self._drop(room_bytes)
+
+    def snapshot_taken(self, end: LogPoint, room_bytes: int) -> None:
+        """Drops most entries before `end`, up to which this member's latest snapshot covers the log."""
+        self._cached_snapshot_end = end
+        self._release_most(end.index)
+        self._drop(room_bytes)
+
+    def snapshot_received(self) -> None:
+        """The latest snapshot came from the leader. Its end is looked up later, once the log is aligned."""
+        self._cached_snapshot_end = None
+
+    def trim_memory(self, room_bytes: int) -> None:
+        """Keeps the log in memory within the limits while the journal grows beyond them."""
+        start = self.point_at(max(self._trimmed_index, self.snapshot_end().index))
+        if self._limits.are_reached(self._size_after(start), factor=1.0):
+            self._trimmed_index = min(self._core.last_applied, self._wal.durable_index)
+            self._release_most(self._trimmed_index)
+            self._drop(room_bytes)
+
+    def trim_disk(self, room_bytes: int) -> None:
+        """Gives up the entries before the latest snapshot that were kept for followers which are away."""
+        latest = self._snapshots.latest
+        if latest is not None:  # A snapshot from the leader may be ahead of what is applied here.
+            self._release(min(latest.index, self._core.last_applied, self._wal.durable_index))
+            self._drop(room_bytes)
+
+    def _release(self, index: int) -> None:
         """Releases the entries before `index`, which must be applied."""
         self._released_index = max(self._released_index, index)
 
-    def release_most(self, index: int, limits: CompactionLimits) -> None:
-        """Like `release`, but keeps the newest of those entries for followers that were briefly away."""
+    def _release_most(self, index: int) -> None:
+        """Like `_release`, but keeps the newest of those entries for followers that were briefly away."""
+        limits = self._limits
         first_index = self._core.first_index
         kept_from, kept_bytes = index, 0
         while kept_from > first_index and index - kept_from < limits.log_entries_kept:
@@ -97,16 +167,30 @@ class LogTrimmer:
             if kept_bytes > limits.log_bytes_kept:
                 break
             kept_from -= 1
-        self.release(kept_from)
+        self._release(kept_from)
 
-    def evict(self, needed_index: int, backlog_bytes_max: int) -> None:
+    def _drop(self, room_bytes: int) -> None:
+        """Evicts and compacts as many of the released entries as possible."""
+        backlog_bytes_max = min(self._limits.backlog_bytes_max, max(0, room_bytes) // 2)
+        self._evict(self._needed_index(), backlog_bytes_max)
+        if self._snapshots.latest is not None:
+            self._compact(self._snapshots.latest)
+
+    def _needed_index(self) -> int:
+        """Returns the oldest entry from which the backup or a follower will continue."""
+        # A follower that is cut off for a moment resumes its transfer, and then needs the log after it.
+        fetched = self._snapshots.being_fetched()
+        fetched_indexes = [manifest.index for manifest in self._snapshots.kept if manifest.id in fetched]
+        return min(self._archived(), self._core.replication.matched_by_all, *fetched_indexes)
+
+    def _evict(self, needed_index: int, backlog_bytes_max: int) -> None:
         """Evicts the released entries. Those from `needed_index` on stay, as far as the backlog allows."""
         kept_for_others = max(needed_index, self._wal.memory.tail_start(backlog_bytes_max))
         index = min(self._released_index, kept_for_others)
         if index > self._core.first_index:
             self._wal.evict(index)
 
-    def compact(self, snapshot: Manifest) -> None:
+    def _compact(self, snapshot: Manifest) -> None:
         """Drops from the disk what is both evicted and covered by `snapshot`, which must be durable."""
         if snapshot.index < self._core.first_index:
             index, term = snapshot.index, snapshot.term

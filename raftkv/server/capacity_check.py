@@ -51,7 +51,7 @@ class CapacityCheck:
             self._check_history(space)
         self._outcome_expiry.check(self._raft.log_time_ms())
         if (engine := self._raft.engine_if_formed()) is not None:
-            engine.compaction.memory_is_tight = capacity.memory_is_tight
+            engine.compaction.note_memory(is_tight=capacity.memory_is_tight)
         is_tight = capacity.memory_is_tight or capacity.disks.are_tight
         return TIGHT_POLL_S if is_tight or space is None else CAPACITY_POLL_S
 

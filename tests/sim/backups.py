@@ -207,7 +207,7 @@ class BackupProcess(NodeProcess):
             clock=self._world.clocks[self.name],
             wall_clock=self._host.wall_s,
         )
-        self.engine.compaction.archived = self.backup.archived
+        self.engine.compaction._trimmer._archived = self.backup.archived
         self._world.scheduler.after(MAINTENANCE_S, self.owner, self._maintain_members)
 
     def _maintain_members(self) -> None:

@@ -34,6 +34,7 @@ from raftkv.peers.forming import (
 )
 from raftkv.peers.handshake import Refused as DoorShut
 from raftkv.peers.known_members import KnownMembers
+from raftkv.raft.log_trimming import LogPoint
 from raftkv.raft.membership import Add, Change, Promote, Remove, decode_membership
 from raftkv.raft.quorum import majority
 from raftkv.snapshot.codec import Manifest
@@ -169,13 +170,13 @@ class MemberProcess(NodeProcess):
         engine = self.engine
         engine.on_membership = self._on_membership
         engine.on_role = self._on_role
-        publish = engine.compaction.published
+        publish = engine.compaction._adopt_own
 
-        def published(manifest: Manifest) -> None:
+        def published(manifest: Manifest, end: LogPoint) -> None:
             self._published(manifest)
-            publish(manifest)
+            publish(manifest, end)
 
-        engine.compaction.published = published  # type: ignore[method-assign]
+        engine.compaction._adopt_own = published  # type: ignore[method-assign]
         self._on_membership()
         self._world.joined(self)
         for peer in self.hellos:

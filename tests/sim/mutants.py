@@ -321,9 +321,9 @@ MUTANTS: tuple[Mutant, ...] = (
         "entries are dropped before the snapshot that covers them is durable",
         (
             compaction.Compaction,
-            "start",
+            "_start",
             "job.start()",
-            "self._trimmer.release_most(index, self._limits)\n    self._drop_entries()\n    job.start()",
+            "self._trimmer._release_most(index)\n    self._trimmer._drop(self._room_bytes)\n    job.start()",
         ),
     ),
     _mutant(
@@ -489,7 +489,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "snapshot-forgets-members",
         "a snapshot carries the membership in effect, committed or not",
-        (compaction.Compaction, "start", "core.members.at(index)", "core.membership"),
+        (compaction.Compaction, "_start", "core.members.at(index)", "core.membership"),
         members=True,
     ),
     _mutant(

@@ -341,7 +341,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "no-early-snapshot",
         "a node takes no early snapshot when its disk is nearly full",
-        (Edit(compaction.Compaction, "save_space", "if room_bytes is None:", "if True:"),),
+        (Edit(compaction.Compaction, "save_space", "self._trimmer.trim_disk(room_bytes)", "return"),),
         exposed_by=lambda shape: plot("fill")(shape) and shape.snapshot_entries_max > 1_000,
     ),
     Mutant(

@@ -44,7 +44,7 @@ async def test_only_a_low_disk_keeps_one_snapshot_and_takes_the_next_early(lack:
         node.request()
     await node.space.measure(room_bytes_min)
     node.settle()
-    assert len(node.snapshots.kept) == (1 if lack else 2)
+    assert len(node.snapshots._snapshots.kept) == (1 if lack else 2)
     node.write(3, size=100_000)
     await node.space.measure(room_bytes_min)
     assert node.snapshots.running == bool(lack)

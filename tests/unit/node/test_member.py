@@ -180,7 +180,7 @@ async def test_the_snapshot_that_a_restart_needs_is_kept_or_written_again(
 async def test_the_journal_keeps_what_the_backup_lacks(tmp_path: Path) -> None:
     async with started(tmp_path, ALONE, remote=BackupStore(MemoryBucket("file:///store"))) as node:
         await node.wait_ready()
-        assert node.engine_if_formed().compaction.archived() <= node.last_index
+        assert node.engine_if_formed().compaction._trimmer._archived() <= node.last_index
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])

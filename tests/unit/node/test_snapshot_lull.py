@@ -50,7 +50,7 @@ def test_writes_without_a_lull_cause_a_snapshot_before_the_journal_is_full(
     trio = cluster(monkeypatch)
     leader = trio.elect()
     compaction = leader.engine.compaction
-    compaction._limits = compaction._schedule._limits = CompactionLimits(log_bytes_max=1_000)
+    compaction._trimmer._limits = compaction._schedule._limits = CompactionLimits(log_bytes_max=1_000)
     monkeypatch.setattr(SnapshotSchedule, "_scale", 1_000)  # as with a large state
     for expected in 0, 1:  # The three members take it after 67 to 100 writes.
         for _ in range(55):

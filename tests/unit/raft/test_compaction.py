@@ -10,8 +10,8 @@ import pytest
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Delete, Put
 from raftkv.raft import snapshot_job
-from raftkv.raft.compaction import DROP_INTERVAL_S, ENTRY_OVERHEAD_BYTES, RETRY_S
-from raftkv.raft.log_trimming import CompactionLimits
+from raftkv.raft.compaction import ENTRY_OVERHEAD_BYTES, RETRY_S
+from raftkv.raft.log_trimming import DROP_INTERVAL_S, CompactionLimits, LogPoint
 from tests.unit.raft.test_engine import Trio
 
 
@@ -47,6 +47,12 @@ class Solo(Trio):
         self.settle()
         return outcome
 
+    def report_room(self, room_bytes: int | None, gain_bytes_min: int = 0) -> None:
+        if room_bytes is None:
+            self.snapshots.stop_saving_space()
+        else:
+            self.snapshots.save_space(room_bytes, gain_bytes_min=gain_bytes_min)
+
     def break_next_snapshot(self) -> None:
         self.node.disk.fail_at = {self.node.disk.operations + 1: errno.ENOSPC}
 
@@ -72,7 +78,7 @@ def test_a_snapshot_is_due_at_nine_tenths_of_a_limit_and_one_tenth_stays(limits:
     for _ in range(40):
         solo.write(size=960)
         solo.tick()
-    assert [manifest.index for manifest in solo.snapshots.kept] == indexes
+    assert [manifest.index for manifest in solo.snapshots._snapshots.kept] == indexes
     assert solo.core.first_index == indexes[-1] - 2
 
 
@@ -111,7 +117,7 @@ def test_a_failed_snapshot_drops_nothing_and_is_retried_after_a_pause() -> None:
     solo.break_next_snapshot()
     solo.tick(RETRY_S)
     solo.tick(RETRY_S - 1)
-    assert solo.snapshots.manifest_to_offer() is None
+    assert solo.snapshots.prepare_offer() is None
     assert (solo.snapshots.failures_in_row, solo.snapshots.running, solo.wal.base_index) == (2, False, 1)
     solo.tick(1)
     assert (solo.snapshots.failures, solo.snapshots.failures_in_row, solo.wal.base_index) == (2, 0, 3)
@@ -131,7 +137,7 @@ def test_the_same_snapshot_is_not_retried_while_the_journal_waits_for_space() ->
 
 def test_a_suspension_waits_for_the_current_snapshot_and_postpones_the_next() -> None:
     solo, idle = Solo(), []
-    solo.snapshots.start()
+    solo.snapshots._start()
     solo.snapshots.suspend(lambda: idle.append(not solo.snapshots.running))
     solo.write()
     postponed = solo.request()
@@ -147,11 +153,11 @@ def test_a_snapshot_is_throttled_unless_something_waits_for_it(monkeypatch, reas
     monkeypatch.setattr(snapshot_job, "RECORDS_PER_TICK", 2)
     solo = Solo()
     solo.run(*(Put(b"%d" % number, b"") for number in range(6)))
-    solo.snapshots.start()
+    solo.snapshots._start()
     if reason == "follower":
-        solo.snapshots.manifest_to_offer()
+        solo.snapshots.prepare_offer()
     elif reason == "memory":
-        solo.snapshots.memory_is_tight = True
+        solo.snapshots.note_memory(is_tight=True)
     elif reason == "disk":
         solo.snapshots.save_space(1000)
     solo.tick()
@@ -159,8 +165,8 @@ def test_a_snapshot_is_throttled_unless_something_waits_for_it(monkeypatch, reas
     for _ in range(6):
         solo.tick()
     assert solo.snapshots.snapshots_taken == 1
-    solo.snapshots.memory_is_tight = False
-    solo.snapshots.save_space(None)
+    solo.snapshots.note_memory(is_tight=False)
+    solo.snapshots.stop_saving_space()
     solo.write()
     assert solo.request() == []
 
@@ -174,7 +180,7 @@ def test_on_a_low_disk_a_snapshot_is_due_once_it_frees_enough(change) -> None:
     deleted = max(0, old.raw_bytes - solo.engine.machine.image_bytes)
     gain = solo.wal.bytes_after(old.index) + 2 * ENTRY_OVERHEAD_BYTES + deleted
     for room, wanted, starts in ((None, 0, False), (10**6, gain + 1, False), (10**6, gain, True)):
-        solo.snapshots.save_space(room, gain_bytes_min=wanted)
+        solo.report_room(room, gain_bytes_min=wanted)
         assert solo.snapshots.running == starts
 
 
@@ -182,7 +188,9 @@ def test_deleted_records_count_although_the_snapshot_had_shared_them() -> None:
     solo = Solo()
     solo.write(1)
     solo.request()
-    solo.snapshots.manifest = msgspec.structs.replace(solo.snapshots.manifest, shared_bytes=2 * 10**6)
+    solo.snapshots._snapshots.latest = msgspec.structs.replace(
+        solo.snapshots.manifest, shared_bytes=2 * 10**6
+    )
     solo.write(1)
     solo.snapshots.save_space(10**6, gain_bytes_min=10**6)
     assert solo.snapshots.running
@@ -198,16 +206,16 @@ def test_any_gain_is_enough_while_the_journal_waits_for_space() -> None:
 @pytest.mark.parametrize(("room_bytes", "kept"), [(None, 11), (10**6, 8), (6600, 3), (-1, 0)])
 def test_on_a_low_disk_entries_for_the_backup_get_half_of_the_room(room_bytes: int | None, kept: int) -> None:
     solo = Solo()
-    solo.snapshots.archived = lambda: 4
+    solo.snapshots._trimmer._archived = lambda: 4
     solo.write(10, size=1000)
     solo.request()
-    solo.snapshots.save_space(room_bytes)
+    solo.report_room(room_bytes)
     assert solo.core.last_index - solo.wal.base_index == kept
 
 
 def test_entries_are_dropped_as_the_backup_gets_them() -> None:
     solo, archived = Solo(log_entries_max=9), 1
-    solo.snapshots.archived = lambda: archived
+    solo.snapshots._trimmer._archived = lambda: archived
     solo.write(5)
     solo.request()
     for archived in (3, 5, 7):
@@ -221,11 +229,11 @@ def test_a_snapshot_that_a_follower_fetches_stays_unless_there_is_no_room(room_b
     [old] = solo.request()
     solo.write()
     [new] = solo.request()
-    solo.snapshots.served = lambda: [old.id]
-    solo.snapshots.save_space(room_bytes)
+    solo.snapshots._snapshots.note_fetch("n2", old.id)
+    solo.report_room(room_bytes)
     solo.snapshots.keep_one_snapshot()
     solo.settle()
-    assert solo.node.store.list() == list(solo.snapshots.kept) == [old, new][-kept:]
+    assert solo.node.store.list() == list(solo.snapshots._snapshots.kept) == [old, new][-kept:]
 
 
 def test_an_older_snapshot_never_replaces_a_newer_one() -> None:
@@ -233,7 +241,7 @@ def test_an_older_snapshot_never_replaces_a_newer_one() -> None:
     [old] = solo.request()
     solo.write()
     [new] = solo.request()
-    solo.snapshots.published(old)
+    solo.snapshots._adopt_own(old, LogPoint(old.index, offset=0))
     solo.snapshots.adopt_foreign(old)
     solo.snapshots.replace(old.id)
     assert (solo.snapshots.manifest, solo.snapshots.running) == (new, False)

@@ -770,7 +770,7 @@ def test_unarchived_entries_stay_in_the_log_up_to_a_bound() -> None:
     leader = trio.elect()
     compaction, wal = leader.engine.compaction, leader.engine.wal
     archived = 5
-    compaction.archived = lambda: archived
+    compaction._trimmer._archived = lambda: archived
 
     def write(count: int) -> None:
         for _ in range(count):
@@ -884,11 +884,11 @@ def test_a_snapshot_that_a_follower_fetches_is_not_counted_as_room() -> None:
     fetched = compaction.manifest
     leader.put(b"newer")
     trio.settle()
-    compaction.start()
+    compaction._start()
     trio.settle()
     compaction.keep_one_snapshot()
     trio.settle()
-    assert (compaction.kept, compaction.replaceable_bytes) == ((fetched, compaction.manifest), 0)
+    assert (compaction._snapshots.kept, compaction.replaceable_bytes) == ((fetched, compaction.manifest), 0)
     leader.held_lanes = set()
     trio.wait(1)
     assert has_caught_up(trio, leader, lagging)
@@ -915,7 +915,7 @@ def test_corrupt_snapshot_on_the_leaders_disk_is_replaced() -> None:
 def test_snapshot_at_or_below_commit_is_not_installed() -> None:
     """Row 4: stock installs it, and its state moves backwards."""
     trio, leader, lagging = leader_with_lagging_follower()
-    old = leader.engine.compaction.manifest_bytes
+    old = leader.engine.compaction._snapshots.latest_encoded
     assert old is not None
     trio.reconnect()
     for number in range(20):
@@ -936,7 +936,7 @@ def test_a_snapshot_that_is_no_longer_needed_is_no_longer_fetched() -> None:
     leader = trio.elect()
     lagging = trio.follower_of(leader)
     (other,) = (node for node in trio.nodes.values() if node not in (leader, lagging))
-    other.engine.compaction.archived = lambda: 1  # so its log is not compacted
+    other.engine.compaction._trimmer._archived = lambda: 1  # so its log is not compacted
     trio.cut = {lagging.name}
     for number in range(40):
         leader.put(b"%d" % number)
@@ -1041,7 +1041,7 @@ def test_snapshot_is_not_throttled_while_memory_is_tight(trio: Trio, monkeypatch
         leader.put(b"%d" % number)
         trio.settle()
     results: list[Any] = []
-    leader.engine.compaction.memory_is_tight = True
+    leader.engine.compaction.note_memory(is_tight=True)
     leader.engine.compaction.request(results.append)
     trio.wait(0.02)
     assert results[0].keys == 30

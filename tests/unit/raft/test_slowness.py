@@ -223,7 +223,7 @@ def test_an_offer_that_crosses_the_acknowledgement_starts_no_second_transfer() -
     for number in range(30):
         leader.put(b"more %d" % number)
         trio.wait(0.02)
-    newer = leader.engine.compaction.manifest_to_offer()
+    newer = leader.engine.compaction.prepare_offer()
     tell(lagging, leader.name, SnapshotOffer(leader.engine.core.term, 1, newer))
     assert not catch_up.running
     lagging.held_lanes = set()

@@ -152,7 +152,7 @@ def test_a_node_whose_items_disagree_with_the_history_retries_in_full(
     trio = cluster(monkeypatch)
     engine = trio.elect().engine
     engine.machine.items.extend([b"stray"], [record.pack(9, 9, 1, DEFAULT_CONTENT_TYPE, b"")])
-    engine.compaction.start()
+    engine.compaction._start()
     trio.wait(0.5)
     assert (engine.compaction.failures, engine.compaction.snapshots_taken) == (1, 1)
     assert (engine.compaction.manifest.format, engine.compaction.manifest.keys) == (5, 1)
