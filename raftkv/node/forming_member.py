@@ -4,33 +4,51 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import NoReturn
 
 from raftkv.errors import NotReady
-from raftkv.raft.engine import Engine
-from raftkv.raft.status import NodeStatus
+from raftkv.raft.status import Leadership, NodeStatus
 from raftkv.system.clock import Deadline
 
 
-class FormingMember:
-    """Has the part of `RunningMember`'s interface that makes sense without an engine."""
+class NoEngine:
+    """Takes the place of the `Engine` on the path of a request, and rejects the request with NotReady."""
 
-    formed = False  # Check this before reading `engine`, unless NotReady is the right response.
-    disk_space = None
+    forwards_writes = False
     leadership_moves = False
 
     def __init__(self, why_not_formed: Callable[[], str]) -> None:
         self._why_not_formed = why_not_formed
 
-    @property
-    def engine(self) -> Engine:
-        """Raises NotReady, which rejects every request that needs the engine."""
+    def holds_read_lease(self) -> bool:
+        return False
+
+    def reject(self, *request: object) -> NoReturn:
         raise NotReady(self._why_not_formed())
 
-    def why_not_ready(self) -> str:
-        return self._why_not_formed()
+    propose = forward = read_index = reject
+
+
+class FormingMember:
+    """Has the part of `RunningMember`'s interface that makes sense without an engine."""
+
+    disk_space = None
+    last_index = 0
+    inherited_index = 0
+    expects_leader = True
+
+    def __init__(self, why_not_formed: Callable[[], str]) -> None:
+        self.engine = NoEngine(why_not_formed)
+        self.why_not_ready = why_not_formed
+
+    def leadership(self) -> Leadership:
+        return Leadership(role="follower", term=0, leader=None, leader_url=None)
 
     def complete(self, status: NodeStatus) -> NodeStatus:
         return status
+
+    def log_time_ms(self) -> int:
+        return 0
 
     def staleness_ms(self) -> float:
         return math.inf

@@ -2,6 +2,9 @@
 
 `Forming` bootstraps the cluster, `KnownMembers` decides which peers may connect, and `Transport` owns the
 connections. `Links` keeps the three in sync, and passes their events to the engine.
+
+The links exist before the engine does, because a cluster forms over them. Until `attach`, they drop Raft's
+messages, which is safe because any message may be lost.
 """
 
 from __future__ import annotations
@@ -9,11 +12,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from raftkv.errors import Fatal, ReleaseTooOld
 from raftkv.levels import WITH_DECODED_SECRET
+from raftkv.model import Member, Membership
 from raftkv.net.tls.credentials import Credentials
 from raftkv.node.commit_delay import CommitDelay
 from raftkv.node.data_directory import DataDirectory
@@ -38,10 +43,18 @@ log = logging.getLogger("raftkv.node")
 RELAY_S_MAX = 5.0  # the default timeout of a request
 
 
+@dataclass(frozen=True, slots=True)
+class _Running:
+    """The parts that exist only once the cluster has formed."""
+
+    engine: Engine
+    witness: Witness
+
+
 class Links:
     """Connects this node to its peers, and passes what they send to the part that handles it.
 
-    `engine` returns None until the node is part of a cluster, when `on_formed` starts the engine.
+    `on_formed` is called once the disk belongs to a cluster, and must build an engine and `attach` it.
     `on_members` is called when the membership changes, and `on_fatal` when the node must stop. After
     `on_removed`, it may finish its requests first.
     """
@@ -53,10 +66,8 @@ class Links:
         executors: Executors,
         *,
         credentials: Credentials | None,
-        engine: Callable[[], Engine | None],
-        has_halted: Callable[[], bool],
         accept_stream: Accept,
-        on_formed: Callable[[Formed], None],
+        on_formed: Callable[[Membership], None],
         on_members: Callable[[], None],
         on_fatal: Callable[[Fatal], None],
         on_removed: Callable[[Fatal], None],
@@ -67,8 +78,6 @@ class Links:
             members, disk.stored.joined, joining=joining, name=disk.stored.identity.name
         )
         self.known.learn(disk.opened.membership)
-        self._engine = engine
-        self._has_halted = has_halted
         self._name = disk.stored.identity.name
         self._disk = disk
         self._executors = executors
@@ -77,9 +86,7 @@ class Links:
         self._on_fatal = on_fatal
         self._on_removed = on_removed
         self._waits_for: tuple[str, ...] = ()  # as last logged
-        self._witness: Witness | None = None  # once the engine runs
-        self._addresses: dict[str, str] = {}  # that the transport dials, by member
-        self._postponed_until: float | None = None  # None unless `_dial` holds back new addresses
+        self._running: _Running | None = None  # None until `attach`
         self._forming = Forming(
             disk.stored.identity, members, founding=disk.stored.founding, draw=draw_id, joining=joining
         )
@@ -88,7 +95,7 @@ class Links:
             self._forming,
             joining=joining,
             limits=settings.transport,
-            engine=engine,
+            engine=lambda: None if self._running is None else self._running.engine,
             on_fatal=on_fatal,
         )
         self._commits = CommitDelay(
@@ -96,7 +103,7 @@ class Links:
             now_s,
             asyncio.get_running_loop().call_later,
         )
-        self.send = self._commits.send
+        self.send = self._commits.send  # sends a Raft message to a peer
         self.tunnel = Tunnel(
             send=lambda peer, segment: self.transport.send_segment(peer, segment),
             round_trip_s=lambda peer: self.transport.round_trip_s(peer) or 0.0,
@@ -121,15 +128,20 @@ class Links:
             limits=settings.transport,
             credentials=credentials,
         )
+        self._addresses = _Addresses(self.transport, self.tunnel)
 
     def start(self) -> None:
         """Starts dialing peers and forming the cluster. The transport must already be listening."""
         self.transport.set_members(self.known.dialed)
         self._act(self._forming.start())
 
-    @property
-    def engine(self) -> Engine | None:
-        return self._engine()
+    def attach(self, engine: Engine) -> None:
+        """Passes all events to `engine` from now on, beginning with the connections that exist already."""
+        witness = Witness(engine.core, self._disk.marks, self._disk.path, self._executors, self.send)
+        self._running = _Running(engine, witness)
+        self.membership_changed()
+        for peer in self.known.reached:  # including peers that are not in its log yet
+            engine.peer_connected(peer)
 
     @property
     def cluster(self) -> str:
@@ -142,12 +154,12 @@ class Links:
         return f"the cluster has not formed yet: {self._name} waits for {waiting}"
 
     def tick(self) -> None:
-        if self._postponed_until is not None:
-            self._dial()
-        if self._witness is None:
+        if self._addresses.postponed_until is not None:
+            self._addresses.update(self.known.dialed)
+        if self._running is None:
             self._log_waiting()
         else:
-            self._witness.tick()
+            self._running.witness.tick()
 
     def _log_waiting(self) -> None:
         waits_for = self._forming.waiting_for(self.transport.problem)
@@ -164,23 +176,17 @@ class Links:
                 case Persist():
                     self._persist(action)
                 case Formed():
-                    if self.engine is None:
+                    if self._running is None:
                         self.known.joined(self._disk.stored.joined)
                         self.known.learn(action.membership)
-                        self._on_formed(action)
-                        self._become_witness()
-
-    def _become_witness(self) -> None:
-        engine, disk = self.engine, self._disk
-        assert engine is not None
-        self._witness = Witness(engine.core, disk.marks, disk.path, self._executors, self.send)
+                        self._on_formed(action.membership)
 
     def _persist(self, action: Persist) -> None:
         def persisted(result: Any) -> None:
             if isinstance(result, BaseException):
                 fatal = result if isinstance(result, Fatal) else Fatal(f"can't found the cluster: {result}")
                 self._on_fatal(fatal)
-            elif not self._has_halted():  # Nothing would stop an engine that started after the halt.
+            elif not self._executors.is_stopped:  # Nothing would stop an engine that started after a halt.
                 self._act(self._forming.persisted())
 
         self._executors.run("journal", lambda: self._disk.join_cluster(action), persisted)
@@ -190,49 +196,33 @@ class Links:
 
     def membership_changed(self) -> None:
         """Call this when a new membership takes effect or is committed."""
-        engine = self.engine
-        if engine is not None:
-            try:
-                protocol.check_level(engine.membership, self._name)
-            except ReleaseTooOld as error:
-                self._on_fatal(error)
-            self.known.take_effect(engine.membership, departing=engine.core.members.departing)
-            if engine.membership.level >= WITH_DECODED_SECRET:
-                self.transport.drop_legacy_secret()
-            self.known.learn(engine.core.committed_membership)
+        if self._running is not None:
+            self._adopt_membership(self._running.engine)
         self._on_members()
-        self._dial()
+        self._addresses.update(self.known.dialed)
         committed = self.known.committed
         if committed is not None:
             self._act(self._forming.membership_committed(committed))
 
-    def _dial(self) -> None:
-        """Gives the transport the members' current addresses.
-
-        That is postponed while a member whose address has changed relays a request, which may be the one
-        that changed it. The response would be lost with the old connection.
-        """
-        if self._postponed_until is None:
-            self._postponed_until = now_s() + RELAY_S_MAX
-        dialed = self.known.dialed
-        relaying = {peer for peer, _ in self.tunnel.streams}
-        moved = {
-            member.name for member in dialed if self._addresses.get(member.name, member.peer) != member.peer
-        }
-        if moved.isdisjoint(relaying) or now_s() >= self._postponed_until:
-            self._postponed_until = None
-            self._addresses = {member.name: member.peer for member in dialed}
-            self.transport.set_members(dialed)
+    def _adopt_membership(self, engine: Engine) -> None:
+        """Admits peers by the engine's membership, and stops the node if its level is too new."""
+        try:
+            protocol.check_level(engine.membership, self._name)
+        except ReleaseTooOld as error:
+            self._on_fatal(error)
+        self.known.take_effect(engine.membership, departing=engine.core.members.departing)
+        if engine.membership.level >= WITH_DECODED_SECRET:
+            self.transport.drop_legacy_secret()
+        self.known.learn(engine.core.committed_membership)
 
     def _on_message(self, peer: Hello, message: Message) -> None:
-        engine = self._engine()
         if type(message) is Forward:
             self._commits.forwarded(peer.name)
-        if engine is None:
+        if self._running is None:
             return
+        engine = self._running.engine
         if type(message) is Marks:
-            assert self._witness is not None
-            engine.handle(partial(self._witness.on_marks, message))
+            engine.handle(partial(self._running.witness.on_marks, message))
         elif type(message) is Removed:
             if peer.name == engine.core.leader:  # Only a leader speaks for a majority.
                 self._on_removed(exclusion_error(self._name, message.membership, "unknown_name"))
@@ -240,9 +230,8 @@ class Links:
             engine.receive(peer.name, peer.instance, message)
 
     def _on_part(self, peer: Hello) -> None:
-        engine = self._engine()
-        if engine is not None:
-            engine.part_received(peer.name)
+        if self._running is not None:
+            self._running.engine.part_received(peer.name)
 
     def _on_called(self, peer: Hello) -> None:
         """The peer's connection to this node was admitted."""
@@ -253,21 +242,46 @@ class Links:
     def _on_connected(self, peer: Hello) -> None:
         """This node's connection to the peer was admitted."""
         self._refusals.on_admitted()
-        if self._witness is not None:
-            self._witness.tell(peer.name)
+        if self._running is not None:
+            self._running.witness.tell(peer.name)  # This must be the first message.
         if self.known.outbound_connected(peer):
             self.membership_changed()
         self._act(self._forming.peer_connected(peer))
-        if self.engine is not None:
-            self.engine.peer_connected(peer.name)
+        if self._running is not None:
+            self._running.engine.peer_connected(peer.name)
 
     def _on_disconnected(self, peer: str) -> None:
         self.tunnel.reset(peer)
         self.known.outbound_disconnected(peer)
         self._forming.peer_disconnected(peer)
-        if self.engine is not None:
-            self.engine.peer_disconnected(peer)
+        if self._running is not None:
+            self._running.engine.peer_disconnected(peer)
 
     def _on_gone(self, peer: str) -> None:
-        if self.engine is not None:
-            self.engine.peer_gone(peer)
+        if self._running is not None:
+            self._running.engine.peer_gone(peer)
+
+
+class _Addresses:
+    """Tells the transport where to dial the members.
+
+    A new address ends the connection to the old one. So that waits, for at most `RELAY_S_MAX`, while the
+    member relays a request, which may be the very one that changed its address.
+    """
+
+    def __init__(self, transport: Transport, tunnel: Tunnel) -> None:
+        self.postponed_until: float | None = None  # While it is set, `update` must be repeated.
+        self._transport = transport
+        self._tunnel = tunnel
+        self._dialed: dict[str, str] = {}  # the address that the transport has for each member
+
+    def update(self, members: Sequence[Member]) -> None:
+        if self.postponed_until is None:
+            self.postponed_until = now_s() + RELAY_S_MAX
+        wanted = {member.name: member.peer for member in members}
+        moved = {name for name in wanted.keys() & self._dialed.keys() if wanted[name] != self._dialed[name]}
+        relaying = {peer for peer, _ in self._tunnel.streams}
+        if moved.isdisjoint(relaying) or now_s() >= self.postponed_until:
+            self.postponed_until = None
+            self._dialed = wanted
+            self._transport.set_members(members)

@@ -41,7 +41,7 @@ class Measures:
         self.sync_seconds.add(seconds)
         self.sync_bytes.add(size)
 
-    def follows(self, leader: str | None, term: int) -> None:
+    def note_leader(self, leader: str | None, term: int) -> None:
         """Records the current leader. The first leader after startup does not count as a change."""
         if leader is None or (leader, term) == self._leader:
             return

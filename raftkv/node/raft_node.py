@@ -3,27 +3,32 @@
 A node opens its disk and listens for peers. It is a `FormingMember` until that disk belongs to a cluster, and
 a `RunningMember` from then on. The API is open all the while, so that it can say what the node waits for.
 `RaftNode` is the object that stays the same across this change, and passes each call to the current member.
-On the path of a request it uses the member's engine directly, which saves a call.
+A read or a write goes straight to the member's engine, which saves a call for each request.
+
+A node stops in steps, of which only the last is required:
+
+    drain   accepts no new writes
+    leave   finishes the accepted ones, and hands over leadership
+    halt    stops taking part in consensus
+    stop    ends the background jobs, and closes the sockets and files
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, ExitStack
-from dataclasses import replace
-from enum import Enum, auto
+from enum import IntEnum, auto
 
 from raftkv.backup.store import BackupStore
-from raftkv.errors import Draining, Fatal, Overloaded, RaftkvError
+from raftkv.errors import Draining, Fatal, RaftkvError
 from raftkv.journal.kernel_sync import KernelSync
 from raftkv.kv.command import encode
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.metrics import Distribution, Sample
-from raftkv.model import Applied, Membership
+from raftkv.model import Membership
 from raftkv.net.tls.credentials import Credentials
 from raftkv.node import measures, status
 from raftkv.node.data_directory import DataDirectory
@@ -31,24 +36,22 @@ from raftkv.node.disk_space import DiskSpace
 from raftkv.node.forming_member import FormingMember
 from raftkv.node.links import Links
 from raftkv.node.measures import Measures
-from raftkv.node.running_member import RunningMember
+from raftkv.node.running_member import RunningMember, time_to_write_s
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.store_duties import StoreDuties
 from raftkv.node.threads import Executors
 from raftkv.node.ticker import Ticker
 from raftkv.node.waiting import Waiting
-from raftkv.peers.forming import Formed
 from raftkv.peers.tunnel import Accept
 from raftkv.raft.engine import Engine
 from raftkv.raft.fitness import Condition
 from raftkv.raft.forward_receiver import ForwardedWrites
 from raftkv.raft.hooks import Hooks
-from raftkv.raft.membership import Change, Remove
+from raftkv.raft.membership import Change, Plan
 from raftkv.raft.proposals import Done
-from raftkv.raft.status import Leadership, NodeStatus
-from raftkv.system.clock import Deadline, deadline_in, seconds_until
-from raftkv.system.futures import callback_for
+from raftkv.raft.status import NodeStatus
+from raftkv.system.clock import Deadline, seconds_until
 from raftkv.system.supervisor import Supervisor
 
 log = logging.getLogger("raftkv.node")
@@ -57,7 +60,7 @@ TICK_S = 0.02
 READY_READ_S_MAX = 30.0  # The timeout of the first read doubles up to this, in case reads are merely slow.
 
 
-class _Phase(Enum):
+class _Phase(IntEnum):
     """A node only moves down this list, whether or not it has formed."""
 
     SERVING = auto()
@@ -66,7 +69,7 @@ class _Phase(Enum):
     STOPPED = auto()
 
 
-_STOPPED = _Phase.STOPPED  # Every request checks this, and Python 3.11 looks up an enum's members slowly.
+_STOPPED = _Phase.STOPPED  # Requests check this, and Python 3.11 looks up an enum's members slowly.
 
 
 class _Subscribers:
@@ -118,7 +121,7 @@ class RaftNode:
         self._member: FormingMember | RunningMember = FormingMember(lambda: self._links.not_formed())
         # Every request reads these two, so the engine's hooks keep them up to date here.
         self.machine = Machine()
-        self.leadership = Leadership("follower", 0, None, None)
+        self.leadership = self._member.leadership()
 
         self.supervisor = Supervisor()  # for all background jobs of the node
         self._executors = Executors()
@@ -134,8 +137,7 @@ class RaftNode:
         self._files = ExitStack()
 
         self._subscribers = _Subscribers()
-        self.client_url_error = ""  # why this node's client URL does not lead to it; set by the server
-        self.threads_left = False  # set by `stop` if threads are still blocked on the backup store
+        self._client_url_error = ""  # as last given to `note_client_url`
 
     async def start(self) -> None:
         """Opens the disk and listens for peers. Does not wait for the cluster to form or elect a leader.
@@ -149,8 +151,6 @@ class RaftNode:
             disk,
             self._executors,
             credentials=self._credentials,
-            engine=self.engine_if_formed,
-            has_halted=lambda: self._phase in (_Phase.HALTED, _Phase.STOPPED),
             accept_stream=lambda: self._subscribers.accept_stream(),
             on_formed=self._start_engine,
             on_members=self._note_leadership,
@@ -161,7 +161,7 @@ class RaftNode:
             disk.opened.store,
             self._stores,
             self._executors,
-            running=self._running_engine,
+            running=lambda: self._running().engine,
             cluster=lambda: self._links.cluster,
         )
         await self._sockets.enter_async_context(self._links.transport)
@@ -189,16 +189,16 @@ class RaftNode:
         disk.opened.wal.allow_spaced_frames(False)  # until a tick knows the protocol level
         return disk
 
-    def _start_engine(self, formed: Formed) -> None:
+    def _start_engine(self, membership: Membership) -> None:
         """Called once, when the disk belongs to a cluster. After a restart, that is within `start`."""
-        settings, links = self._settings, self._links
         self._member = member = RunningMember(
-            settings,
+            self._settings,
             disk=self._disk,
-            links=links,
+            links=self._links,
             stores=self._stores,
             snapshots=self.snapshots,
             executors=self._executors,
+            supervisor=self.supervisor,
             waiting=self._waiting,
             hooks=Hooks(
                 on_applied=self._entries_applied,
@@ -206,41 +206,27 @@ class RaftNode:
                 on_forwarded=lambda writes: self._subscribers.accept_forwarded(writes),
                 on_room=self._on_room,
                 on_sync=self._measures.synced,
-                condition=self._condition,
+                condition=self._surroundings,
             ),
             on_fatal=self._on_fatal,
         )
-        engine = member.engine
         if self._phase is not _Phase.SERVING:
             member.drain()
-        self.machine = engine.machine
-        member.start(self.supervisor)
-        links.membership_changed()
-        log.info(
-            "node_formed node=%s cluster=%s members=%s last_index=%d",
-            settings.name,
-            formed.membership.cluster,
-            ",".join(member.name for member in formed.membership.members),
-            engine.core.last_index,
-        )
-        for peer in links.known.reached:  # including peers that are not in its log yet
-            engine.peer_connected(peer)
+        self.machine = member.engine.machine
+        member.start(membership)
 
     def _tick(self) -> None:
         self._links.tick()
         self._member.tick()
 
-    def _condition(self) -> Condition:
-        return replace(self._surroundings(), failing_jobs=sorted(self.supervisor.lasting_failures().items()))
-
     def _note_leadership(self) -> None:
         """Called when the role, term, leader or membership changes."""
         self._waiting.changed()
-        if self._member.formed:
-            self.leadership = status.leadership_of(self._member.engine, self._links)
-            self._measures.follows(self.leadership.leader, self.leadership.term)
+        self.leadership = self._member.leadership()
+        self._measures.note_leader(self.leadership.leader, self.leadership.term)
 
     def _entries_applied(self) -> None:
+        assert isinstance(self._member, RunningMember)
         self.machine = self._member.engine.machine  # A snapshot from the leader replaces it.
         self._waiting.changed()
         for callback in self._subscribers.on_applied:
@@ -254,8 +240,9 @@ class RaftNode:
         while True:
             reason = self._why_not_ready()
             if not reason:
-                if await self._can_read(timeout_s):
-                    self._running_member().note_ready()
+                member = self._running()
+                if await member.can_read(timeout_s):
+                    member.note_ready()
                     return
                 timeout_s = min(2 * timeout_s, READY_READ_S_MAX)
             elif reason != reported:
@@ -263,19 +250,9 @@ class RaftNode:
                 on_waiting(reason)
             await asyncio.sleep(TICK_S)
 
-    async def _can_read(self, timeout_s: float) -> bool:
-        confirmed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        try:
-            self.read_soon(callback_for(confirmed), deadline=deadline_in(timeout_s))
-            await confirmed
-        except (RaftkvError, TimeoutError):
-            return False
-        return True
-
     def drain(self) -> None:
         """Stops accepting writes."""
-        if self._phase is _Phase.SERVING:
-            self._phase = _Phase.DRAINING
+        self._phase = max(self._phase, _Phase.DRAINING)
         self._member.drain()
 
     async def hand_over(self) -> None:
@@ -289,8 +266,7 @@ class RaftNode:
 
     def halt(self) -> None:
         """Stops taking part in consensus, without waiting for anything. `stop` must still be called."""
-        if self._phase is not _STOPPED:
-            self._phase = _Phase.HALTED
+        self._phase = max(self._phase, _Phase.HALTED)
         self._executors.stop()
         self._ticker.stop()
         self._member.halt()
@@ -306,26 +282,34 @@ class RaftNode:
             self._stores.maintenance.stop()
         await self.supervisor.stop()
         await self._sockets.aclose()
-        self.threads_left = self._stores is not None and not await self._stores.close()
+        if self._stores is not None:
+            await self._stores.close()
         await self._executors.close()
         self._files.close()
 
-    def engine_if_formed(self) -> Engine | None:
-        return self._member.engine if self._member.formed else None
+    @property
+    def threads_left(self) -> bool:
+        """Whether `stop` has left threads behind that are blocked on the backup store."""
+        return self._stores is not None and self._stores.was_abandoned
 
-    def _running_engine(self) -> Engine:
-        """Returns the engine for a request. Raises NotReady before it runs, and Draining afterwards."""
+    def engine_if_formed(self) -> Engine | None:
+        """For the metrics and the background jobs, which also run while the node is forming."""
+        return self._member.engine if isinstance(self._member, RunningMember) else None
+
+    def _running(self) -> RunningMember:
+        """Returns the member. Raises NotReady while it is forming, and Draining once it has stopped."""
         if self._phase is _STOPPED:
             raise Draining(f"{self._settings.name} is stopping")
-        return self._member.engine
-
-    def _running_member(self) -> RunningMember:
-        self.check_formed()
-        assert isinstance(self._member, RunningMember)
+        if isinstance(self._member, FormingMember):
+            self._member.engine.reject()
         return self._member
 
+    def note_client_url(self, error: str) -> None:
+        """Records for the status why this node's client URL does not lead to it, or "" if it does."""
+        self._client_url_error = error
+
     def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
-        """Calls `Transport.set_secrets`."""
+        """Replaces the secrets with which the members authenticate each other."""
         self._links.transport.set_secrets(secrets)
 
     def measure_collector(self) -> None:
@@ -338,8 +322,7 @@ class RaftNode:
 
     def log_time_ms(self) -> int:
         """Returns the current log time on the leader, and 0 on other nodes."""
-        engine = self.engine_if_formed()
-        return engine.proposals.log_time_ms if engine is not None and engine.core.leading else 0
+        return self._member.log_time_ms()
 
     def samples(self) -> Iterable[Sample | Distribution]:
         """Yields this member's metrics for `Metrics.source`. The service layer reports those of the data."""
@@ -350,25 +333,25 @@ class RaftNode:
         yield from measures.link_samples(self._links.transport.links())
 
     def check_formed(self) -> None:
-        self._running_engine()
+        self._running()
 
     @property
     def last_index(self) -> int:
-        return self._member.engine.core.last_index if self._member.formed else 0
+        return self._member.last_index
 
     @property
     def inherited_index(self) -> int:
-        return self._member.engine.core.noop_index if self._member.formed else 0
+        return self._member.inherited_index
 
     def propose_soon(self, commands: Sequence[Command], done: Done, *, deadline: Deadline) -> None:
-        self._running_engine().propose(list(map(encode, commands)), done, _time_to_write_s(deadline))
+        self._member.engine.propose(list(map(encode, commands)), done, time_to_write_s(deadline))
 
     @property
     def forwards_writes(self) -> bool:
-        return self._member.formed and self._member.engine.forwards_writes
+        return self._member.engine.forwards_writes
 
     def forward_soon(self, command: Command, done: Done, *, deadline: Deadline, owner: str) -> None:
-        self._running_engine().forward(encode(command), owner, done, _time_to_write_s(deadline))
+        self._member.engine.forward(encode(command), owner, done, time_to_write_s(deadline))
 
     def on_forwarded(self, accept: Callable[[ForwardedWrites], None]) -> None:
         self._subscribers.accept_forwarded = accept
@@ -380,14 +363,10 @@ class RaftNode:
         self._subscribers.accept_stream = accept
 
     def read_soon(self, done: Callable[[RaftkvError | None], None], *, deadline: Deadline) -> None:
-        self._running_engine().read_index(done, seconds_until(deadline))
+        self._member.engine.read_index(done, seconds_until(deadline))
 
     def holds_read_lease(self) -> bool:
-        return (
-            self._settings.timing.read_lease
-            and self._member.formed
-            and self._member.engine.holds_read_lease()
-        )
+        return self._settings.timing.read_lease and self._member.engine.holds_read_lease()
 
     async def wait_revision(self, revision: int, *, deadline: Deadline) -> None:
         self.check_formed()
@@ -396,7 +375,7 @@ class RaftNode:
 
     @property
     def leadership_moves(self) -> bool:
-        return self._member.leadership_moves
+        return self._member.engine.leadership_moves
 
     async def wait_for_leader(self, *, deadline: Deadline) -> None:
         await self._member.wait_for_leader(deadline=deadline)
@@ -405,43 +384,38 @@ class RaftNode:
         self._subscribers.on_applied.append(callback)
 
     def keep_lease(self, lease: int) -> int | None:
-        return self._running_engine().deadlines.keep(lease)
+        return self._running().keep_lease(lease)
 
     def lease_left_ms(self, lease: int) -> int | None:
-        return self._running_engine().deadlines.left_ms(lease)
+        return self._running().lease_left_ms(lease)
 
     @property
     def expects_leader(self) -> bool:
-        return not self._member.formed or self._member.engine.core.standing.expects_leader
+        return self._member.expects_leader
 
     def staleness_ms(self) -> float:
         return self._member.staleness_ms()
 
-    def plan_membership(self, change: Change) -> tuple[Membership, Membership, frozenset[str]]:
-        engine = self._running_engine()
-        return engine.membership, engine.changes.plan(change), engine.core.replication.reachable
+    def plan_membership(self, change: Change) -> Plan:
+        return self._running().plan_membership(change)
 
     async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership:
-        engine = self._running_engine()
-        if isinstance(change, Remove) and change.name == self._settings.name and engine.core.is_leader:
-            engine.changes.plan(change)  # A change that would be refused must not move leadership.
-            await self.transfer_leadership(None)
-        future: asyncio.Future[Sequence[Applied]] = asyncio.get_running_loop().create_future()
-        after = engine.change_membership(change, callback_for(future), _time_to_write_s(deadline))
-        await future
-        return after
+        return await self._running().change_membership(change, deadline=deadline)
 
     async def transfer_leadership(self, to: str | None) -> None:
-        await self._running_member().transfer_leadership(to)
+        await self._running().transfer_leadership(to)
 
     def status(self) -> NodeStatus:
+        why_not_ready = self._why_not_ready()
+        if not why_not_ready:  # `wait_ready` may not have noticed yet, but a ready node has started.
+            self._running().note_ready()
         common = status.node_status(
             self._settings,
             self._disk.opened.wal,
             self._links,
             self.leadership,
-            why_not_ready=self._why_not_ready(),
-            client_url_error=self.client_url_error,
+            why_not_ready=why_not_ready,
+            client_url_error=self._client_url_error,
             draining=self._phase is not _Phase.SERVING,
         )
         return self._member.complete(common if self._stores is None else self._stores.complete(common))
@@ -451,12 +425,3 @@ class RaftNode:
         if self._phase is not _Phase.SERVING:
             return f"{self._settings.name} is stopping"
         return self._member.why_not_ready()
-
-
-def _time_to_write_s(deadline: Deadline) -> float:
-    """Converts a deadline for the engine, which has a clock of its own. Raises Overloaded if it has passed:
-    a write that began now could only be reported as unknown."""
-    seconds = deadline - time.monotonic()
-    if seconds <= 0:
-        raise Overloaded("the timeout ran out before the write could begin; nothing was written, try again")
-    return seconds

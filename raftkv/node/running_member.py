@@ -1,21 +1,25 @@
 """A node whose cluster has formed. It builds the engine, and connects it to the rest of the node.
 
 The engine does no I/O and never waits. This module adds what needs either: the periodic checks of the data
-directory and the wall clock, and the calls that wait until leadership has moved.
+directory and the wall clock, and the calls that wait for a read, a new membership or a new leader.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from raftkv.errors import Fatal, TransferFailed
+from msgspec import structs
+
+from raftkv.errors import Fatal, Overloaded, RaftkvError, TransferFailed
 from raftkv.levels import WITH_HISTORY, WITH_SPACED_FRAMES
+from raftkv.model import Applied, Membership
 from raftkv.node import startup
 from raftkv.node.data_directory import DataDirectory
 from raftkv.node.disk_space import DiskSpace
@@ -24,6 +28,7 @@ from raftkv.node.links import Links
 from raftkv.node.ports import LoopPorts
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots import Snapshots
+from raftkv.node.status import leadership_of, with_engine
 from raftkv.node.store_duties import StoreDuties
 from raftkv.node.threads import Executors
 from raftkv.node.waiting import Waiting
@@ -31,9 +36,13 @@ from raftkv.raft.engine import Engine
 from raftkv.raft.engine_setup import EngineSettings
 from raftkv.raft.fitness import Condition
 from raftkv.raft.hooks import Hooks
-from raftkv.raft.status import NodeStatus
+from raftkv.raft.membership import Change, Plan, Remove
+from raftkv.raft.status import Leadership, NodeStatus
 from raftkv.system.clock import Deadline, deadline_in, now_s, seconds_until
+from raftkv.system.futures import callback_for
 from raftkv.system.supervisor import Supervisor
+
+log = logging.getLogger("raftkv.node")
 
 MEMBERS_TICKS = 10  # five times a second
 VERIFY_DISK_TICKS = 50  # once a second
@@ -42,9 +51,11 @@ LEADER_POLL_S = 0.02
 
 
 class RunningMember:
-    """`hooks` are the node's. Those for the disk, the links and the stores are added here."""
+    """Owns the engine. `service.consensus.Consensus` documents the methods that have no docstring here.
 
-    formed = True
+    `hooks` lead to the node, and those for the disk, the links and the stores are added here. `stores` is
+    None without a backup store. The node signals `waiting` when entries are applied or leadership changes.
+    """
 
     def __init__(
         self,
@@ -55,6 +66,7 @@ class RunningMember:
         stores: StoreDuties | None,
         snapshots: Snapshots,
         executors: Executors,
+        supervisor: Supervisor,
         waiting: Waiting,
         hooks: Hooks,
         on_fatal: Callable[[Fatal], None],
@@ -63,14 +75,15 @@ class RunningMember:
         self._links = links
         self._stores = stores
         self._executors = executors
+        self._supervisor = supervisor
         self._waiting = waiting
         self._on_fatal = on_fatal
         self._loop = asyncio.get_running_loop()
         self._ticks = 0
         self._led_until = -math.inf  # when a majority was last known to follow this node
         self._verifying_disk = False  # Only one check runs at a time, so that none queue up on a hung disk.
-        self._wall_clock_offset_s = time.time() - now_s()
-        self._was_ready = False  # Once set, it stays set.
+        self._wall_clock_offset_s = time.time() - now_s()  # It changes when the system clock is set.
+        self._was_ready = False  # It has been ready at some time, which the status calls "started".
         self.engine = self._make_engine(settings, snapshots, hooks)
         self.disk_space = DiskSpace(disk, self.engine)
         self._drills = None if settings.drill is None else Drills(settings.drill, self.engine)
@@ -107,12 +120,21 @@ class RunningMember:
             ),
         )
 
-    def start(self, supervisor: Supervisor) -> None:
-        """Starts the background jobs."""
+    def start(self, membership: Membership) -> None:
+        """Starts the background jobs, and lets the engine talk to the members of its cluster."""
+        supervisor = self._supervisor
         if self._stores is not None:
             self._stores.start(self.engine, self._disk.opened.store, supervisor)
         if self._drills is not None:
             supervisor.repeat("drill", self._drills.step)
+        log.info(
+            "node_formed node=%s cluster=%s members=%s last_index=%d",
+            self.engine.name,
+            membership.cluster,
+            ",".join(membership.names),
+            self.last_index,
+        )
+        self._links.attach(self.engine)
 
     def tick(self) -> None:
         engine = self.engine
@@ -161,17 +183,20 @@ class RunningMember:
             self._executors.run("snapshot-read", lambda: disk.verify(snapshot), verified)
 
     def _observe(self, condition: Condition) -> Condition:
-        """Adds what the disk, the stores and the data contribute to the node's fitness."""
-        condition = replace(condition, space_bytes=self.disk_space.space_bytes)
+        """Adds what the disk, the jobs, the stores and the data contribute to the node's fitness."""
+        failing_jobs = sorted(self._supervisor.lasting_failures().items())
+        condition = structs.replace(
+            condition, space_bytes=self.disk_space.space_bytes, failing_jobs=failing_jobs
+        )
         if self._stores is not None:
             condition = self._stores.observe(condition)
         elif self.engine.machine.objects.count:
             error = "the cluster has values there, but this node was started without --snapshots"
-            condition = replace(condition, store_silent_s=math.inf, store_error=error)
+            condition = structs.replace(condition, store_silent_s=math.inf, store_error=error)
         divergence = self.engine.agreement.divergence
         if divergence is not None:
             detail = f"at index {divergence.index} the state here differed from that of {divergence.leader}"
-            condition = replace(condition, divergence=detail)
+            condition = structs.replace(condition, divergence=detail)
         return condition
 
     def note_ready(self) -> None:
@@ -184,20 +209,34 @@ class RunningMember:
     def halt(self) -> None:
         self.engine.stop()
 
+    @property
+    def last_index(self) -> int:
+        return self.engine.core.last_index
+
+    @property
+    def inherited_index(self) -> int:
+        return self.engine.core.noop_index
+
+    @property
+    def expects_leader(self) -> bool:
+        return self.engine.core.standing.expects_leader
+
+    def log_time_ms(self) -> int:
+        return self.engine.proposals.log_time_ms if self.engine.core.leading else 0
+
+    def keep_lease(self, lease: int) -> int | None:
+        return self.engine.deadlines.keep(lease)
+
+    def lease_left_ms(self, lease: int) -> int | None:
+        return self.engine.deadlines.left_ms(lease)
+
+    def leadership(self) -> Leadership:
+        return leadership_of(self.engine, self._links)
+
     def complete(self, status: NodeStatus) -> NodeStatus:
-        """Adds what only the engine knows."""
-        engine = self.engine
-        self._was_ready = self._was_ready or status.ready
-        return replace(
-            status,
-            started=self._was_ready,
-            commit_index=engine.core.commit_index,
-            applied_index=engine.core.last_applied,
-            protocol_level=engine.core.committed_membership.level,
-            unfit=engine.fitness.defects,
-            agreement=engine.agreement.status(),
-            drill=None if self._drills is None else self._drills.status(),
-        )
+        """Returns the status with what only a running member knows."""
+        drill = None if self._drills is None else self._drills.status()
+        return with_engine(status, self.engine, started=self._was_ready, drill=drill)
 
     def why_not_ready(self) -> str:
         """Returns "" if the node is ready."""
@@ -226,17 +265,39 @@ class RunningMember:
             return 0.0
         return (now_s() - max(core.liveness.last_leader_contact, self._led_until)) * 1000
 
-    @property
-    def leadership_moves(self) -> bool:
-        return not self.engine.stopped and self.engine.leadership_moves
+    async def can_read(self, timeout_s: float) -> bool:
+        """Tries a linearizable read."""
+        confirmed: asyncio.Future[None] = self._loop.create_future()
+        try:
+            self.engine.read_index(callback_for(confirmed), timeout_s)
+            await confirmed
+        except RaftkvError:
+            return False
+        return True
+
+    def plan_membership(self, change: Change) -> Plan:
+        engine = self.engine
+        return Plan(engine.membership, engine.changes.plan(change), engine.core.replication.reachable)
+
+    async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership:
+        """A leader can't remove itself, so it hands over first. The engine then rejects the change as any
+        follower's does, and the caller repeats it at the new leader."""
+        engine = self.engine
+        if change == Remove(engine.name) and engine.core.is_leader:
+            engine.changes.plan(change)  # A change that would be refused must not move leadership.
+            await self.transfer_leadership(to=None)
+        applied: asyncio.Future[Sequence[Applied]] = self._loop.create_future()
+        after = engine.change_membership(change, callback_for(applied), time_to_write_s(deadline))
+        await applied
+        return after
 
     async def wait_for_leader(self, *, deadline: Deadline) -> None:
-        """Waits while `leadership_moves`. No event reports that it has timed out, so this also polls."""
+        """Waits for an election or a handover. No event reports its timeout, so this also polls."""
         end = self._loop.time() + seconds_until(deadline)
         until = -math.inf
-        while self.leadership_moves and until < end:
+        while self.engine.leadership_moves and until < end:
             until = min(end, self._loop.time() + LEADER_POLL_S)
-            await self._waiting.until(lambda: not self.leadership_moves, until)
+            await self._waiting.until(lambda: not self.engine.leadership_moves, until)
 
     async def transfer_leadership(self, to: str | None) -> None:
         """Returns once this node has stepped down. Raises TransferFailed."""
@@ -246,17 +307,10 @@ class RunningMember:
                 f"{to or 'every other voter'} is not connected, or not a voter: leadership was not "
                 "transferred"
             )
-        core = engine.core
         # The successor may need this long once to catch up, and once more to be elected.
-        await self.wait_for_leader(deadline=deadline_in(2 * core.timing.lag_s_max))
-        if core.is_leader:
-            later = ". It may still take over when it responds" if core.replication.timeout_now_sent else ""
-            defects = ", ".join(sorted(engine.fitness.reasons_of(to or "") or ()))
-            cause = f"it is unfit ({defects})" if defects else "it was not caught up or did not respond"
-            raise TransferFailed(
-                f"{to or 'the successor'} did not take over in time, since {cause}: "
-                f"{engine.name} remains the leader{later}"
-            )
+        await self.wait_for_leader(deadline=deadline_in(2 * engine.core.timing.lag_s_max))
+        if engine.core.is_leader:
+            raise TransferFailed(engine.transfer.why_failed(to))
 
     async def hand_over(self) -> None:
         """If this node is the leader, tries to transfer leadership."""
@@ -271,3 +325,12 @@ class RunningMember:
         await self._waiting.until(lambda: not engine.proposals.outstanding, deadline)
         if engine.core.is_leader and engine.transfer_leadership():
             await self._waiting.until(lambda: not engine.core.is_leader, deadline)
+
+
+def time_to_write_s(deadline: Deadline) -> float:
+    """Converts a deadline for the engine, which has a clock of its own. Raises Overloaded if it has passed:
+    a write that began now could only be reported as unknown."""
+    seconds = deadline - time.monotonic()
+    if seconds <= 0:
+        raise Overloaded("the timeout ran out before the write could begin; nothing was written, try again")
+    return seconds

@@ -1,4 +1,8 @@
-"""Builds `NodeStatus`, a node's view of itself and the other members."""
+"""Builds `NodeStatus`, a node's view of itself and the other members.
+
+`node_status` describes a node as if its cluster had yet to form: nothing is committed, and a member is
+reachable if there is a connection to it. `with_engine` refines that for a node whose engine runs.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
+from raftkv.backup.status import DrillStatus
 from raftkv.journal.wal import Wal
 from raftkv.model import Member
 from raftkv.node import measures
@@ -28,10 +33,12 @@ def node_status(
     client_url_error: str,
     draining: bool,
 ) -> NodeStatus:
-    """Returns what any node can report. `RunningMember` and `StoreDuties` complete it."""
+    """Returns what any node can report. The two strings are empty if nothing is wrong."""
     peers = tuple(
-        replace(peer, client_url_error=client_url_error) if peer.name == settings.name else peer
-        for peer in peer_statuses(settings.name, leadership, links)
+        _own_status(member, leadership, client_url_error)
+        if member.name == settings.name
+        else _peer_status(member, leadership, links)
+        for member in links.known.members
     )
     return NodeStatus(
         name=settings.name,
@@ -42,10 +49,12 @@ def node_status(
         leader_url=leadership.leader_url,
         commit_index=0,
         applied_index=0,
-        journal=journal_status(wal, settings.data_dir),
-        snapshot=snapshot_status(links.engine, settings.data_dir),
+        journal=_journal_status(wal, settings.data_dir),
+        snapshot=SnapshotStatus(
+            id=None, index=0, term=0, bytes=0, store=str(settings.data_dir / "snapshots")
+        ),
         peers=peers,
-        quorum=quorum_status(peers, links),
+        quorum=_quorum(peers, responsive={peer.name for peer in peers if peer.reachable}),
         ready=not why_not_ready,
         ready_reason=why_not_ready,
         started=False,
@@ -55,45 +64,25 @@ def node_status(
     )
 
 
-def journal_status(wal: Wal, data_dir: Path) -> JournalStatus:
-    free, total = measures.disk_room(data_dir)
-    first = last = term = 0
-    if len(wal):
-        first = wal.base_index
-        _, last, term = wal[-1]
-    return JournalStatus(
-        first_index=first,
-        last_index=last,
-        last_term=term,
-        durable_index=wal.durable_index,
-        bytes=wal.disk_bytes,
-        segments=wal.segment_count,
-        sync_ms_last=wal.sync_seconds_last * 1000,
-        disk_free_bytes=free,
-        disk_bytes=total,
+def with_engine(
+    status: NodeStatus, engine: Engine, *, started: bool, drill: DrillStatus | None
+) -> NodeStatus:
+    """Returns `status` with what only a running member knows."""
+    core = engine.core
+    silent = core.liveness.silent_s()
+    return replace(
+        status,
+        commit_index=core.commit_index,
+        applied_index=core.last_applied,
+        snapshot=_with_snapshot(status.snapshot, engine),
+        peers=tuple(_with_progress(peer, engine, is_silent=peer.name in silent) for peer in status.peers),
+        quorum=_quorum(status.peers, responsive={peer.name for peer in status.peers}.difference(silent)),
+        started=started,
+        protocol_level=core.committed_membership.level,
+        unfit=engine.fitness.defects,
+        agreement=engine.agreement.status(),
+        drill=drill,
     )
-
-
-def snapshot_status(engine: Engine | None, data_dir: Path) -> SnapshotStatus:
-    store = str(data_dir / "snapshots")
-    if engine is None:
-        return SnapshotStatus(id=None, index=0, term=0, bytes=0, store=store)
-    compaction, manifest = engine.compaction, engine.compaction.manifest
-    return SnapshotStatus(
-        id=None if manifest is None else manifest.id,
-        index=0 if manifest is None else manifest.index,
-        term=0 if manifest is None else manifest.term,
-        bytes=0 if manifest is None else manifest.bytes,
-        state=_snapshot_state(engine),
-        store=store,
-        failures_in_row=compaction.failures_in_row,
-    )
-
-
-def _snapshot_state(engine: Engine) -> Literal["installing", "writing", "idle"]:
-    if engine.catch_up.running:
-        return "installing"
-    return "writing" if engine.compaction.running else "idle"
 
 
 def leadership_of(engine: Engine, links: Links) -> Leadership:
@@ -116,50 +105,77 @@ def leadership_of(engine: Engine, links: Links) -> Leadership:
     )
 
 
-def peer_statuses(name: str, leadership: Leadership, links: Links) -> tuple[PeerStatus, ...]:
-    """Returns the status of every member, including this node, which is `name`."""
-    silent = _silent(links)
-    return tuple(
-        _peer_status(member, leadership, links, is_self=member.name == name, silent=member.name in silent)
-        for member in links.known.members
+def _journal_status(wal: Wal, data_dir: Path) -> JournalStatus:
+    free, total = measures.disk_room(data_dir)
+    first = last = term = 0
+    if len(wal):
+        first = wal.base_index
+        _, last, term = wal[-1]
+    return JournalStatus(
+        first_index=first,
+        last_index=last,
+        last_term=term,
+        durable_index=wal.durable_index,
+        bytes=wal.disk_bytes,
+        segments=wal.segment_count,
+        sync_ms_last=wal.sync_seconds_last * 1000,
+        disk_free_bytes=free,
+        disk_bytes=total,
     )
 
 
-def quorum_status(peers: Sequence[PeerStatus], links: Links) -> Quorum:
-    """Before the cluster has formed, a member counts once this node is connected to it."""
-    if links.engine is None:
-        responsive = {peer.name for peer in peers if peer.reachable}
-    else:
-        responsive = {peer.name for peer in peers}.difference(_silent(links))
+def _with_snapshot(status: SnapshotStatus, engine: Engine) -> SnapshotStatus:
+    latest = engine.compaction.manifest
+    if latest is not None:
+        status = SnapshotStatus(
+            id=latest.id, index=latest.index, term=latest.term, bytes=latest.bytes, store=status.store
+        )
+    return replace(status, state=_snapshot_state(engine), failures_in_row=engine.compaction.failures_in_row)
+
+
+def _snapshot_state(engine: Engine) -> Literal["installing", "writing", "idle"]:
+    if engine.catch_up.running:
+        return "installing"
+    return "writing" if engine.compaction.running else "idle"
+
+
+def _quorum(peers: Sequence[PeerStatus], responsive: Collection[str]) -> Quorum:
     voters = [peer.name for peer in peers if peer.role != "learner"]
     learners = [peer.name for peer in peers if peer.role == "learner"]
     return quorum_of(voters, learners, responsive)
 
 
-def _silent(links: Links) -> Collection[str]:
-    return () if links.engine is None else links.engine.core.liveness.silent_s()
-
-
-def _peer_status(
-    member: Member, leadership: Leadership, links: Links, *, is_self: bool, silent: bool
-) -> PeerStatus:
-    round_trip_s = links.transport.round_trip_s(member.name)
-    status = PeerStatus(
+def _own_status(member: Member, leadership: Leadership, client_url_error: str) -> PeerStatus:
+    return PeerStatus(
         name=member.name,
         peer=member.peer,
         client_url=member.client_url,
-        role=leadership.role if is_self else _role_of(member.name, leadership, links),
+        role=leadership.role,
         match_index=None,
         lag=None,
-        reachable=is_self or (links.transport.connected(member.name) and not silent),
-        last_contact_ms=0 if is_self else None,
+        reachable=True,
+        last_contact_ms=0,
+        client_url_error=client_url_error,
+    )
+
+
+def _peer_status(member: Member, leadership: Leadership, links: Links) -> PeerStatus:
+    round_trip_s = links.transport.round_trip_s(member.name)
+    return PeerStatus(
+        name=member.name,
+        peer=member.peer,
+        client_url=member.client_url,
+        role=_role_of(member.name, leadership, links),
+        match_index=None,
+        lag=None,
+        reachable=links.transport.connected(member.name),
+        last_contact_ms=None,
         round_trip_ms=None if round_trip_s is None else round(round_trip_s * 1000, 3),
         old_secret=links.transport.uses_old_secret(member.name),
     )
-    return status if links.engine is None else _with_progress(status, links.engine)
 
 
-def _with_progress(peer: PeerStatus, engine: Engine) -> PeerStatus:
+def _with_progress(peer: PeerStatus, engine: Engine, *, is_silent: bool) -> PeerStatus:
     """Adds what the engine knows. Only a leader knows how far the others' logs reach."""
     core, is_self = engine.core, peer.name == engine.name
     if core.is_leader:
@@ -168,7 +184,8 @@ def _with_progress(peer: PeerStatus, engine: Engine) -> PeerStatus:
     last_contact = core.liveness.last_contact.get(peer.name)
     if not is_self and last_contact is not None:
         peer = replace(peer, last_contact_ms=int((now_s() - last_contact) * 1000))
-    return replace(peer, unfit=tuple(sorted(engine.fitness.reasons_of(peer.name) or ())))
+    defects = engine.fitness.reasons_of(peer.name) or ()
+    return replace(peer, reachable=peer.reachable and not is_silent, unfit=tuple(sorted(defects)))
 
 
 def _role_of(name: str, leadership: Leadership, links: Links) -> Role:

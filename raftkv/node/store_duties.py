@@ -11,6 +11,8 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 
+from msgspec import structs
+
 from raftkv.backup.backup import Backup
 from raftkv.backup.log_shipper import WAITING_BYTES_MAX
 from raftkv.backup.position import Position
@@ -42,6 +44,7 @@ class StoreDuties:
     ) -> None:
         self._settings = settings
         self._executors = executors
+        self.was_abandoned = False  # by `close`
         view = _EngineView(engine)
         self._backup: Backup | None = None  # None until `start`
         self.values = ValueStore(
@@ -135,8 +138,8 @@ class StoreDuties:
         """Adds whether this node can reach the stores."""
         store, mirror = self._probes["store"], self._probes.get("mirror")
         if mirror is not None:
-            condition = replace(condition, mirror_silent_s=mirror.silent_s, mirror_error=mirror.error)
-        return replace(
+            condition = structs.replace(condition, mirror_silent_s=mirror.silent_s, mirror_error=mirror.error)
+        return structs.replace(
             condition,
             stores=len(self._probes),
             agreed_store=self.maintenance.other_agreed_store(),
@@ -156,14 +159,14 @@ class StoreDuties:
             store_move=maintenance.move_status(),
         )
 
-    async def close(self) -> bool:
-        """Returns False if threads are still blocked on the store. Only process exit ends them."""
+    async def close(self) -> None:
+        """Closes the stores, or abandons them if threads are still blocked there. Only process exit ends
+        those threads."""
         if self._backup is not None:
             self._backup.stop()
-        if not await self._executors.leave_store():
-            return False
-        await asyncio.to_thread(self.values.stores.close)
-        return True
+        self.was_abandoned = not await self._executors.leave_store()
+        if not self.was_abandoned:
+            await asyncio.to_thread(self.values.stores.close)
 
 
 class _EngineView:

@@ -40,11 +40,11 @@ class Executors:
     def __init__(self) -> None:
         self._threads = {name: ExecutorThread(f"raftkv-{name}") for name in DISK_THREADS}
         self._store_calls = 0  # the threads of `call_store` that still run, even after their timeout
-        self._stopping = False
+        self.is_stopped = False  # No more jobs are accepted.
 
     def run(self, name: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
         """Runs `job`, then calls `done` on the loop with its result or exception. A no-op after `stop`."""
-        if not self._stopping:
+        if not self.is_stopped:
             if name not in self._threads:
                 self._threads[name] = ExecutorThread(f"raftkv-{name}")
             self._threads[name].submit(_reporting(job, done))
@@ -82,7 +82,7 @@ class Executors:
 
     def stop(self) -> None:
         """Stops accepting jobs."""
-        self._stopping = True
+        self.is_stopped = True
 
     async def leave_store(self) -> bool:
         """Stops the store's threads. Returns False if some are still blocked; only process exit ends them."""

@@ -385,6 +385,8 @@ class Engine:
     @property
     def leadership_moves(self) -> bool:
         """Whether an election or a handover is under way, whose end is worth waiting for."""
+        if self.stopped:
+            return False
         core = self.core
         return self.transfer.to is not None or (core.leader is None and core.standing.expects_leader)
 

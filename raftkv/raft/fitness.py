@@ -15,6 +15,8 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, get_args
 
+import msgspec
+
 # From the worst in a leader to the mildest.
 Reason = Literal[
     "stopping",
@@ -34,8 +36,7 @@ STORE_SILENCE_S_MAX: Final = 4.0  # One failed probe is tolerated.
 STORE_LATE_S: Final = 2.5  # Probes are 2 s apart, so after this silence one has failed or was slow.
 
 
-@dataclass(frozen=True, slots=True)
-class Condition:
+class Condition(msgspec.Struct, frozen=True, kw_only=True):
     """What a node observes about itself. The defaults describe a fit node."""
 
     stopping: bool = False

@@ -15,8 +15,10 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
+
+from msgspec.structs import replace
 
 from raftkv.levels import WITH_FITNESS
 from raftkv.raft.core import Core

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -108,6 +109,14 @@ class Remember:
 
 
 Change = Add | Reserve | Introduce | Bind | Promote | Remove | Move | Redirect | Raise | Remember
+
+
+class Plan(NamedTuple):
+    """What a change would do, and which members respond to the leader now."""
+
+    before: Membership
+    after: Membership
+    reachable: frozenset[str]
 
 
 def changed(before: Membership, change: Change, *, term: int, index: int) -> Membership:

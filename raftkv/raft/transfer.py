@@ -88,6 +88,19 @@ class Transfer:
         if hung_s and self.begin(to=None):
             log.error("disk_hangs node=%s seconds=%.0f next_leader=%s", self._core.name, hung_s, self.to)
 
+    def why_failed(self, to: str | None) -> str:
+        """Explains to the client why this member still leads after `begin(to)`."""
+        core = self._core
+        defects = None if to is None else self._fitness.reasons_of(to)
+        cause = "it was not caught up or did not respond"
+        if defects:
+            cause = f"it is unfit ({', '.join(sorted(defects))})"
+        later = ". It may still take over when it responds" if core.replication.timeout_now_sent else ""
+        return (
+            f"{to or 'the successor'} did not take over in time, since {cause}: "
+            f"{core.name} remains the leader{later}"
+        )
+
     def cancel(self) -> None:
         self.to = None
 

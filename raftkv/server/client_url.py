@@ -161,13 +161,14 @@ def _closed(member: Member) -> ProbeFailed:
 
 
 class OwnUrl:
-    """Keeps `RaftNode.client_url_error` up to date."""
+    """Tells the node whether its own client URL leads to it."""
 
     def __init__(self, raft: RaftNode, member: Member, credentials: Credentials | None) -> None:
         self._raft = raft
         self._member = member
         self._credentials = credentials
         self._resolver = Resolver()
+        self._error = ""  # what the last check found
         self._distrusted: ssl.SSLContext | None = None  # Trying it again would only fill the log.
 
     async def check(self) -> float:
@@ -184,9 +185,10 @@ class OwnUrl:
                 self._distrusted = tls
             elif failure.kind is Failure.CERTAIN:
                 error = f"the client URL of {member.name}, {member.client_url}, does not work: {failure}"
-        if error and error != raft.client_url_error:
+        if error and error != self._error:
             log.error('client_url_failing peer=%s reason="%s"', member.name, error)
-        elif raft.client_url_error and not error:
+        elif self._error and not error:
             log.info("client_url_works peer=%s", member.name)
-        raft.client_url_error = error
+        self._error = error
+        raft.note_client_url(error)
         return RECHECK_S

@@ -19,7 +19,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.model import Membership
 from raftkv.raft.forward_receiver import ForwardedWrites
-from raftkv.raft.membership import Change
+from raftkv.raft.membership import Change, Plan
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership, NodeStatus
 from raftkv.snapshot.codec import Chunk, Manifest
@@ -153,7 +153,7 @@ class Consensus(Protocol):
         """Returns when another member leads. After NotReady or TransferFailed, this node still leads."""
         ...
 
-    def plan_membership(self, change: Change) -> tuple[Membership, Membership, frozenset[str]]:
+    def plan_membership(self, change: Change) -> Plan:
         """Returns the old and new membership, and who is reachable. Raises like `change_membership`."""
         ...
 

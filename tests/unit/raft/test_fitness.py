@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.levels import WITH_FITNESS
 from raftkv.raft.disk_stages import Stage
