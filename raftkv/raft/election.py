@@ -140,8 +140,7 @@ class Election:
             return
         self._pre_votes = None
         previous_term = raft.term
-        guards.hide_unsynced_entries(raft)  # a sole voter goes on to commit
-        raft.pysyncobj_start_election()
+        raft.pysyncobj_start_election(guards.last_synced_index(raft))
         if raft.term > previous_term and not raft.is_leader:
             self._timer.voted(self._clock())
             self._candidacy = _Candidacy(RequestVote(raft.term, raft.last_index, raft.last_term, handed_over))

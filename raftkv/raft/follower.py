@@ -67,13 +67,20 @@ class Follower:
         raft = self._raft
         term, sequence = message.term, message.sequence
         prev_index, prev_term, entries = guards.skip_known_entries(raft, message)
-        verified_index = prev_index + len(entries)
-        commit_index = guards.verified_commit_index(message, verified_index)
-        guards.hide_unverified_entries(raft, verified_index)
-        success, index = raft.pysyncobj_append(peer, term, prev_index, prev_term, entries, commit_index)
-        if not self._leader_accepted(peer, term, sequence):
+        verified_index = guards.last_verified_index(prev_index, entries)
+        result = raft.pysyncobj_append(
+            peer,
+            term,
+            prev_index=prev_index,
+            prev_term=prev_term,
+            entries=entries,
+            commit_index=guards.verified_commit_index(message, verified_index),
+            visible_index=verified_index,
+        )
+        if not self._leader_accepted(peer, term, sequence) or result is None:
             return
         self._liveness.announced_ms = message.silent_ms
+        success, index = result.success, result.index
         self.matched_term = term if success else None
         if message.echo:
             self._send(peer, Echo(term, sequence, self._timing.promise_ms), AT_ONCE)

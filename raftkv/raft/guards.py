@@ -53,10 +53,10 @@ def skip_known_entries(
     return index, term, entries[known:]
 
 
-def hide_unverified_entries(raft: PySyncObjAdapter, verified_index: int) -> None:
-    """Bug 2: hides the log beyond the message, so that a message without new entries finds nothing to
-    truncate."""
-    raft.visible_index = verified_index
+def last_verified_index(prev_index: int, entries: Collection[Entry]) -> int:
+    """Bug 2: returns where the message ends. PySyncObj must not see the log beyond that, so that a message
+    without new entries finds nothing to truncate."""
+    return prev_index + len(entries)
 
 
 def is_from_member(disks: Mapping[str, str], peer: str, instance: str) -> bool:
@@ -85,9 +85,10 @@ def after_sync(raft: PySyncObjAdapter) -> int:
     return raft.log.position
 
 
-def hide_unsynced_entries(raft: PySyncObjAdapter) -> None:
-    """Bug 7: hides the entries that the leader's own disk lacks, so that the next tick cannot commit them."""
-    raft.visible_index = raft.log.durable_index
+def last_synced_index(raft: PySyncObjAdapter) -> int:
+    """Bug 7: returns how far PySyncObj may see a leader's log, so that it commits nothing that the leader's
+    own disk lacks."""
+    return raft.log.durable_index
 
 
 def commit_index_within_log(raft: PySyncObjAdapter) -> int:

@@ -5,6 +5,10 @@ files. This subclass keeps its consensus rules and replaces its surroundings. Ea
 one of PySyncObj's own, unmodified methods. Nothing in its module or classes is patched, so a program that
 embeds raftkv can also use PySyncObj directly.
 
+PySyncObj is driven by messages, which are dicts. The adapter builds one from a method's arguments, and passes
+it to PySyncObj's handler. What PySyncObj sends in response reaches `_route` before the handler returns, and
+becomes the method's result. None of these dicts crosses the network.
+
 The adapter decides no vote, append or commit, but it does choose how many entries go into a message.
 The core calls it, and `guards.py` keeps PySyncObj's bugs from firing. A test pins PySyncObj's source by its
 hash, so an upgrade starts with reading it.
@@ -22,6 +26,7 @@ from math import inf
 from operator import attrgetter
 from typing import Any, Literal, Protocol
 
+import msgspec
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.dns_resolver import globalDnsResolver
 from pysyncobj.node import Node
@@ -36,10 +41,10 @@ ROLES: tuple[Role, ...] = ("follower", "candidate", "leader")  # indexed by PySy
 # One AppendEntries carries at most this many bytes of entries, or a single larger entry.
 APPEND_BYTES_MAX = 1 << 20
 
-# Sends one AppendEntries, given the index and term before the entries. Returns whether more may follow.
+# `send_append(peer, prev_index, prev_term, entries)` sends one message, and returns whether more may follow.
 SendAppend = Callable[[str, int, int, list[LogEntry]], bool]
 
-_WHOLE_LOG = sys.maxsize
+_WHOLE_LOG = sys.maxsize  # as the last index that PySyncObj may see
 
 
 class Log(Protocol):
@@ -80,7 +85,8 @@ class Log(Protocol):
 class RaftState:
     """The state of a member, under the names of the Raft paper's figure 2.
 
-    These are slots because a slot can have a second name, PySyncObj's, at no cost per access.
+    PySyncObj and the core's parts share these fields, and both write them. They are slots because a slot
+    can have a second name, PySyncObj's, at no cost per access.
     """
 
     __slots__ = (  # noqa: RUF023 in the paper's order
@@ -93,9 +99,14 @@ class RaftState:
     commit_index: int  # It never decreases while the process runs, and never exceeds the last index.
     last_applied: int  # At most `commit_index`.
     next_index: dict[str, int]  # On a leader, the first entry that each peer has not been sent.
-    match_index: dict[str, int]  # On a leader, what each peer has acknowledged in this term. Below the above.
+    match_index: dict[str, int]  # On a leader, the last entry that each peer has acknowledged in this term.
     leader: str | None  # The leader of `term`, unless it is unknown or this member has given up on it.
     noop_index: int  # Of the entry with which this member began its latest term as leader.
+
+
+class AppendResult(msgspec.Struct, frozen=True, gc=False):
+    success: bool  # The log matched the leader's before the entries, and now has them.
+    index: int  # With `success`, the last entry that is known to match. Otherwise, the one to probe next.
 
 
 def _skip(*_: object) -> None:
@@ -107,11 +118,12 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
     tell it what raftkv has decided. It calls back the abstract methods, which `Core` implements. Names
     that begin with `_SyncObj__` are its private ones, as Python mangles them.
 
-    Setting `visible_index` hides the entries after it from PySyncObj for the duration of the next tick or
-    append.
+    A method that takes a `visible_index` hides the later entries from PySyncObj while it runs. Two guards
+    need that, so that PySyncObj neither commits nor truncates them.
     """
 
-    # PySyncObj's own attributes are here if every write uses them; see docs/profile.md.
+    # CPython keeps more than 30 attributes in a slower dict, and PySyncObj alone has more. So those that
+    # every write uses are slots.
     __slots__ = (
         "_SyncObj__commandsWaitingCommit", "_SyncObj__conf", "_SyncObj__connectedNodes",
         "_SyncObj__lastResponseTime", "_SyncObj__leaderCommitIndex", "_SyncObj__needLoadDumpFile",
@@ -120,9 +132,10 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         "_SyncObj__raftElectionDeadline", "_SyncObj__raftState", "_SyncObj__readonlyNodes",
         "_SyncObj__selfNode", "_SyncObj__serializer", "_SyncObj__startTime", "_SyncObj__transferInProgress",
         "_SyncObj__transport", "_journal", "_message_bytes_max", "_poller", "_response", "_send_append",
-        "is_leader", "log", "name", "role", "visible_index",
+        "_visible_index", "is_leader", "log", "name", "role",
     )  # fmt: skip
 
+    # Each of these names gets the descriptor of a slot, so that both names read and write the same value.
     _SyncObj__raftCurrentTerm = vars(RaftState)["term"]
     _SyncObj__votedForNodeId = vars(RaftState)["voted_for"]
     _SyncObj__raftCommitIndex = vars(RaftState)["commit_index"]
@@ -139,9 +152,10 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         self.name = name
         self.log = log
         self._send_append = send_append
-        self.role: Role = "follower"
+        self.role: Role = "follower"  # `_state_changed` keeps this and the next equal to PySyncObj's state.
         self.is_leader = False
-        self.visible_index = _WHOLE_LOG
+        # These two carry arguments of the current call to `_SyncObj__getEntries`, past PySyncObj's code.
+        self._visible_index = _WHOLE_LOG
         self._message_bytes_max = APPEND_BYTES_MAX
         self._journal = _Journal(log, self._append_entry, self._truncate_log)
         self._response: dict[str, Any] | None = None  # PySyncObj's response to the message that it handles
@@ -150,16 +164,16 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         # The constructor reconfigures a process-wide resolver, which belongs to the host program.
         resolver = vars(globalDnsResolver())
         host_settings = dict(resolver)
-        super().__init__(Node(name), [], settings, transport=transport)  # also evaluates every property
+        super().__init__(Node(name), [], settings, transport=transport)
         resolver.update(host_settings)
-        settings.appendEntriesPeriod = settings.leaderFallbackTimeout = inf
+        settings.appendEntriesPeriod = settings.leaderFallbackTimeout = inf  # The timers are ours.
         self._poller = transport
         self.noop_index = 0
 
-    def pysyncobj_start_election(self) -> None:
-        """Enters the next term, and votes for itself. A sole voter takes office at once."""
+    def pysyncobj_start_election(self, visible_index: int) -> None:
+        """Enters the next term, and votes for itself. A sole voter takes office, and commits, at once."""
         self._SyncObj__raftElectionDeadline = -inf
-        self.pysyncobj_tick()
+        self.pysyncobj_tick(visible_index)
 
     def pysyncobj_vote(self, candidate: str, term: int, last_log_index: int, last_log_term: int) -> bool:
         """Handles a vote request, and returns whether the vote was granted."""
@@ -173,7 +187,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
                 "last_log_term": last_log_term,
             },
         )
-        return self._response is not None
+        return self._response is not None  # PySyncObj sends no refusal.
 
     def pysyncobj_count_vote(self, voter: str, term: int) -> None:
         """Counts a granted vote. With a majority, takes office and appends a no-op."""
@@ -188,20 +202,22 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         self,
         leader: str,
         term: int,
+        *,
         prev_index: int,
         prev_term: int | None,
         entries: Iterable[Entry],
         commit_index: int,
-    ) -> tuple[bool, int]:
+        visible_index: int,
+    ) -> AppendResult | None:
         """Like `pysyncobj_follow`, but first checks the log at `prev_index` and replaces what follows it.
 
-        Returns (True, the last index that matches the leader's log) or (False, the index to probe next). The
-        result is meaningless if `term` is stale.
+        Returns None if PySyncObj has ignored the entries, because `term` is stale.
         """
         log_entries, index = [], prev_index
         for entry in entries:
             index += 1
             log_entries.append((entry.payload, index, entry.term))
+        self._visible_index = visible_index
         self._response = None
         self._SyncObj__onMessageReceived(
             leader,
@@ -214,9 +230,9 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
                 "commit_index": commit_index,
             },
         )
-        self.visible_index = _WHOLE_LOG
+        self._visible_index = _WHOLE_LOG
         response = self._response
-        return (False, 0) if response is None else (response["success"], response["next_node_idx"] - 1)
+        return None if response is None else AppendResult(response["success"], response["next_node_idx"] - 1)
 
     def pysyncobj_send_entries(self, peer: str, message_bytes_max: int) -> None:
         """Sends `peer` the log from its `next_index` on, or one empty message if it has been sent all of it.
@@ -224,32 +240,39 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         The log must still hold the entry before `next_index`.
         """
         self._message_bytes_max = message_bytes_max
-        self._SyncObj__connectedNodes.add(peer)  # to PySyncObj, only a peer that may be sent to is connected
+        # PySyncObj sends to every connected peer for as long as it stays connected. So to PySyncObj, only
+        # this one is, and only until its window is full.
+        self._SyncObj__connectedNodes.add(peer)
         self._SyncObj__sendAppendEntries()
         self._SyncObj__connectedNodes.clear()
 
-    def pysyncobj_track(self, peer: str, next_index: int, *, success: bool) -> None:
-        """Records that `peer` holds the log before `next_index` or, without `success`, rewinds to it."""
-        self._SyncObj__onMessageReceived(
-            peer,
-            {"type": "next_node_idx", "next_node_idx": next_index, "success": success, "reset": not success},
-        )
+    def pysyncobj_acknowledge(self, peer: str, index: int) -> None:
+        """Records that `peer` holds the log up to `index`."""
+        message = {"type": "next_node_idx", "next_node_idx": index + 1, "success": True, "reset": False}
+        self._SyncObj__onMessageReceived(peer, message)
 
-    def pysyncobj_tick(self) -> None:
+    def pysyncobj_rewind(self, peer: str, next_index: int) -> None:
+        """Makes the next message to `peer` begin at `next_index`."""
+        message = {"type": "next_node_idx", "next_node_idx": next_index, "success": False, "reset": True}
+        self._SyncObj__onMessageReceived(peer, message)
+
+    def pysyncobj_tick(self, visible_index: int) -> None:
         """On a leader, advances the commit index, and steps down unless a majority is responsive."""
+        self._visible_index = visible_index
         self._onTick()
-        self.visible_index = _WHOLE_LOG
+        self._visible_index = _WHOLE_LOG
 
     def pysyncobj_apply(self) -> None:
         """Applies the committed entries in order. If `_apply_entry` raises, that entry remains unapplied."""
-        SyncObj._SyncObj__applyLogEntries(self)
+        SyncObj._SyncObj__applyLogEntries(self)  # the original, which is overridden below
 
     @abstractmethod
     def _role_changed(self, previous: Role) -> None:
         """Called in the middle of PySyncObj's methods, when `term` and `leader` may not be final yet."""
 
     @abstractmethod
-    def _append_entry(self, payload: bytes, index: int, term: int) -> None: ...
+    def _append_entry(self, payload: bytes, index: int, term: int) -> None:
+        """Appends the entry that follows `last_index`."""
 
     @abstractmethod
     def _truncate_log(self, index: int) -> None:
@@ -267,6 +290,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         self._SyncObj__lastResponseTime = dict.fromkeys(self._SyncObj__otherNodes, inf)
 
     def set_responsive(self, peer: str, responsive: bool) -> None:
+        """Tells a leader whether `peer` counts towards the majority without which it steps down."""
         self._SyncObj__lastResponseTime[peer] = inf if responsive else -inf
 
     def set_role(self, role: Role) -> None:
@@ -295,9 +319,10 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         offset = index - entries[0][INDEX]
         return entries[offset][TERM] if 0 <= offset < len(entries) else None
 
-    # The constructor creates a journal and then reads the term and the vote from it. It gets ours instead.
+    # The rest of the `_SyncObj__` names override PySyncObj's. Its constructor creates a journal, and then
+    # reads the term and the vote from it. This property ignores that assignment, and returns ours.
     _SyncObj__raftLog = property(attrgetter("_journal"), _skip)
-    _SyncObj__getCurrentLogIndex = vars()["last_index"].fget
+    _SyncObj__getCurrentLogIndex = vars()["last_index"].fget  # the same result in fewer calls
 
     # The engine queues commands, takes snapshots and chooses when to apply, so the tick does not.
     _checkCommandsToApply = _SyncObj__tryLogCompaction = _SyncObj__applyLogEntries = _skip
@@ -314,17 +339,21 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
     def _SyncObj__getEntries(
         self, index: int, count: int | None = None, batch_bytes: float | None = None
     ) -> list[LogEntry]:
-        """Reads the log from `index` on. The original copies the whole rest of the log for each message."""
+        """Reads the log from `index` on. The original copies the whole rest of the log for each message.
+
+        PySyncObj passes `batch_bytes` to fill a message, `count` to commit or apply entries, and neither to
+        compare its log with a leader's.
+        """
         entries = self.log.entries
         first_index = entries[0][INDEX]
         start = index - first_index
         if start < 0:
             return []
-        if batch_bytes is not None:  # It asks for a message, whose size our flow control decides.
+        if batch_bytes is not None:  # Our flow control decides the size instead.
             return entries[start : _end_of_batch(entries, start, self._message_bytes_max)]
-        if count is not None and index + count <= self.visible_index:
+        if count is not None and index + count <= self._visible_index:
             return entries[start : start + count]
-        return entries[start : self.visible_index + 1 - first_index]
+        return entries[start : self._visible_index + 1 - first_index]
 
     def _state_changed(self, _: int, state: int) -> None:
         previous, self.role = self.role, ROLES[state]
@@ -338,7 +367,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         kind = message["type"]
         if kind == "append_entries":
             if not self._send_append(peer, message["prevLogIdx"], message["prevLogTerm"], message["entries"]):
-                self._SyncObj__connectedNodes.clear()
+                self._SyncObj__connectedNodes.clear()  # This ends PySyncObj's loop over the entries.
         elif kind != "request_vote":  # The core sends its own, which it can repeat on a new connection.
             self._response = message
 

@@ -181,7 +181,7 @@ class Replication:
         """Probes at `next_index`. The new sequence number makes rejections of earlier messages obsolete."""
         self.sequence += 1
         self.progress[peer].restart(self.sequence)
-        self._raft.pysyncobj_track(peer, next_index, success=False)
+        self._raft.pysyncobj_rewind(peer, next_index)
         self._replicate(peer)
 
     def send_append(self, peer: str, prev_index: int, prev_term: int, entries: list[LogEntry]) -> bool:
@@ -247,7 +247,7 @@ class Replication:
         if index > raft.last_index:
             return  # no follower can hold more of our log than we do
         next_index = raft.next_index[peer]
-        raft.pysyncobj_track(peer, index + 1, success=True)
+        raft.pysyncobj_acknowledge(peer, index)
         guards.keep_entries_in_flight(raft, peer, next_index)
         self.progress[peer].acknowledged(raft.match_index[peer], self._clock())
         self.advance_commit()
@@ -266,8 +266,7 @@ class Replication:
         """Lets PySyncObj advance the commit index, and step down if it has lost its quorum (thesis §6.2)."""
         raft = self._raft
         commit_index = raft.commit_index
-        guards.hide_unsynced_entries(raft)
-        raft.pysyncobj_tick()
+        raft.pysyncobj_tick(guards.last_synced_index(raft))
         if raft.commit_index > commit_index:
             self.commit_due = True
         if not raft.is_leader:

@@ -130,7 +130,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "truncate-without-conflict",
         "an append truncates the entries after it even without a conflict [2]",
-        (guards, "hide_unverified_entries", "raft.visible_index = verified_index", "pass"),
+        (follower.Follower, "on_append_entries", "visible_index=verified_index", "visible_index=1 << 62"),
     ),
     _mutant(
         "skip-log-match",
@@ -233,13 +233,13 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "leader-counts-unsynced",
         "a leader counts its own log before it is on its disk [7]",
-        (guards, "hide_unsynced_entries", "raft.log.durable_index", "raft.last_index"),
+        (guards, "last_synced_index", "raft.log.durable_index", "raft.last_index"),
         (replication.Replication, "advance_commit", "raft.log.durable_index", "raft.last_index"),
     ),
     _mutant(
         "single-voter-unsynced",
         "a single-node cluster responds before its sync",
-        (guards, "hide_unsynced_entries", "raft.log.durable_index", "raft.last_index"),
+        (guards, "last_synced_index", "raft.log.durable_index", "raft.last_index"),
         (replication.Replication, "advance_commit", "raft.log.durable_index", "raft.last_index"),
         nodes=1,
     ),

@@ -41,12 +41,15 @@ GUARDS = {
         lambda _, message: (message.prev_log_index, message.prev_log_term, message.entries),
         against_stock.test_resent_range_does_not_shorten_the_log,
     ),
-    "hide_unverified_entries": (nothing, against_stock.test_late_heartbeat_does_not_shorten_the_log),
+    "last_verified_index": (lambda *_: 1 << 62, against_stock.test_late_heartbeat_does_not_shorten_the_log),
     "is_from_member": (always, test_membership.test_an_empty_disk_under_a_voters_name_elects_nobody),
     "is_new_vote": (always, against_stock.test_a_voter_counts_once),
     "is_for_this_term": (always, against_stock.test_acknowledgement_of_another_term_is_not_counted),
     "after_sync": (lambda _: 0, against_stock.test_acknowledgements_and_votes_wait_for_the_disk),
-    "hide_unsynced_entries": (nothing, against_stock.test_leader_counts_itself_only_after_its_own_sync),
+    "last_synced_index": (
+        lambda raft: raft.last_index,
+        against_stock.test_leader_counts_itself_only_after_its_own_sync,
+    ),
     "commit_index_within_log": (
         lambda raft: raft.commit_index,
         against_stock.test_commit_index_beyond_the_log_is_not_trusted,
