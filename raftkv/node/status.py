@@ -181,7 +181,7 @@ def _with_progress(peer: PeerStatus, engine: Engine, *, is_silent: bool) -> Peer
     if core.is_leader:
         match = core.last_index if is_self else core.match_index.get(peer.name, 0)
         peer = replace(peer, match_index=match, lag=core.last_index - match)
-    last_contact = core.liveness.last_contact.get(peer.name)
+    last_contact = core.last_contact.get(peer.name)
     if not is_self and last_contact is not None:
         peer = replace(peer, last_contact_ms=int((now_s() - last_contact) * 1000))
     defects = engine.fitness.reasons_of(peer.name) or ()

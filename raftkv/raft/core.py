@@ -53,21 +53,26 @@ from raftkv.raft.pysyncobj_adapter import Log, PySyncObjAdapter, Role
 from raftkv.raft.replication import Replication
 from raftkv.raft.standing import Standing
 
+# These count towards a majority, so their sender must be a member.
 RESPONSES = frozenset((AppendReply, Echo, PreVoteReply, SnapshotInstalled, VoteReply))
 
 
 class Core(PySyncObjAdapter):
-    """Every input is a method call, and every output is a callback.
+    """The member `name` on the disk `instance`. Every input is a method call, and every output a callback:
 
     `send(peer, message, position)` may send the message once the journal is durable up to `position`.
     `apply(index, term, payload)` receives each committed entry in order.
     `offer_snapshot(peer, sequence)` is called when a peer needs entries that are no longer in memory.
     `round_trip_s(peer)` is the link's recent round-trip time, which only flow control uses.
+    `on_role()` reports a new role, term or leader, and `on_membership()` a new membership. Both are called in
+    the middle of an input, so they must not pass another one to the core.
+
+    `configurations` has the index and content of each membership in the snapshot and the log, oldest first.
     """
 
-    __slots__ = (  # see docs/profile.md
-        "apply", "clock", "connected", "election", "follower", "liveness", "members", "on_membership",
-        "replication", "round_trip_s", "send", "standing", "timer", "timing",
+    __slots__ = (  # for speed, as in the base class
+        "apply", "clock", "connected", "election", "follower", "last_contact", "liveness", "members",
+        "on_membership", "replication", "round_trip_s", "send", "standing", "timer", "timing",
     )  # fmt: skip
 
     def __init__(
@@ -94,6 +99,7 @@ class Core(PySyncObjAdapter):
         self.on_membership = on_membership
         self.round_trip_s = round_trip_s
         self.connected: set[str] = set()  # Messages to any other peer are dropped.
+        self.last_contact: dict[str, float] = {}  # when each peer was last heard
         self.timer = timer = ElectionTimer(timing, rng, clock())
         self.members = members = MembershipTracker(name, instance, configurations, self._membership_changed)
         self.standing = standing = Standing(self, timing, clock, on_role)
@@ -103,6 +109,7 @@ class Core(PySyncObjAdapter):
             timer=timer,
             timing=timing,
             clock=clock,
+            last_contact=self.last_contact,
             reachable=lambda: self.replication.reachable,
         )
         self.election = Election(
@@ -134,12 +141,9 @@ class Core(PySyncObjAdapter):
         guards.never_split_entries(self)
 
     def start_from(self, index: int) -> None:
-        """Starts the member, whose state machine was loaded from a snapshot at `index`.
-
-        Entry 1, the founding membership, always counts as applied.
-        """
-        self.last_applied = max(index, 1)
-        self.commit_index = max(index, 1, guards.commit_index_within_log(self))
+        """Starts the member, whose state machine has applied the log up to `index`."""
+        self.last_applied = index
+        self.commit_index = max(index, guards.commit_index_within_log(self))
         if self.members.voters != {self.name}:  # A sole voter has no other leader to wait for.
             self.timer.restart(self.clock())
 
@@ -165,7 +169,7 @@ class Core(PySyncObjAdapter):
         """
         if type(message) in RESPONSES and not guards.is_from_member(self.members.disks, peer, instance):
             return
-        self.liveness.last_contact[peer] = self.clock()
+        self.last_contact[peer] = self.clock()
         match message:
             case AppendEntries():
                 self.follower.on_append_entries(peer, message)
@@ -199,7 +203,7 @@ class Core(PySyncObjAdapter):
         On a slow link, one message can take longer than an election timeout, and heartbeats or echoes queue
         behind it. Such a sign confirms no read and extends no lease, because it names no sequence number.
         """
-        self.liveness.last_contact[peer] = now = self.clock()
+        self.last_contact[peer] = now = self.clock()
         if self.is_leader:
             self.replication.part_received(peer, now)
         else:
@@ -252,6 +256,7 @@ class Core(PySyncObjAdapter):
         if self.is_leader:
             self.replication.take_office()
         elif previous == "leader":
+            # Either it has lost its majority, or it has met a later term than that of its own entries.
             assert self.leader == self.name or self.term > self.last_term, f"two leaders in term {self.term}"
             self.timer.restart(self.clock())
 

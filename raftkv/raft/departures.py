@@ -36,7 +36,7 @@ class Departures:
             return
         for name in set(core.membership.names).difference(after.names):
             if self._responds(name):
-                core.members.departing[name] = core.members.disks[name]
+                core.members.retain(name)
                 self._deadlines[name] = self._clock() + DEPARTURE_S_MAX
 
     def membership_changed(self) -> None:

@@ -60,14 +60,16 @@ class State(Enum):
 
 
 class ElectionTimer:
+    """The timer of one member. Times are seconds on the engine's clock, and `rng` draws the timeouts."""
+
     def __init__(self, timing: Timing, rng: random.Random, now: float) -> None:
         self.state = State.SEARCHING
-        self.goes_last = False  # Another voter is fitter to lead, so its timer should run out first.
+        self._goes_last = False  # Another voter is fitter to lead, so its timer should run out first.
         self.awake_since = now  # The process has run without a pause since then.
         self._timing = timing
         self._rng = rng
         self._since = now  # When the state was last entered, plus the time spent in syncs since.
-        self._deadline = now  # When the timer runs out, unless the member `goes_last`.
+        self._deadline = now  # When the timer runs out, unless the member goes last.
         self._ticked_at = now
         self._leader_heard_at = -math.inf
         self._votes = 0  # How often the member has voted since there last was a leader.
@@ -95,6 +97,10 @@ class ElectionTimer:
         if self.state is State.LEADER_GONE:
             self._enter(State.SEARCHING, now)
 
+    def go_last(self, others_are_fitter: bool) -> None:
+        """While other voters are fitter to lead, this timer runs out after theirs."""
+        self._goes_last = others_are_fitter
+
     def ran_out(self, now: float, voters: int) -> None:
         """Sets the timer for the next attempt. Taking turns ends after one election timeout."""
         if self.state is State.LEADER_GONE and now < self._since + self._timing.election_timeout_s_max:
@@ -113,7 +119,7 @@ class ElectionTimer:
             self._deadline += stopped_s
 
     def is_due(self, now: float) -> bool:
-        return now >= self._deadline + (self._head_start_s if self.goes_last else 0.0)
+        return now >= self._deadline + (self._head_start_s if self._goes_last else 0.0)
 
     def supports_someone(self, now: float) -> bool:
         """Returns whether the member must refuse a pre-vote."""

@@ -93,7 +93,7 @@ class FitnessMonitor:
         """A follower lets fitter voters campaign first. A leader notes since when each has been fitter."""
         core = self._core
         fitter = [peer for peer in core.members.peers if peer != core.leader and self._is_fitter(peer)]
-        core.timer.goes_last = bool(fitter)
+        core.timer.go_last(bool(fitter))
         self._fitter_since = {peer: self._fitter_since.get(peer, now) for peer in fitter if core.is_leader}
 
     def _assess(self) -> None:

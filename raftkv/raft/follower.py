@@ -27,6 +27,8 @@ UNAPPLIED_BYTES_MAX = 2 << 20
 
 
 class Follower:
+    """Any member uses this when a leader's message arrives, whatever its role was until then."""
+
     def __init__(
         self,
         raft: PySyncObjAdapter,
@@ -52,14 +54,14 @@ class Follower:
     def accept_leader(self, peer: str, term: int, sequence: int) -> bool:
         """Handles a leader's message that names no log position. Returns False if its term is stale."""
         self._raft.pysyncobj_follow(peer, term, commit_index=0)
-        if not self._leader_accepted(peer, term, sequence):
+        if not self._heed_or_reject(peer, term, sequence):
             return False
         self._send(peer, Echo(term, sequence, self._timing.promise_ms), AT_ONCE)
         return True
 
     def on_commit(self, peer: str, message: Commit) -> None:
         self._raft.pysyncobj_follow(peer, message.term, guards.matching_commit_index(self._raft, message))
-        self._leader_accepted(peer, message.term, NO_SEQUENCE)
+        self._heed_or_reject(peer, message.term, NO_SEQUENCE)
 
     def on_append_entries(self, peer: str, message: AppendEntries) -> None:
         """Appends the entries if the log matches before them. The guards narrow what PySyncObj sees, so
@@ -77,9 +79,10 @@ class Follower:
             commit_index=guards.verified_commit_index(message, verified_index),
             visible_index=verified_index,
         )
-        if not self._leader_accepted(peer, term, sequence) or result is None:
+        if not self._heed_or_reject(peer, term, sequence) or result is None:
             return
-        self._liveness.announced_ms = message.silent_ms
+        if message.silent_ms != self._liveness.announced_ms:
+            self._liveness.leader_announced(message.silent_ms)
         success, index = result.success, result.index
         self.matched_term = term if success else None
         if message.echo:
@@ -106,14 +109,16 @@ class Follower:
         if peer == self._raft.leader:
             self.matched_term = None
 
-    def _leader_accepted(self, peer: str, term: int, sequence: int) -> bool:
-        """Returns whether PySyncObj followed `peer`. It ignores a stale leader, which is told our term."""
+    def _heed_or_reject(self, peer: str, term: int, sequence: int) -> bool:
+        """Restarts the election timer and returns True if PySyncObj has followed `peer`. It ignores a
+        stale leader, so that one is told our term here, which makes it step down."""
         raft = self._raft
         if term != raft.term:
             reply = AppendReply(raft.term, sequence, success=False, match_index=raft.last_index)
             self._send(peer, reply, AT_ONCE)
             return False
-        self._liveness.last_leader_contact = now = self._clock()
+        now = self._clock()
+        self._liveness.leader_heard(now)
         self._timer.leader_heard(now)
         self._standing.report()
         return True

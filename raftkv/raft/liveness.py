@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from raftkv.raft.election_timer import ElectionTimer, Timing
 from raftkv.raft.membership_tracker import MembershipTracker
@@ -15,8 +15,8 @@ SILENT_ELECTIONS = 3
 
 
 class Liveness:
-    """Tracks when each peer was last heard. `reachable` is `Replication.reachable`, and is called only on
-    a leader."""
+    """Judges by `last_contact`, in which the core notes when it last heard each peer. `reachable` returns
+    the members that respond to a leader, and is called only on one."""
 
     def __init__(
         self,
@@ -26,6 +26,7 @@ class Liveness:
         timer: ElectionTimer,
         timing: Timing,
         clock: Callable[[], float],
+        last_contact: Mapping[str, float],
         reachable: Callable[[], frozenset[str]],
     ) -> None:
         self._raft = raft
@@ -34,10 +35,16 @@ class Liveness:
         self._timing = timing
         self._clock = clock
         self._reachable = reachable
-        self.last_contact: dict[str, float] = {}  # When each peer was last heard.
+        self._last_contact = last_contact
         self.last_leader_contact = -math.inf  # When a whole message of a current leader last arrived.
         # The silent members and the duration of their silence, as the leader last announced them.
         self.announced_ms: tuple[tuple[str, int], ...] = ()
+
+    def leader_heard(self, now: float) -> None:
+        self.last_leader_contact = now
+
+    def leader_announced(self, silent_ms: tuple[tuple[str, int], ...]) -> None:
+        self.announced_ms = silent_ms
 
     def note_silent_peers(self) -> None:
         """On a leader, updates what its next messages tell the followers."""
@@ -66,7 +73,7 @@ class Liveness:
     def _since_contact_s(self, peer: str) -> float:
         """Returns how long the peer has not been heard. A pause of this process is not held against it."""
         listening_since = max(self._timer.awake_since, self.last_leader_contact)
-        return self._clock() - max(listening_since, self.last_contact.get(peer, listening_since))
+        return self._clock() - max(listening_since, self._last_contact.get(peer, listening_since))
 
     def missing_quorum(self) -> str:
         """Describes the loss of quorum, or returns "" if a leader is known or a majority responds."""

@@ -69,8 +69,12 @@ class MembershipTracker:
         """The disk must match too: a lagging log may still name an earlier disk of ours as a voter."""
         return self._name in self.voters and self.disks[self._name] == self.instance
 
+    def retain(self, name: str) -> None:
+        """Keeps the member that the next membership removes as a peer, so that it can finish its requests."""
+        self.departing[name] = self.disks[name]
+
     def release(self, name: str) -> None:
-        """Stops replicating to a former member; see `departures.py`."""
+        """Stops replicating to a former member that was retained."""
         del self.departing[name]
         self._set_configurations(self.configurations)
 

@@ -154,12 +154,12 @@ class Proposals:
         """Appends an entry, and keeps its tickets until an entry at that index is applied."""
         index = self._core.append(payload)
         self._proposed.setdefault(index, {})[self._core.term] = tickets
-        self._core.replication.broadcast_due = True
+        self._core.replication.entries_appended()
 
     def append_commands(self, commands: Sequence[bytes]) -> None:
         """Appends the leader's own commands as one entry, ahead of all that are queued."""
         self._core.append(encode_entry(self._now_ms(), commands, COMMANDS))
-        self._core.replication.broadcast_due = True
+        self._core.replication.entries_appended()
 
     def _take_batch(self) -> tuple[list[Ticket], list[bytes]]:
         """Takes as many tickets from the queue as fit into one entry, and drops those that have timed out."""

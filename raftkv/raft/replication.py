@@ -31,6 +31,7 @@ from raftkv.raft.messages import (
     Heartbeat,
     Message,
     SnapshotInstalled,
+    TimeoutNow,
 )
 from raftkv.raft.progress import PROBE, WINDOW_BYTES_MIN, Progress
 from raftkv.raft.pysyncobj_adapter import PySyncObjAdapter
@@ -47,7 +48,10 @@ class _SharedAppend(msgspec.Struct, frozen=True, gc=False):
 
 
 class Replication:
-    """Unless the member leads, the fields are left over from its last term as leader, and mean nothing.
+    """The leader's side of the protocol. `take_office` resets it for each term in which the member leads.
+
+    `connected` has the peers that messages can reach now. `offer_snapshot(peer, sequence)` takes over for a
+    peer whose next entry has left memory, and must send it some message with that sequence number.
 
     After each input, the owner calls `broadcast` if `broadcast_due` is set, or else `broadcast_commit` if
     `commit_due` is. So one message serves all the reasons that the input produced.
@@ -84,16 +88,18 @@ class Replication:
         self.commit_due = False  # The commit index has advanced since it was last sent.
         self._next_heartbeat = 0.0  # When a broadcast is due even without new entries.
         self._unechoed_sequence: int | None = None  # Of the latest broadcast whose entries need no echo.
-        self._last_append: _SharedAppend | None = None
+        self._last_append: _SharedAppend | None = None  # The latest message, which the next peer may share.
 
     def take_office(self) -> None:
-        """PySyncObj fills `next_index` and `match_index` right after this."""
+        """Forgets what an earlier term has left. PySyncObj fills `next_index` and `match_index` right
+        after."""
         self.progress = {peer: self._new_progress(peer) for peer in self._members.peers}
         self._raft.next_index, self._raft.match_index = {}, {}
         self.timeout_now_sent = False
         self.broadcast_due = True
 
     def membership_changed(self) -> None:
+        """Tracks the new peers as after an election, and forgets those that have left."""
         raft = self._raft
         assert self._members.is_voter, "PySyncObj counts the leader towards every majority"
         self.progress = {
@@ -105,6 +111,7 @@ class Replication:
         raft.match_index = {peer: raft.match_index.get(peer, 0) for peer in self._members.peers}
 
     def tick(self, now: float) -> None:
+        """Measures the peers, steps down if no majority of them responds, and schedules the heartbeats."""
         raft = self._raft
         for peer, progress in self.progress.items():
             progress.measure_lag(raft.match_index[peer], raft.commit_index, now)
@@ -122,6 +129,7 @@ class Replication:
         self._restart(peer, match_index + 1 if match_index else self._raft.next_index[peer])
 
     def part_received(self, peer: str, now: float) -> None:
+        """Counts a piece of a long message as a response, because the peer's echoes queue behind it."""
         if peer in self.progress and peer in self._connected:
             self.progress[peer].last_response = now
 
@@ -129,6 +137,9 @@ class Replication:
         # Only the next heartbeat's echo may show that entries have arrived, so the window must outlast one.
         window = LinkWindow(WINDOW_BYTES_MIN, 2 * self._timing.heartbeat_s, partial(self._round_trip_s, peer))
         return Progress(window, last_response=self._clock(), probe_sequence=self.sequence)
+
+    def entries_appended(self) -> None:
+        self.broadcast_due = True
 
     def broadcast(self, *, for_reads: bool = False) -> None:
         """Sends every connected peer the entries that it lacks, or else a heartbeat.
@@ -139,7 +150,8 @@ class Replication:
         self.sequence += 1
         now = self._clock()
         level = self._members.committed(self._raft.commit_index).level
-        if for_reads or now >= self._next_heartbeat or level < WITH_OPTIONAL_ECHO:
+        needs_echo = for_reads or now >= self._next_heartbeat or level < WITH_OPTIONAL_ECHO
+        if needs_echo:  # Then it serves as a heartbeat too.
             self._next_heartbeat = now + self._timing.heartbeat_s
         else:
             self._unechoed_sequence = self.sequence
@@ -154,6 +166,11 @@ class Replication:
         term = raft.term_at(raft.commit_index)
         if raft.is_leader and term is not None:
             self._send_to_connected(Commit(raft.term, raft.commit_index, term))
+
+    def send_timeout_now(self, successor: str) -> None:
+        """Tells `successor` to campaign at once (thesis §3.10)."""
+        self.timeout_now_sent = True
+        self._send(successor, TimeoutNow(self._raft.term), AT_ONCE)
 
     def _send_to_connected(self, message: Message) -> None:
         for peer in self._members.peers:
@@ -189,8 +206,10 @@ class Replication:
         raft = self._raft
         progress = self.progress[peer]
         probing = progress.state is PROBE
-        # If the peer lacks an entry that it has acknowledged, it runs on an older copy of its disk.
+        # A probe says if the peer has acknowledged the entry before it. A peer that lacks that entry then
+        # knows that it runs on an older copy of its disk.
         acknowledged = probing and prev_index > 0 and prev_index == raft.match_index[peer]
+        # Probes and heartbeats always need an echo, and other messages only if their broadcast does.
         echo = self.sequence != self._unechoed_sequence or probing or not entries
         key = (raft.term, self.sequence, raft.commit_index, prev_index, len(entries), acknowledged, echo)
         shared = self._last_append
@@ -212,7 +231,8 @@ class Replication:
             )
             shared = self._last_append = _SharedAppend(key, message, size_bytes)
         if probing and shared.size_bytes >= WINDOW_BYTES_MIN:
-            # The peer may not know who leads, and only the parts of its leader's messages are heartbeats.
+            # On a slow link this message may outlast an election timeout. Its pieces count as heartbeats, but
+            # only if the peer knows that we lead, so a short message tells it first.
             self._send(peer, Heartbeat(raft.term, self.sequence), AT_ONCE)
         self._send(peer, shared.message, AT_ONCE)
         if entries:
@@ -232,11 +252,12 @@ class Replication:
             has_unsent_in_memory = raft.first_index < raft.next_index[peer] <= raft.last_index
             if has_unsent_in_memory and self.progress[peer].window_open:
                 raft.pysyncobj_send_entries(peer, self.progress[peer].window.bytes)
-        elif message.sequence >= self.progress[peer].probe_sequence:
+        elif message.sequence >= self.progress[peer].probe_sequence:  # Earlier rejections are obsolete.
             next_index = min(message.match_index + 1, raft.next_index[peer] - 1)
             self._restart(peer, max(next_index, raft.match_index[peer] + 1))
 
     def on_snapshot_installed(self, peer: str, message: SnapshotInstalled) -> None:
+        """Counts the snapshot as an acknowledgement up to its index, and continues with the log after it."""
         raft = self._raft
         if guards.is_for_this_term(raft, message) and message.index <= raft.last_index:
             self._on_acknowledgement(peer, message.index)
@@ -302,7 +323,7 @@ class Replication:
         )
 
     def _majority_reached(self, own: int, peer_value: Callable[[Progress], int]) -> int:
-        """Returns the highest value that a majority of the voters has reached."""
+        """Returns the highest value that a majority of the voters has reached. `own` is the leader's."""
         reached = []
         for name in self._members.voters:
             if name == self._raft.name:

@@ -12,11 +12,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from raftkv.raft.core import Core
-from raftkv.raft.durability_gate import AT_ONCE
 from raftkv.raft.fitness import severity
 from raftkv.raft.fitness_monitor import FitnessMonitor
 from raftkv.raft.membership_changes import is_caught_up
-from raftkv.raft.messages import TimeoutNow
 from raftkv.raft.sync_timer import SyncTimer
 
 log = logging.getLogger("raftkv.raft")
@@ -122,5 +120,4 @@ class Transfer:
         caught_up = core.match_index[self.to] == core.last_index
         if caught_up and self._sent_in_term != core.term:
             self._sent_in_term = core.term
-            core.replication.timeout_now_sent = True
-            core.send(self.to, TimeoutNow(core.term), AT_ONCE)
+            core.replication.send_timeout_now(self.to)

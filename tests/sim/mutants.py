@@ -41,7 +41,6 @@ from raftkv.raft import (
     proposals,
     read_index,
     replication,
-    transfer,
 )
 from raftkv.system.build import BUILD
 
@@ -83,7 +82,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "lease-outlives-handover",
         "a leader keeps its lease after it told its successor to campaign",
-        (transfer.Transfer, "send_timeout_now", "core.replication.timeout_now_sent = True", "pass"),
+        (replication.Replication, "send_timeout_now", "self.timeout_now_sent = True", "pass"),
         read_lease=True,
     ),
     # --- commit and the log ---
@@ -202,7 +201,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "'append_entries' and message['term'] >= self.__raftCurrentTerm",
             "'append_entries'",
         ),
-        (follower.Follower, "_leader_accepted", "if term != raft.term:", "if False:"),
+        (follower.Follower, "_heed_or_reject", "if term != raft.term:", "if False:"),
     ),
     _mutant(
         "vote-forgotten",
@@ -367,7 +366,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             core.Core,
             "start_from",
-            "self.last_applied = max(index, 1)",
+            "self.last_applied = index",
             "self.last_applied = max(index - 1, 1)",
         ),
     ),

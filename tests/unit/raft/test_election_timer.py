@@ -66,7 +66,7 @@ def test_after_the_leaders_end_voters_take_turns_for_one_timeout_or_until_they_g
 
 def test_an_unfit_member_waits_for_the_slowest_of_the_others() -> None:
     timer = timer_at(0, draw=min)
-    timer.goes_last = True
+    timer.go_last(True)
     timer.leader_heard(100)
     assert due_at(timer) == 155
     timer.leader_gone(100, turn=0)
