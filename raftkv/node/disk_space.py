@@ -85,7 +85,7 @@ class DiskSpace:
     @property
     def space_bytes(self) -> int | None:
         """While the journal waits for space, how large a snapshot from the leader may be."""
-        if not self._engine.full_journal.waits:
+        if not self._engine.syncs.full_journal.waits:
             return None
         files = self._directory.reserve.files - reserve.LAST_FILES
         return max(files * reserve.RESERVE_FILE_BYTES, reserve.rescue_bytes())

@@ -34,7 +34,7 @@ class _Expected(NamedTuple):
 
 
 class Agreement:
-    """The counters `checks` and `mismatches` start at 0 with each process."""
+    """Both sides of the check. The counters `checks` and `mismatches` start at 0 with each process."""
 
     def __init__(self, core: Core, machine: Callable[[], Machine], clock: Callable[[], float]) -> None:
         self._core = core
@@ -42,10 +42,7 @@ class Agreement:
         self._clock = clock
         self._next_send_at = float("-inf")
         self._sent_index = 0  # at which this node, as the leader, last took its hash
-        # The pending comparison, if any. `expected_index` repeats its index as a plain attribute, because the
-        # engine checks that after each entry.
-        self._expected: _Expected | None = None
-        self.expected_index: int | None = None
+        self.pending: _Expected | None = None  # the leader's hash at an index that is not applied here yet
         self.checked_index = 0  # of the latest comparison
         self.checks = 0
         self.mismatches = 0
@@ -69,16 +66,20 @@ class Agreement:
         if message.term != core.term or core.leader != peer or message.index < core.last_applied:
             return
         # A pending hash is not replaced, or a follower that lags would never reach one.
-        if self.expected_index is None or self.expected_index <= core.last_applied:
-            self._expected, self.expected_index = _Expected(peer, message), message.index
+        if self.pending is None or self.pending.message.index <= core.last_applied:
+            self.pending = _Expected(peer, message)
         if message.index == core.last_applied:
-            self.compare()
+            self._compare(self.pending)
 
-    def compare(self) -> None:
-        """Compares the hashes. The machine must have applied exactly up to `expected_index`."""
-        assert self._expected is not None
-        peer, message = self._expected
-        self._expected, self.expected_index = None, None
+    def entry_applied(self, index: int) -> None:
+        """Call it after each entry while a hash is `pending`."""
+        if self.pending is not None and self.pending.message.index == index:
+            self._compare(self.pending)
+
+    def _compare(self, expected: _Expected) -> None:
+        """Compares the hashes. The machine must have applied exactly up to the index of `expected`."""
+        peer, message = expected
+        self.pending = None
         own = self._machine().state_hash
         if not own:  # The hash is unknown, so there is nothing to compare.
             return
@@ -103,7 +104,7 @@ class Agreement:
 
     def state_replaced(self) -> None:
         """Clears the alarm, because a snapshot from the leader has replaced the state."""
-        self._expected, self.expected_index = None, None
+        self.pending = None
         self.divergence = None
 
     def status(self) -> AgreementStatus:

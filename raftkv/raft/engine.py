@@ -9,7 +9,19 @@ that and starts the sync. Acknowledgements and the end of the sync advance the c
 has the entry applied (`applier.py`), and reports the results.
 
 The rules themselves are in the engine's parts. This module builds those parts, passes each input to the one
-that handles it, and tells the others what has changed.
+that handles it, and tells the others what has changed. The node may query a part directly.
+
+    core                    elections, replication and commits
+    syncs                   writes the journal
+    proposals               a leader's writes, from the queue to their results
+    forwarder, receiver     a follower's writes, on their way to the leader
+    reads                   linearizable reads
+    applier, agreement      applies committed entries, and compares the result with the leader's
+    deadlines               ends leases
+    compaction, catch_up    takes this member's snapshots, and installs the leader's
+    changes                 changes the membership
+    fitness, transfer       judges who should lead, and hands over
+    transitions             logs changes of the role, the quorum and the membership
 """
 
 from __future__ import annotations
@@ -21,7 +33,7 @@ from collections.abc import Callable, Sequence
 
 from raftkv.errors import Draining, Fatal, NotReady, RaftkvError
 from raftkv.kv.machine import Machine
-from raftkv.levels import WITH_ANNOUNCEMENTS, WITH_FORWARDING
+from raftkv.levels import FIRST_LEVEL, WITH_ANNOUNCEMENTS, WITH_FORWARDING
 from raftkv.model import Membership, StoreList
 from raftkv.raft.agreement import Agreement
 from raftkv.raft.applier import Applier
@@ -30,12 +42,11 @@ from raftkv.raft.compaction import Compaction
 from raftkv.raft.core import Core
 from raftkv.raft.durability_gate import DurabilityGate
 from raftkv.raft.engine_setup import EngineSettings, InitialState
-from raftkv.raft.entries import MEMBERSHIP, NO_OP
+from raftkv.raft.entries import FOUNDED_INDEX, MEMBERSHIP, NO_OP
 from raftkv.raft.first_commands import FirstCommands
 from raftkv.raft.fitness_monitor import FitnessMonitor
 from raftkv.raft.forward_receiver import Receiver
 from raftkv.raft.forwarding import Forwarder
-from raftkv.raft.full_journal import FullJournal
 from raftkv.raft.hooks import NO_HOOKS, Hooks
 from raftkv.raft.journal_syncs import JournalSyncs
 from raftkv.raft.lease_deadlines import Deadlines
@@ -68,7 +79,6 @@ from raftkv.raft.read_index import ReadIndex
 from raftkv.raft.snapshot_fetch import ChunkSource
 from raftkv.raft.snapshot_schedule import SnapshotSchedule
 from raftkv.raft.snapshot_sender import SnapshotSender
-from raftkv.raft.sync_timer import SyncTimer
 from raftkv.raft.tenure import Tenure
 from raftkv.raft.transfer import Transfer
 from raftkv.raft.transitions import Transitions
@@ -85,15 +95,10 @@ class Engine:
 
     An *input* is a message, a tick or a finished job, and runs through `handle`. A client's request is only
     queued, and `_advance` follows in the loop's next round, so that requests which arrive together share it.
-    """
 
-    __slots__ = (  # see docs/profile.md
-        "__dict__", "_advance_is_due", "_first_commands", "_log_catch_up", "_membership_changed", "_ports",
-        "_role_changed", "_snapshot_sender", "_sync_timer", "_tenure", "agreement", "applier", "catch_up",
-        "changes", "compaction", "core", "deadlines", "draining", "fitness", "forwarder", "full_journal",
-        "machine", "name", "on_applied", "on_membership", "on_role", "proposals", "reads", "receiver",
-        "stopped", "syncs", "transfer", "transitions", "wal",
-    )  # fmt: skip
+    A member *is the leader* once it has won an election. It is *leading* once it has also applied the no-op
+    with which its term begins, and so every earlier write.
+    """
 
     def __init__(
         self,
@@ -108,14 +113,13 @@ class Engine:
         backup_store: ChunkSource | None = None,
         hooks: Hooks = NO_HOOKS,
     ) -> None:
+        """With a `backup_store`, the member fetches a leader's snapshot from there if it can."""
         self.name = name
         self.wal = state.wal
         self.machine = state.machine  # `replace_state` swaps it, so the parts use `_current_machine`.
-        self.draining = False  # New writes are rejected. Those that were accepted go on.
-        self.stopped = False  # All inputs are ignored. It is never reset.
-        self.on_applied = hooks.on_applied
-        self.on_role = hooks.on_role
-        self.on_membership = hooks.on_membership
+        self._draining = False  # New writes are rejected. Those that were accepted go on.
+        self._stopped = False  # All inputs are ignored. It is never reset.
+        self._hooks = hooks
         self._ports = ports
         self._advance_is_due = False  # A call of `_advance_now` is scheduled.
         # The core reports these in the middle of its work, so they are handled by the `_advance` after it.
@@ -137,59 +141,61 @@ class Engine:
             on_membership=self._on_membership,
             round_trip_s=hooks.round_trip_s,
         )
-        self.core.start_from(1 if state.snapshot is None else state.snapshot.index)
+        self.core.start_from(FOUNDED_INDEX if state.snapshot is None else state.snapshot.index)
         self.machine.advance(self.core.last_applied)
-        self._build_journal_parts(gate, hooks)
-        self._build_request_parts(settings, rng, hooks)
-        self._build_cluster_parts(hooks)
-        self._build_snapshot_parts(state, settings, backup_store, hooks)
-        self._build_state_parts(settings, hooks)
+        self._build_journal_parts(gate)
+        self._build_request_parts(settings, rng)
+        self._build_cluster_parts()
+        self._build_snapshot_parts(state, settings, backup_store)
+        self._build_state_parts(settings)
 
-    def _build_journal_parts(self, gate: DurabilityGate, hooks: Hooks) -> None:
+    def _build_journal_parts(self, gate: DurabilityGate) -> None:
         core = self.core
-        self._sync_timer = SyncTimer(core.clock)
-        self.full_journal = FullJournal(self.name, core.clock)
         self.syncs = JournalSyncs(
             self.wal,
             self._ports,
-            timer=self._sync_timer,
-            full_journal=self.full_journal,
+            node=self.name,
+            clock=core.clock,
             gate=gate,
             on_durable=core.replication.advance_commit,
-            measure=hooks.on_sync,
+            measure=self._hooks.on_sync,
             handle=self.handle,
             fail=self.fail,
         )
         self._log_catch_up = LogCatchUp(core, self.wal, self._ports, self.handle)
 
-    def _build_request_parts(self, settings: EngineSettings, rng: random.Random, hooks: Hooks) -> None:
+    def _build_request_parts(self, settings: EngineSettings, rng: random.Random) -> None:
         core = self.core
         self.reads = ReadIndex(core, core.clock, rng)
         self.proposals = Proposals(
             core, core.clock, commands_max=settings.waiting_commands_max, bytes_max=settings.waiting_bytes_max
         )
         self.forwarder = Forwarder(core, core.clock, rng, self._send_or_deliver)
-        self.receiver = Receiver(core, self._send_or_deliver, hooks.on_forwarded)
+        self.receiver = Receiver(core, self._send_or_deliver, self._hooks.on_forwarded)
 
-    def _build_cluster_parts(self, hooks: Hooks) -> None:
+    def _build_cluster_parts(self) -> None:
         core = self.core
         self.transitions = Transitions(core)
-        self.fitness = FitnessMonitor(core, self._sync_timer, core.clock, hooks.condition, hooks.on_room)
-        self.transfer = Transfer(core, self.fitness, self._sync_timer)
-        self.changes = MembershipChanges(core, self.proposals, self._check_leads, hooks.awaiting_move)
+        self.fitness = FitnessMonitor(
+            core, self.syncs.timer, core.clock, self._hooks.condition, self._hooks.on_room
+        )
+        self.transfer = Transfer(core, self.fitness, self.syncs.timer)
+        self.changes = MembershipChanges(core, self.proposals, self._check_leads, self._hooks.awaiting_move)
 
     def _build_snapshot_parts(
-        self, state: InitialState, settings: EngineSettings, backup_store: ChunkSource | None, hooks: Hooks
+        self, state: InitialState, settings: EngineSettings, backup_store: ChunkSource | None
     ) -> None:
         core, ports, store = self.core, self._ports, state.store
-        snapshots = LocalSnapshots(core, store, ports, latest=state.snapshot, on_latest=hooks.on_snapshot)
+        snapshots = LocalSnapshots(
+            core, store, ports, latest=state.snapshot, on_latest=self._hooks.on_snapshot
+        )
         self.compaction = Compaction(
             core,
             machine=self._current_machine,
             snapshots=snapshots,
             schedule=SnapshotSchedule(core, self._current_machine, settings.compaction),
-            trimmer=LogTrimmer(core, self.wal, snapshots, settings.compaction, hooks.archived),
-            full_journal=self.full_journal,
+            trimmer=LogTrimmer(core, self.wal, snapshots, settings.compaction, self._hooks.archived),
+            full_journal=self.syncs.full_journal,
             ports=ports,
             fail=self.fail,
         )
@@ -198,21 +204,21 @@ class Engine:
             self, core, compaction=self.compaction, store=store, ports=ports, backup_store=backup_store
         )
 
-    def _build_state_parts(self, settings: EngineSettings, hooks: Hooks) -> None:
+    def _build_state_parts(self, settings: EngineSettings) -> None:
         core, machine = self.core, self._current_machine
         self.applier = Applier(
             core, machine=machine, ports=self._ports, handle=self.handle, continue_soon=self._advance_soon
         )
         self.agreement = Agreement(core, machine, core.clock)
         self.deadlines = Deadlines(machine, self._propose_for_leases, core.clock)
-        self._first_commands = FirstCommands(machine, core, self.proposals, settings, hooks.unix_time)
+        self._first_commands = FirstCommands(machine, core, self.proposals, settings, self._hooks.unix_time)
         self._tenure = Tenure(
             core,
             machine=machine,
             proposals=self.proposals,
             deadlines=self.deadlines,
             transfer=self.transfer,
-            member_of=hooks.member_of,
+            member_of=self._hooks.member_of,
         )
 
     def _current_machine(self) -> Machine:
@@ -220,7 +226,7 @@ class Engine:
 
     def handle(self, act: Callable[[], None]) -> None:
         """Runs `act` as an input. If it raises, the engine stops."""
-        if self.stopped:
+        if self._stopped:
             return
         try:
             act()
@@ -238,11 +244,11 @@ class Engine:
         self.handle(lambda: self._dispatch(peer, instance, message))
 
     def part_received(self, peer: str) -> None:
-        """Call it for each piece of an incomplete message; see `Core.part_received`.
+        """Reports that a piece of a long message has arrived, behind which heartbeats may be queued.
 
         This is no input: it only shows that the peer is alive, which gives `_advance` nothing to do.
         """
-        if not self.stopped:
+        if not self._stopped:
             self.core.part_received(peer)
             self.catch_up.bytes_arrived(peer)
 
@@ -254,7 +260,7 @@ class Engine:
         self.handle(lambda: self.core.peer_disconnected(peer))
 
     def peer_gone(self, peer: str) -> None:
-        """Reports that the process of `peer` seems to have ended; see `Election.peer_gone`."""
+        """Reports that the process of `peer` seems to have ended. If it led, an election begins early."""
         self.handle(lambda: self.core.election.peer_gone(peer))
 
     def propose(self, commands: Sequence[bytes], done: Done, timeout_s: float = math.inf) -> None:
@@ -283,8 +289,12 @@ class Engine:
         return core.committed_membership.level >= WITH_FORWARDING and not self.why_behind()
 
     def forward(self, command: bytes, owner: str, done: Done, timeout_s: float) -> None:
-        """Forwards a write to the leader; see `Forwarder.add`. Also raises Draining."""
-        if self.stopped:
+        """Sends a write of the token `owner` to the leader, or to the next one during an election.
+
+        `done` gets the result once this member has applied it, or else an error. Raises NoLeader or
+        Draining, in which case nothing was sent.
+        """
+        if self._stopped:
             raise Draining(f"{self.name} is stopping")
         self.forwarder.add(command, owner, done, timeout_s)
         self._advance_soon()
@@ -294,7 +304,7 @@ class Engine:
 
         Raises NoLeader, NotReady, Overloaded or Draining.
         """
-        if self.stopped:
+        if self._stopped:
             raise Draining(f"{self.name} is stopping")
         if self._first_commands.awaits_adoption and self.core.leader is not None:
             raise NotReady("the cluster was restored, and its first leader has yet to take over the data")
@@ -303,17 +313,21 @@ class Engine:
 
     def holds_read_lease(self) -> bool:
         """Returns whether this node leads with a lease, so that it can read without a round trip."""
-        return not self.stopped and self.reads.confirmed_now() and not self._first_commands.awaits_adoption
+        return not self._stopped and self.reads.confirmed_now() and not self._first_commands.awaits_adoption
 
     def transfer_leadership(self, to: str | None = None) -> bool:
-        """Starts a leadership transfer; see `Transfer.begin`."""
+        """Starts a handover to `to`, or else to the best voter. Returns False if none can take over."""
         started = self.transfer.begin(to)
         if started:
             self._advance_soon()
         return started
 
     def change_membership(self, change: Change, done: Done, timeout_s: float = math.inf) -> Membership:
-        """Proposes a membership change; see `MembershipChanges.begin`."""
+        """Appends a change, and returns the new membership, which is in effect at once.
+
+        `done` is called as in `propose`. If the change is refused, this raises a RaftkvError and changes
+        nothing.
+        """
         after = self.changes.begin(change, done, timeout_s)
         self._advance_soon()
         return after
@@ -322,10 +336,14 @@ class Engine:
         self,
         change_due: Callable[[str], Change | None],
         *,
-        level: int = 0,
+        level: int = FIRST_LEVEL,
         store: StoreList | None = None,
     ) -> None:
-        """Starts automatic changes; see `MembershipChanges.begin_due`. Call it a few times a second."""
+        """Lets a leader start the next change that needs no operator. Call it a few times a second.
+
+        `level` is the protocol that all members support, and `store` the backup stores to record, if any.
+        `change_due(name)` returns the change that would record a member's new disk or address.
+        """
         if self.transfer.to is None and self.changes.begin_due(change_due, level, store):
             self._advance_soon()
 
@@ -350,28 +368,30 @@ class Engine:
         machine.advance(index)
         replaced, self.machine = self.machine, machine
         self._ports.run("snapshot", replaced.discard, lambda _: None)  # freeing a million keys is slow
+
+        # As after a batch of entries, the parts and the owner learn of the new state before the writers.
         self.deadlines.restart(leads=False)
         self.applier.state_replaced()
         self._first_commands.entries_applied()
         core.installed(index, manifest.membership)
         self.agreement.state_replaced()
-        self.on_applied()
+        self._hooks.on_applied()
         self.proposals.skipped_to(index)
         self.forwarder.skipped_entries()
 
     def drain(self) -> None:
         """Rejects new writes from now on."""
-        self.draining = True
+        self._draining = True
 
     def stop(self) -> None:
         """Ignores all inputs from now on."""
-        self.stopped = True
+        self._stopped = True
 
     def fail(self, error: BaseException) -> None:
         """Stops the engine for good. A node that cannot trust its own data must not continue."""
-        if self.stopped:
+        if self._stopped:
             return
-        self.stopped = True
+        self._stopped = True
         if not isinstance(error, Fatal):
             log.error("engine_failed node=%s", self.name, exc_info=error)
             error = Fatal(f"the consensus engine failed: {type(error).__name__}: {error}")
@@ -385,7 +405,7 @@ class Engine:
     @property
     def leadership_moves(self) -> bool:
         """Whether an election or a handover is under way, whose end is worth waiting for."""
-        if self.stopped:
+        if self._stopped:
             return False
         core = self.core
         return self.transfer.to is not None or (core.leader is None and core.standing.expects_leader)
@@ -394,17 +414,11 @@ class Engine:
         """Explains why this member cannot apply what its leader has committed, or returns "" if it can."""
         if reason := self.catch_up.why_behind():
             return reason
-        if self.core.is_leader:
-            return ""
-        if self.full_journal.waits:
-            return "the disk is full, and the journal waits for space: free some, or enlarge the volume"
-        if hung_s := self._sync_timer.hung_s:
-            return f"the disk has not responded for {hung_s:.0f} s, and the journal waits for it"
-        return ""
+        return "" if self.core.is_leader else self.syncs.why_stalled()
 
     def _check_leads(self) -> None:
         """Raises Draining, NotLeader or NoLeader if this node does not accept writes."""
-        if self.stopped or self.draining:
+        if self._stopped or self._draining:
             raise Draining(f"{self.name} is stopping and accepts no new writes")
         if not self.core.is_leader or self.transfer.to is not None:
             raise self._tenure.refusal()
@@ -416,7 +430,7 @@ class Engine:
 
     def _advance_now(self) -> None:
         self._advance_is_due = False
-        if not self.stopped:
+        if not self._stopped:
             self._advance()
 
     def _advance(self) -> None:
@@ -435,7 +449,8 @@ class Engine:
             if core.last_applied < core.commit_index and not self.applier.suspended:
                 self._apply_batch()
 
-            # 3. Act on those two. A leader's first commands must precede every write of its term.
+            # 3. Act on those two. A member that is now leading starts its timers, and logs its settings and
+            # its clock, which must precede every write of its term.
             leading = core.leading
             if leading and self._tenure.term != core.term:
                 self._tenure.begin()
@@ -448,8 +463,8 @@ class Engine:
             # and so share the next one.
             self.forwarder.advance()
             if self.transfer.to is not None:
-                self._continue_transfer(leading)
-            elif leading and not self._sync_timer.running:
+                self._continue_transfer()
+            elif leading and not self.syncs.timer.running:
                 self.proposals.flush()
 
             # 5. Reads need the applied index of step 2, and their round trip can carry the new entries.
@@ -469,10 +484,10 @@ class Engine:
         except Exception as error:  # noqa: BLE001 (as in `handle`)
             self.fail(error)
 
-    def _continue_transfer(self, leading: bool) -> None:
+    def _continue_transfer(self) -> None:
         """Appends all accepted writes without waiting for a sync, so that the successor inherits them."""
-        while leading and self.proposals.flush():
-            pass
+        if self.core.leading:
+            self.proposals.flush_all()
         self.transfer.send_timeout_now()
 
     def _on_tick(self) -> None:
@@ -481,7 +496,7 @@ class Engine:
         self.catch_up.tick()
         self.compaction.tick()
         self.machine.open_history.free_some()
-        self.full_journal.tick()
+        self.syncs.full_journal.tick()
         self.deadlines.tick()
         self.proposals.expire()
         self.forwarder.tick()
@@ -490,8 +505,8 @@ class Engine:
         self.changes.departures.tick()
         self.fitness.tick()
         self.transfer.hand_over_if_unfit()
-        if self._sync_timer.needs_probe:
-            self.wal.repeat_term()
+        if self.syncs.timer.needs_probe:
+            self.wal.repeat_term()  # a harmless write, whose sync shows whether a slow disk has recovered
 
     def _on_peer_connected(self, peer: str) -> None:
         """Whatever was sent on the previous connection may be lost, so each part that sends is told."""
@@ -533,9 +548,9 @@ class Engine:
                 self.core.receive(peer, instance, message)
 
     def _send_or_deliver(self, peer: str, message: Message) -> None:
-        """A new leader forwards the writes that it still holds to itself."""
+        """Sends a message, or handles it here: a new leader forwards the writes that it holds to itself."""
         if peer == self.name:
-            self._dispatch(peer, "", message)
+            self._dispatch(peer, self.core.members.instance, message)
         else:
             self._ports.send(peer, message)
 
@@ -546,7 +561,7 @@ class Engine:
     def _handle_role_change(self) -> None:
         self._role_changed = False
         self.transitions.log_role()
-        self.on_role()
+        self._hooks.on_role()
         self.reads.role_changed()
         self._tenure.role_changed()
 
@@ -560,7 +575,7 @@ class Engine:
             self.transfer.cancel()
         self.changes.departures.membership_changed()
         self.transitions.log_membership()
-        self.on_membership()
+        self._hooks.on_membership()
 
     def _apply_batch(self) -> None:
         """Applies committed entries. The parts and the owner learn of that first, and then the writers."""
@@ -571,7 +586,7 @@ class Engine:
         applied = self.applier.apply_batch()
         self.deadlines.entries_applied()
         self._first_commands.entries_applied()
-        self.on_applied()
+        self._hooks.on_applied()
         for entry in applied:
             self.proposals.applied(entry.index, entry.term, entry.results)
             self.forwarder.applied(entry.term, entry.results)
@@ -580,14 +595,15 @@ class Engine:
         self.applier.apply(index, term, payload)
         if payload[:1] == MEMBERSHIP:
             self._membership_changed = True  # It is committed now.
-        if index == self.agreement.expected_index:
-            self.agreement.compare()
+        if self.agreement.pending is not None:
+            self.agreement.entry_applied(index)
 
     def _propose_for_leases(self, command: bytes) -> None:
-        """If the command fails, leadership was lost, and the next leader's timers take over."""
+        """Proposes a command of the lease timers. Its result is ignored: it fails only if leadership is
+        lost, and then the next leader's timers take over."""
         self.propose((command,), lambda _: None)
 
     def _catch_up_peer(self, peer: str, sequence: int) -> None:
-        """The peer lacks entries that have left memory. They come from the journal, or else as a snapshot."""
+        """Sends the peer entries that have left memory: from the journal, or else as a snapshot."""
         if not self._log_catch_up.replicate(peer):
             self._snapshot_sender.offer(peer, sequence)

@@ -20,8 +20,8 @@ from raftkv.raft.sync_timer import SyncTimer
 class JournalSyncs:
     """Once a batch is durable, the messages that waited for it leave, and `on_durable` is called.
 
-    `handle` is `Engine.handle`. `fail` stops the node, since a failed sync may have lost data. Only a
-    write that has found no space is repeated.
+    `handle` runs an input of the engine. `fail` stops the node, since a failed sync may have lost data. Only
+    a write that has found no space is repeated.
     """
 
     def __init__(
@@ -29,8 +29,8 @@ class JournalSyncs:
         wal: Wal,
         ports: Ports,
         *,
-        timer: SyncTimer,
-        full_journal: FullJournal,
+        node: str,
+        clock: Callable[[], float],
         gate: DurabilityGate,
         on_durable: Callable[[], None],
         measure: Callable[[float, int], None],
@@ -39,32 +39,40 @@ class JournalSyncs:
     ) -> None:
         self._wal = wal
         self._ports = ports
-        self._timer = timer
-        self._full_journal = full_journal
+        self.timer = SyncTimer(clock)
+        self.full_journal = FullJournal(node, clock)
         self._gate = gate
         self._on_durable = on_durable
-        self._measure = measure  # `Hooks.on_sync`
+        self._measure = measure  # gets the seconds and the bytes of each sync
         self._handle = handle
         self._fail = fail
 
     def start(self) -> None:
-        """Does nothing during a sync, or if there is nothing to write."""
-        if self._timer.running:
+        """Starts writing what was appended since the last batch, unless a sync is still running."""
+        if self.timer.running:
             return
         batch = self._wal.cut()
         if batch is None:
             return
-        self._timer.began()
+        self.timer.began()
         self._write(batch)
+
+    def why_stalled(self) -> str:
+        """Explains why the current sync will not end soon, or returns "" if it will or there is none."""
+        if self.full_journal.waits:
+            return "the disk is full, and the journal waits for space: free some, or enlarge the volume"
+        if hung_s := self.timer.hung_s:
+            return f"the disk has not responded for {hung_s:.0f} s, and the journal waits for it"
+        return ""
 
     def _write(self, batch: Batch) -> None:
         """Lets the kernel sync the batch in the background if it can, and otherwise the journal's thread."""
 
         def synced(result: Any) -> None:
             if isinstance(result, BaseException) and self._wal.may_retry(result):
-                self._full_journal.wait(lambda: self._write(self._wal.for_retry(batch)))
+                self.full_journal.wait(lambda: self._write(self._wal.for_retry(batch)))
                 return
-            self._timer.ended()
+            self.timer.ended()
             if isinstance(result, BaseException):
                 self._fail(result)
                 return
@@ -77,7 +85,7 @@ class JournalSyncs:
         self._wal.synced(batch)
         if batch.group is not None:
             self._measure(self._wal.sync_seconds_last, batch.group.frame_bytes)
-        if self._full_journal.waits:
-            self._full_journal.end()
+        if self.full_journal.waits:
+            self.full_journal.end()
         self._gate.release()
         self._on_durable()

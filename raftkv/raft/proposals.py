@@ -143,6 +143,11 @@ class Proposals:
         self.batch_commands.add(len(commands))
         return True
 
+    def flush_all(self) -> None:
+        """Appends all queued commands, in as many batches as that takes."""
+        while self._waiting:
+            self.flush()
+
     def append_alone(self, payload: bytes, done: Done, timeout_s: float = math.inf) -> None:
         """Appends an entry that is not a batch of commands. `done` is called as for a command."""
         ticket = Ticket(

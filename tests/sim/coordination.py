@@ -44,6 +44,7 @@ from raftkv.service import feeds, watches
 from raftkv.service.feeds import Revision
 from raftkv.service.watchers import Taken
 from raftkv.service.watches import Watches
+from tests.hooks import set_hooks
 from tests.sim import mutants
 from tests.sim.invariants import Violation
 from tests.sim.mutants import Edit, Mutant, planted
@@ -105,7 +106,7 @@ class CoordinationProcess(NodeProcess):
             lambda seconds, callback: self._world.scheduler.after(seconds, self.owner, callback),
             self.engine.read_index,
         )
-        self.engine.on_applied = self.watches.applied
+        set_hooks(self.engine, on_applied=self.watches.applied)
 
     def pause(self, callback: Callable[[], None]) -> None:
         self._world.scheduler.after(0.3, self.owner, callback)

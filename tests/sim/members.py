@@ -38,6 +38,7 @@ from raftkv.raft.log_trimming import LogPoint
 from raftkv.raft.membership import Add, Change, Promote, Remove, decode_membership
 from raftkv.raft.quorum import majority
 from raftkv.snapshot.codec import Manifest
+from tests.hooks import set_hooks
 from tests.sim.client import Refused, Request, Respond
 from tests.sim.disk import MemoryDisk
 from tests.sim.invariants import Entry, Violation
@@ -168,8 +169,8 @@ class MemberProcess(NodeProcess):
         self._start_engine()
         self.formed = True
         engine = self.engine
-        engine.on_membership = self._on_membership
-        engine.on_role = self._on_role
+        set_hooks(engine, on_membership=self._on_membership)
+        set_hooks(engine, on_role=self._on_role)
         publish = engine.compaction._adopt_own
 
         def published(manifest: Manifest, end: LogPoint) -> None:

@@ -31,7 +31,7 @@ async def test_the_room_includes_the_reserve_and_excludes_the_next_snapshot() ->
     assert room == Room(node.volume.capacity_bytes - node.engine.machine.image_bytes, 999)
     assert (node.reserve.files, node.space.used_since_measured()) == (JOURNAL_FILES + 1, 0)
     assert node.space.space_bytes is None
-    node.engine.full_journal.wait(lambda: None)
+    node.engine.syncs.full_journal.wait(lambda: None)
     assert node.space.space_bytes == node.reserve.bytes - LAST_FILES * RESERVE_FILE_BYTES
 
 

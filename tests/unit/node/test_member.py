@@ -137,7 +137,7 @@ async def test_subscribers_see_the_state_that_a_snapshot_has_brought(leader: Raf
     leader.halt()
     leader.on_applied(lambda: seen.append(leader.machine))
     engine.machine = Machine()
-    engine.on_applied()
+    engine._hooks.on_applied()
     assert seen == [engine.machine]
 
 

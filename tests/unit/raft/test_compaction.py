@@ -127,10 +127,10 @@ def test_the_same_snapshot_is_not_retried_while_the_journal_waits_for_space() ->
     solo = Solo()
     solo.break_next_snapshot()
     solo.request()
-    solo.engine.full_journal.wait(lambda: None)
+    solo.engine.syncs.full_journal.wait(lambda: None)
     solo.tick(RETRY_S)
     assert solo.snapshots.manifest is None
-    solo.engine.full_journal.end()
+    solo.engine.syncs.full_journal.end()
     solo.tick()
     assert solo.snapshots.manifest.index == 2
 
@@ -198,7 +198,7 @@ def test_deleted_records_count_although_the_snapshot_had_shared_them() -> None:
 
 def test_any_gain_is_enough_while_the_journal_waits_for_space() -> None:
     solo = Solo()
-    solo.engine.full_journal.wait(lambda: None)
+    solo.engine.syncs.full_journal.wait(lambda: None)
     solo.snapshots.save_space(0, gain_bytes_min=10**9)
     assert solo.snapshots.running
 

@@ -52,6 +52,7 @@ from raftkv.raft.messages import (
 )
 from raftkv.raft.snapshot_fetch import STORE_WAIT_S, STORE_WORKER
 from raftkv.snapshot.directory import DirectoryStore
+from tests.hooks import set_hooks
 from tests.sim.disk import MemoryDisk
 from tests.unit.core_bench import Clock, instance_of, membership_of
 
@@ -714,7 +715,7 @@ def test_leadership_is_not_transferred_to_an_unresponsive_member(trio: Trio) -> 
 def test_draining_leader_rejects_new_writes_and_transfers_leadership(trio: Trio) -> None:
     leader = trio.elect()
     accepted = leader.put(b"a")
-    leader.engine.draining = True
+    leader.engine._draining = True
     with pytest.raises(Draining):
         leader.put(b"b")
     trio.settle()
@@ -1059,7 +1060,7 @@ def test_large_values_are_applied_over_several_iterations(
         leader.put(b"%d" % n)
         trio.settle()
     notified: list[int] = []
-    follower.engine.on_applied = lambda: notified.append(follower.engine.machine.applied_index)
+    set_hooks(follower.engine, on_applied=lambda: notified.append(follower.engine.machine.applied_index))
     trio.cut.clear()
     trio.wait(1.0)
     assert notified[-1] - notified[0] >= 4

@@ -25,6 +25,7 @@ from raftkv.raft.messages import (
     SnapshotPart,
     VoteReply,
 )
+from tests.hooks import set_hooks
 from tests.unit.core_bench import Bench, instance_of
 from tests.unit.raft.test_compaction import Solo
 from tests.unit.raft.test_engine import Trio, leader_with_lagging_follower
@@ -93,7 +94,9 @@ def test_an_idle_engine_announces_nothing(caplog) -> None:
     assert caplog.messages == []
     cluster, events = Cluster(), []
     engine = cluster.leader.engine
-    engine.on_role = engine.on_membership = engine.on_applied = lambda: events.append("event")
+    set_hooks(
+        engine, **dict.fromkeys(("on_role", "on_membership", "on_applied"), lambda: events.append("event"))
+    )
     cluster.wait(0.3)
     assert events == []
     engine.wall_clock_stepped()
@@ -104,7 +107,7 @@ def test_an_idle_engine_announces_nothing(caplog) -> None:
 def test_a_backlog_is_applied_in_bounded_steps_and_counted(monkeypatch) -> None:
     monkeypatch.setattr(applier, "APPLY_COMMANDS_MAX", 3)
     solo, steps = Solo(), []
-    solo.engine.on_applied = lambda: steps.append(solo.engine.applier.commands)
+    set_hooks(solo.engine, on_applied=lambda: steps.append(solo.engine.applier.commands))
     for _ in range(7):
         solo.engine.proposals.append_commands([PUT])
     solo.tick()

@@ -45,6 +45,7 @@ from raftkv.kv.tokens import User
 from raftkv.raft import long_entries
 from raftkv.raft.lease_deadlines import CHECKPOINT_S_MIN, GRACE_S
 from raftkv.raft.log_trimming import CompactionLimits
+from tests.hooks import set_hooks
 from tests.unit.core_bench import membership_of
 from tests.unit.raft import test_engine
 from tests.unit.raft.test_engine import Node, Trio, applied
@@ -188,7 +189,7 @@ def test_a_restore_revokes_locks_before_anything_is_read(monkeypatch: pytest.Mon
             refused.append(error.value)
 
     for node in trio.nodes.values():
-        node.engine.on_applied = lambda node=node: read_too_early(node)  # type: ignore[misc]
+        set_hooks(node.engine, on_applied=lambda node=node: read_too_early(node))
     leader = trio.elect()
     trio.wait(0.1)
     machine = leader.engine.machine
@@ -365,7 +366,7 @@ def test_new_leader_rejects_writes_that_it_admitted_before_it_applied_auth_enabl
 
     others = [node for node in trio.nodes.values() if node is not old]
     for node in others:
-        node.engine.on_role = partial(write_once_elected, node)
+        set_hooks(node.engine, on_role=partial(write_once_elected, node))
     trio.wait(4)
     assert [type(error) for (error,) in outcomes] == [NoLeader]
     for node in others:

@@ -107,7 +107,7 @@ def test_a_follower_on_a_full_disk_waits_without_acknowledging_and_then_goes_on(
     cluster.leader.engine.propose([encode(Put(b"a", b"v" * disk.used_bytes))], outcome.append)
     operations = disk.operations
     cluster.wait(0.5)
-    assert (outcome, engine.stopped, engine.forwards_writes) == ([], False, False)
+    assert (outcome, engine._stopped, engine.forwards_writes) == ([], False, False)
     assert "the disk is full" in engine.why_behind()
     assert disk.operations - operations < 15, "it retried at every tick"
     disk.capacity_bytes = None

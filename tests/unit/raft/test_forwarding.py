@@ -168,10 +168,10 @@ def test_writes_keep_their_order_when_the_follower_takes_over(cluster: Cluster) 
 
 
 def test_a_later_write_does_not_overtake_one_that_must_be_sent_again(cluster: Cluster) -> None:
-    cluster.leader.engine.draining = True
+    cluster.leader.engine._draining = True
     cluster.append(b"a")
     cluster.deliver(cluster.follower, cluster.leader)
-    cluster.leader.engine.draining = False
+    cluster.leader.engine._draining = False
     cluster.append(b"b")
     cluster.deliver(cluster.follower, cluster.leader)
     cluster.wait(0.2)

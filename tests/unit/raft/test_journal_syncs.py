@@ -6,9 +6,7 @@ from unittest.mock import Mock
 
 from raftkv.journal.wal import Wal
 from raftkv.raft.durability_gate import DurabilityGate
-from raftkv.raft.full_journal import FullJournal
 from raftkv.raft.journal_syncs import JournalSyncs
-from raftkv.raft.sync_timer import SyncTimer
 from tests.sim.disk import MemoryDisk
 
 
@@ -18,8 +16,8 @@ def test_a_sync_reports_its_duration_and_size() -> None:
     syncs = JournalSyncs(
         wal,
         ports,
-        timer=SyncTimer(float),
-        full_journal=FullJournal("n1", float),
+        node="n1",
+        clock=float,
         gate=DurabilityGate(wal, ports.send),
         on_durable=lambda: None,
         measure=lambda seconds, size: reports.append((seconds, size // 100)),
