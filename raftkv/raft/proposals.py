@@ -36,24 +36,39 @@ Done = Callable[[Sequence[Applied] | RaftkvError], None]
 
 
 class Ticket:
-    """Commands that are proposed together in one entry. `commands` is emptied once they are in the log."""
+    """Commands that are proposed together in one entry, and the caller who waits for their results."""
 
-    __slots__ = ("commands", "count", "deadline", "done", "size", "timeout_s")
+    __slots__ = ("commands", "count", "deadline", "done", "has_timed_out", "size", "timeout_s")
 
-    def __init__(
-        self, commands: Sequence[bytes], count: int, size: int, done: Done, deadline: float, timeout_s: float
-    ) -> None:
-        self.commands = commands
-        self.count = count
-        self.size = size  # bytes of all commands
+    def __init__(self, commands: Sequence[bytes], done: Done, now: float, timeout_s: float) -> None:
+        self.commands = commands  # They are released once the log has a copy.
+        self.count = len(commands)
+        self.size = len(commands[0]) if self.count == 1 else sum(map(len, commands))  # One is the usual case.
         self.done = done
-        self.deadline = deadline  # on the engine's clock
+        self.deadline = now + timeout_s  # on the engine's clock
         self.timeout_s = timeout_s
+        self.has_timed_out = False
 
     def time_out(self, error: RaftkvError) -> None:
-        """Reports a timeout to the caller, who is not called again."""
-        done, self.done, self.deadline = self.done, _abandoned, math.inf
+        """Reports a timeout to the caller. A later result is ignored, and so is the deadline."""
+        done, self.done = self.done, _ignore
+        self.has_timed_out, self.deadline = True, math.inf
         done(error)
+
+
+class _LogClock:
+    """The log time of one term as leader. It was `start_ms` when `clock` showed `started_at`."""
+
+    def __init__(self, clock: Callable[[], float], started_at: float, start_ms: int) -> None:
+        self._clock = clock
+        self._started_at = started_at
+        self._start_ms = start_ms
+        self._latest_ms = start_ms  # No reading is below an earlier one.
+
+    def read_ms(self) -> int:
+        elapsed_ms = int((self._clock() - self._started_at) * 1000)
+        self._latest_ms = max(self._latest_ms, self._start_ms + elapsed_ms)
+        return self._latest_ms
 
 
 class Proposals:
@@ -72,16 +87,14 @@ class Proposals:
         # proposals from its earlier term are still undecided.
         self._proposed: dict[int, dict[int, list[Ticket]]] = {}
         self._next_expiry_at = float("-inf")
-        self._log_time_ms = 0  # The latest reading. It never decreases within a term.
-        # The clock and the log time when this node began to lead.
-        self._leading_since = 0.0
-        self._leading_since_ms = 0
-        self.batch_commands = Histogram(COUNT_BUCKETS)
+        self._log_clock = _LogClock(clock, started_at=0.0, start_ms=0)  # `lead` replaces it for each term.
+        self.batch_commands = Histogram(COUNT_BUCKETS)  # the sizes of the batches, for the metrics
 
     @property
     def outstanding(self) -> int:
-        """The number of commands whose callers are waiting for a result."""
-        return self._waiting_commands + sum(t.count for t in self._in_log() if t.done is not _abandoned)
+        """The number of commands that are queued, or are in the log and have a caller who still waits."""
+        in_log = sum(ticket.count for ticket in self._in_log() if not ticket.has_timed_out)
+        return self._waiting_commands + in_log
 
     def _in_log(self) -> Iterator[Ticket]:
         for by_term in self._proposed.values():
@@ -99,11 +112,10 @@ class Proposals:
                 f"{self._waiting_commands} writes of {self._waiting_bytes} bytes are already queued (at "
                 f"most {self._commands_max} and {self._bytes_max} bytes); try again shortly"
             )
-        count = len(commands)
-        size = len(commands[0]) if count == 1 else sum(map(len, commands))
-        self._waiting.append(Ticket(commands, count, size, done, self._clock() + timeout_s, timeout_s))
-        self._waiting_commands += count
-        self._waiting_bytes += size
+        ticket = Ticket(commands, done, self._clock(), timeout_s)
+        self._waiting.append(ticket)
+        self._waiting_commands += ticket.count
+        self._waiting_bytes += ticket.size
 
     def expire(self) -> None:
         """Fails the commands that have timed out. Queued ones never happen; those in the log still may."""
@@ -127,9 +139,7 @@ class Proposals:
 
     def lead(self, log_time_ms: int) -> None:
         """Starts log time for a new leader from `log_time_ms`, the latest stamp in its log."""
-        self._leading_since = self._clock()
-        self._leading_since_ms = log_time_ms
-        self._log_time_ms = log_time_ms
+        self._log_clock = _LogClock(self._clock, self._clock(), log_time_ms)
 
     def flush(self) -> bool:
         """Appends one batch of queued commands to the log, and returns whether there were any."""
@@ -138,7 +148,7 @@ class Proposals:
         tickets, commands = self._take_batch()
         if not tickets:
             return False
-        payload = encode_entry(self._now_ms(), commands, COMMANDS)
+        payload = encode_entry(self._log_clock.read_ms(), commands, COMMANDS)
         self._append(payload, tickets)
         self.batch_commands.add(len(commands))
         return True
@@ -150,10 +160,7 @@ class Proposals:
 
     def append_alone(self, payload: bytes, done: Done, timeout_s: float = math.inf) -> None:
         """Appends an entry that is not a batch of commands. `done` is called as for a command."""
-        ticket = Ticket(
-            (), count=1, size=0, done=done, deadline=self._clock() + timeout_s, timeout_s=timeout_s
-        )
-        self._append(payload, [ticket])
+        self._append(payload, [Ticket((payload,), done, self._clock(), timeout_s)])
 
     def _append(self, payload: bytes, tickets: list[Ticket]) -> None:
         """Appends an entry, and keeps its tickets until an entry at that index is applied."""
@@ -163,7 +170,7 @@ class Proposals:
 
     def append_commands(self, commands: Sequence[bytes]) -> None:
         """Appends the leader's own commands as one entry, ahead of all that are queued."""
-        self._core.append(encode_entry(self._now_ms(), commands, COMMANDS))
+        self._core.append(encode_entry(self._log_clock.read_ms(), commands, COMMANDS))
         self._core.replication.entries_appended()
 
     def _take_batch(self) -> tuple[list[Ticket], list[bytes]]:
@@ -178,7 +185,7 @@ class Proposals:
             if full and tickets:
                 break
             waiting.popleft()
-            if ticket.done is _abandoned:
+            if ticket.has_timed_out:
                 self._waiting_commands -= ticket.count
                 self._waiting_bytes -= ticket.size
                 continue
@@ -193,13 +200,8 @@ class Proposals:
 
     @property
     def log_time_ms(self) -> int:
-        """The current log time. It is meaningful only on a leader."""
-        return self._now_ms()
-
-    def _now_ms(self) -> int:
-        led_ms = int((self._clock() - self._leading_since) * 1000)
-        self._log_time_ms = max(self._log_time_ms, self._leading_since_ms + led_ms)
-        return self._log_time_ms
+        """The time with which this leader would stamp an entry now."""
+        return self._log_clock.read_ms()
 
     def applied(self, index: int, term: int, results: Sequence[Applied]) -> None:
         """Completes the proposals at `index`, where the entry of `term` has been applied."""
@@ -239,5 +241,5 @@ def _complete(tickets: list[Ticket], results: Sequence[Applied]) -> None:
     assert at == len(results)
 
 
-def _abandoned(_: object) -> None:
+def _ignore(_: object) -> None:
     """Replaces the callback of a caller that has already been told of a timeout."""
