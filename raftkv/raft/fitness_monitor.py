@@ -52,7 +52,11 @@ class _Report:
 
 
 class FitnessMonitor:
-    """`observe` returns the node's condition. The monitor adds what it knows about the journal's syncs."""
+    """Assesses this member, exchanges reports with the others, and compares them.
+
+    `observe` returns the node's condition, to which the monitor adds how slow the journal's syncs are.
+    `on_room` is called after each report of another member, which includes the room on its disk.
+    """
 
     def __init__(
         self,
@@ -62,9 +66,9 @@ class FitnessMonitor:
         observe: Callable[[], Condition],
         on_room: Callable[[], None],
     ) -> None:
-        self.observe = observe
-        self.on_room = on_room  # another member has reported the room on its disk
-        self.defects: tuple[Defect, ...] = ()
+        self._observe = observe
+        self._on_room = on_room
+        self.defects: tuple[Defect, ...] = ()  # of this node, as last assessed
         self.rooms = PeerRooms(core, self._current_reports)
         self._core = core
         self._syncs = syncs
@@ -98,7 +102,7 @@ class FitnessMonitor:
 
     def _assess(self) -> None:
         """Updates this node's defects. Any news makes a report due."""
-        condition = self.observe()
+        condition = self._observe()
         if self._room_has_changed(condition):
             self._report_at = _OVERDUE
         stores = max((report.stores for report in self._current_reports().values()), default=0)
@@ -164,7 +168,7 @@ class FitnessMonitor:
         self._reports[peer] = _Report(frozenset(message.reasons), now, message)
         if "job_failing" in message.reasons:
             self._job_failed_at[peer] = now
-        self.on_room()
+        self._on_room()
 
     def reasons_of(self, name: str) -> frozenset[str] | None:
         """Returns why a member is unfit, or None if it has not reported recently."""
@@ -187,6 +191,8 @@ class FitnessMonitor:
         A peer is also suspected of the defects that it might get as the leader. Those count against it
         only if this node has them too, because a handover would then cure nothing.
         """
+        if not self._reasons:
+            return False  # Nobody is fitter than a node without defects.
         reasons = self.reasons_of(peer)
         if reasons is None or peer not in self._core.members.voters:
             return False
@@ -200,6 +206,8 @@ class FitnessMonitor:
 
     def successors(self) -> list[str]:
         """Returns the voters that this leader should hand over to."""
+        if not self._fitter_since:
+            return []
         since = self._clock() - PATIENCE_S
         fitter = [peer for peer, fitter_since in self._fitter_since.items() if fitter_since <= since]
         return fitter if fitter and self._has_prompt_majority() else []
@@ -213,11 +221,6 @@ class FitnessMonitor:
         )
         return is_majority(prompt, core.members.voters)
 
-    def handover_continues(self) -> None:
-        """If the handover fails, the next attempt waits again, because each one holds up the writes."""
+    def restart_patience(self) -> None:
+        """Names no successor until one has been fitter for another `PATIENCE_S`."""
         self._fitter_since.clear()
-
-    def handover_began(self, successor: str) -> None:
-        self.handover_continues()
-        reasons = ",".join(sorted(self._reasons))
-        log.warning("stepping_aside node=%s reasons=%s next_leader=%s", self._core.name, reasons, successor)

@@ -30,13 +30,16 @@ class _Merit(NamedTuple):
 
 
 class Transfer:
+    """Hands over on request, or because another voter is fitter. A transfer ends when it expires, or is
+    cancelled because this member has stepped down or the successor is no longer a voter."""
+
     def __init__(self, core: Core, fitness: FitnessMonitor, sync_timer: SyncTimer) -> None:
         self._core = core
         self._clock = core.clock
         self._fitness = fitness
         self._sync_timer = sync_timer
         self.to: str | None = None  # the successor, or None if no transfer is in progress
-        self._began_at = 0.0
+        self._began_at = 0.0  # when the latest transfer began
         self._sent_in_term: int | None = None  # the term of this transfer's TimeoutNow, once that is sent
 
     def begin(self, to: str | None) -> bool:
@@ -52,6 +55,8 @@ class Transfer:
         self._sent_in_term = None
 
     def _best_of(self, candidates: Sequence[str]) -> str | None:
+        """Returns the best of the candidates that are connected voters, or None if this member can't hand
+        over to any."""
         core = self._core
         if not core.is_leader:
             return None
@@ -71,12 +76,17 @@ class Transfer:
         """Starts a transfer if another voter is fitter to lead. Call it on every tick."""
         core, fitness = self._core, self._fitness
         if self.to is not None:
-            fitness.handover_continues()
+            fitness.restart_patience()  # Each attempt holds up the writes, so the next one waits too.
             return
-        successor = self._best_of([peer for peer in fitness.successors() if is_caught_up(core, peer)])
+        if not core.is_leader:
+            return
+        candidates = [peer for peer in fitness.successors() if is_caught_up(core, peer)]
+        successor = self._best_of(candidates) if candidates else None
         if successor is not None:
             self._begin(successor)
-            fitness.handover_began(successor)
+            fitness.restart_patience()
+            reasons = ",".join(sorted(defect.reason for defect in fitness.defects))
+            log.warning("stepping_aside node=%s reasons=%s next_leader=%s", core.name, reasons, successor)
         elif not fitness.is_shared:
             self._hand_over_if_disk_hangs()
 

@@ -56,7 +56,7 @@ class Cluster(Trio):
 
 
 def afflict(node: Node, condition: Condition) -> None:
-    node.engine.fitness.observe = lambda: condition
+    node.engine.fitness._observe = lambda: condition
 
 
 def reasons(node: Node) -> list[str]:
@@ -135,7 +135,9 @@ def test_the_member_with_the_mildest_defects_leads() -> None:
 def test_a_job_that_fails_on_every_leader_does_not_keep_leadership_circling() -> None:
     cluster = Cluster()
     for node in cluster.nodes.values():
-        node.engine.fitness.observe = lambda core=node.engine.core: FAILING if core.is_leader else Condition()
+        node.engine.fitness._observe = lambda core=node.engine.core: (
+            FAILING if core.is_leader else Condition()
+        )
     cluster.wait(30)
     assert cluster.elections == 2
 
