@@ -18,8 +18,8 @@ rejects reads until the new ones are loaded. If that load fails, the node stops,
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
@@ -62,7 +62,8 @@ class _Failure(NamedTuple):
     cause: str
 
 
-class _Acknowledgement(NamedTuple):
+@dataclass(slots=True)
+class _Acknowledgement:
     """The `SnapshotInstalled` for a snapshot, which waits in the durability gate at first."""
 
     position: int  # It leaves once the journal is durable up to here.
@@ -91,7 +92,7 @@ class CatchUp:
         self._clock = core.clock
         self._fetch: Fetch | None = None  # the transfer to this node; there is at most one
         self._failure: _Failure | None = None  # the last snapshot that could not be fetched
-        self._acknowledgement = _Acknowledgement(position=0, held_at=-math.inf)  # the latest
+        self._acknowledgement: _Acknowledgement | None = None  # of the last snapshot that was fetched
         self.installed = 0  # snapshots received from a leader since startup
 
     @property
@@ -112,7 +113,7 @@ class CatchUp:
             self._fetch.parts.reconnected()
 
     def on_offer(self, peer: str, message: SnapshotOffer) -> None:
-        """Handles an offer from the current leader."""
+        """Starts fetching the snapshot that the current leader offers, if that would help."""
         core = self._core
         try:
             manifest = decode_manifest(message.manifest)
@@ -120,7 +121,7 @@ class CatchUp:
             log.warning("snapshot_offer_unreadable node=%s peer=%s error=%s", self._core.name, peer, error)
             return
         if manifest.index <= core.commit_index:
-            core.send(peer, SnapshotInstalled(core.term, core.commit_index), core.log.position)
+            self._acknowledge(peer)
             return
         if peer not in core.connected:
             return  # The leader keeps no log for a member that it can't hear, so this offer may go stale.
@@ -145,10 +146,10 @@ class CatchUp:
 
     def _may_have_crossed_acknowledgement(self, peer: str) -> bool:
         """Whether an offer that arrives now may have left before the leader learned of our last snapshot."""
-        core = self._core
-        return (
-            self._clock() < self._acknowledgement.held_at + core.round_trip_s(peer) + core.timing.heartbeat_s
-        )
+        if self._acknowledgement is None:
+            return False
+        crossing_s = self._core.round_trip_s(peer) + self._core.timing.heartbeat_s
+        return self._clock() < self._acknowledgement.held_at + crossing_s
 
     def on_part(self, peer: str, message: SnapshotPart) -> None:
         fetch = self._fetch
@@ -158,15 +159,16 @@ class CatchUp:
             fetch.on_part(message)
         except SnapshotMissing:
             log.warning("snapshot_gone peer=%s snapshot=%s", peer, fetch.manifest.id)
-            self._ended(fetch)
+            self._end(fetch)
 
     def bytes_arrived(self, peer: str) -> None:
         if self._fetch is not None and peer == self._fetch.peer:
             self._fetch.parts.bytes_arrived()
 
     def tick(self) -> None:
-        if self._core.log.durable_position < self._acknowledgement.position:
-            self._acknowledgement = self._acknowledgement._replace(held_at=self._clock())
+        acknowledgement = self._acknowledgement
+        if acknowledgement is not None and self._core.log.durable_position < acknowledgement.position:
+            acknowledgement.held_at = self._clock()
         fetch = self._fetch
         if fetch is None:
             return
@@ -177,10 +179,10 @@ class CatchUp:
             fetch.tick()
 
     def _abandon(self, fetch: Fetch) -> None:
-        self._ended(fetch)
+        self._end(fetch)
         fetch.abandon()
 
-    def _ended(self, fetch: Fetch) -> None:
+    def _end(self, fetch: Fetch) -> None:
         """Allows the next transfer. A late job of an earlier one must not end the current one."""
         if self._fetch is fetch:
             self._fetch = None
@@ -195,7 +197,7 @@ class CatchUp:
             elif isinstance(result, BaseException):
                 log.error("snapshot_fetch_failed snapshot=%s error=%s", fetch.manifest.id, result)
                 self._failure = _Failure(fetch.manifest.index, str(result))
-                self._ended(fetch)
+                self._end(fetch)
             else:
                 self._owner.handle(partial(on_done, result))
 
@@ -213,15 +215,14 @@ class CatchUp:
             self._compaction.suspend(lambda: self._owner.handle(partial(self._discard_and_load, fetch)))
 
         if self._compaction.state_bytes < DISCARD_FIRST_BYTES:
-            self.run_job(fetch, commit_and_load, partial(self._loaded, fetch, state_discarded=False))
+            self.run_job(fetch, commit_and_load, partial(self._loaded, fetch))
         else:
             self.run_job(fetch, receiver.commit, discard_when_idle)
 
     def _discard_and_load(self, fetch: Fetch) -> None:
         """Frees a large state, and then loads the durable snapshot. Compaction must be suspended."""
         if fetch.manifest.index <= self._core.last_applied:  # A leader has sent the entries meanwhile.
-            self._ended(fetch)
-            self._compaction.adopt_foreign(fetch.manifest)
+            self._adopt(fetch)
             self._compaction.resume()
             return
 
@@ -229,25 +230,44 @@ class CatchUp:
             if isinstance(result, BaseException):
                 self._owner.fail(result)  # The node has no state left to serve.
             else:
-                self._owner.handle(partial(self._loaded, fetch, result, state_discarded=True))
+                self._owner.handle(partial(self._loaded_after_discard, fetch, result))
 
         self._owner.discard_state(lambda: self._ports.run("snapshot", partial(self._load, fetch), done))
 
     def _load(self, fetch: Fetch) -> Machine:
         return load_machine(self._store, fetch.manifest.id)
 
-    def _loaded(self, fetch: Fetch, machine: Machine, *, state_discarded: bool) -> None:
-        """Replaces the state with `machine`, and tells the leader. If the log has overtaken the snapshot
-        meanwhile, the old state stays, provided that it still exists."""
-        core = self._core
-        self._ended(fetch)
+    def _loaded(self, fetch: Fetch, machine: Machine) -> None:
+        """Replaces a small state with `machine`, unless the log has overtaken the snapshot meanwhile."""
+        self._adopt(fetch)
+        if fetch.manifest.index > self._core.commit_index:
+            self._replace_state(machine, fetch.manifest)
+        self._tell_leader()
+
+    def _loaded_after_discard(self, fetch: Fetch, machine: Machine) -> None:
+        """The old state is gone, so `machine` replaces it even if later entries were committed meanwhile."""
+        self._adopt(fetch)
+        self._replace_state(machine, fetch.manifest)
+        self._compaction.resume()
+        self._tell_leader()
+
+    def _adopt(self, fetch: Fetch) -> None:
+        """Ends a transfer whose snapshot is durable. A restart may begin from it, installed or not."""
+        self._end(fetch)
         self._compaction.adopt_foreign(fetch.manifest)
-        if fetch.manifest.index > core.commit_index or state_discarded:
-            self._owner.replace_state(machine, fetch.manifest)
-            self.installed += 1
-            log.info("snapshot_installed node=%s snapshot=%s", self._core.name, fetch.manifest.id)
-        if state_discarded:
-            self._compaction.resume()
+
+    def _replace_state(self, machine: Machine, manifest: Manifest) -> None:
+        self._owner.replace_state(machine, manifest)
+        self.installed += 1
+        log.info("snapshot_installed node=%s snapshot=%s", self._core.name, manifest.id)
+
+    def _tell_leader(self) -> None:
+        core = self._core
         if core.leader is not None and not core.is_leader:
-            self._acknowledgement = _Acknowledgement(core.log.position, self._clock())
-            core.send(core.leader, SnapshotInstalled(core.term, core.commit_index), core.log.position)
+            self._acknowledgement = _Acknowledgement(core.log.position, held_at=self._clock())
+            self._acknowledge(core.leader)
+
+    def _acknowledge(self, leader: str) -> None:
+        """Tells the leader how far this member has come, as soon as the journal has all of that."""
+        core = self._core
+        core.send(leader, SnapshotInstalled(core.term, core.commit_index), core.log.position)

@@ -333,7 +333,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             catch_up.CatchUp,
             "_loaded",
-            "if fetch.manifest.index > core.commit_index or state_discarded:",
+            "if fetch.manifest.index > self._core.commit_index:",
             "if True:",
         ),
         (core.Core, "installed", "assert index > self.last_applied", "pass"),

@@ -176,7 +176,7 @@ class SlowOperator(Writer):
     async def _check_transfer(self, node: Node) -> None:
         catch_up, fetch = node.engine.catch_up, node.engine.catch_up._fetch
         link, size_bytes = self._world.network.links[fetch.peer, node.name], fetch.manifest.bytes
-        before, sent, end = link.carried_bytes, 0, catch_up._ended
+        before, sent, end = link.carried_bytes, 0, catch_up._end
 
         def count_and_end(ended: object) -> None:
             """The next poll would also count the log entries that follow the snapshot."""
@@ -185,7 +185,7 @@ class SlowOperator(Writer):
             end(ended)
 
         limit_s = self._time_s(1.0, trips=8, size_bytes=size_bytes / LINK_SHARE_MIN)
-        with mock.patch.object(catch_up, "_ended", count_and_end):
+        with mock.patch.object(catch_up, "_end", count_and_end):
             await self._until(
                 f"a snapshot of {size_bytes} bytes", limit_s, lambda: catch_up._fetch is not fetch
             )
