@@ -12,8 +12,8 @@ it runs out. Followers run the same timers, but only to estimate the time that a
 
 **A lease that nobody renews does end, however often the leader changes.** A new leader continues from the log
 time of the last renewal, and adds `GRACE_S` for the holder to find it. The grace is not logged, so it does
-not add up. While there are leases and nothing else is written, the leader logs checkpoints, because only
-entries advance the log time.
+not add up. While there are leases and nothing else is written, the leader logs empty entries, called
+*checkpoints*, because only entries advance the log time.
 
 Below level 5 a renewal only restarts the leader's timer (`keep`), and a new leader gives every lease its full
 time again.
@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -55,8 +55,16 @@ class _Epoch(NamedTuple):
     leases_since_ms: int
 
 
+class _Start(NamedTuple):
+    """The moment at which all timers were last set from the replicated state."""
+
+    at: float  # on the timers' clock
+    log_time_ms: int
+    epoch: _Epoch
+
+
 class Deadlines:
-    """`propose(command)` submits a command to the log, or raises an error."""
+    """The timers of one member. `propose(command)` submits a command to the log, or raises an error."""
 
     def __init__(
         self,
@@ -73,14 +81,12 @@ class Deadlines:
         # A heap of (time, lease). A lease that comes up before its deadline is queued again.
         self._queue: list[tuple[float, int]] = []
         self._ending: set[int] = set()  # the leases whose end was proposed, but not applied yet
-        self._leads = False
-        self._started_at = 0.0  # the last `restart`
-        self._started_ms = 0  # the log time at that moment
-        self._epoch = self._current_epoch()  # the epoch at that moment
+        self._leads = False  # Only then are expiries and checkpoints proposed.
+        self._start: _Start  # set by `restart`
         self._logged_ms = 0  # the newest log time that `_checkpoint` has seen
         self._logged_at = 0.0  # when that was reached, or a checkpoint was last proposed
-        # After a `restart`, the leases with a higher ID than this have yet to be read. None once all are.
-        self._read_after: int | None = 0
+        # The leases that have yet to get a timer after `restart`, a batch for each tick.
+        self._unread: Iterator[Sequence[Lease]]
         self.restart(leads=False)
 
     def restart(self, *, leads: bool) -> None:
@@ -92,8 +98,8 @@ class Deadlines:
         self._ends.clear()
         self._queue.clear()
         self._ending.clear()
-        self._started_at, self._read_after = self._now, 0
-        self._started_ms, self._epoch = self._machine().log_time_ms, self._current_epoch()
+        self._start = _Start(self._now, self._machine().log_time_ms, self._current_epoch())
+        self._unread = self._batches()
 
     def _current_epoch(self) -> _Epoch:
         history = self._machine().open_history
@@ -103,24 +109,24 @@ class Deadlines:
         """Returns the end of a lease that was last granted or renewed before `restart`."""
         machine, ttl_s = self._machine(), lease.ttl_ms / 1000
         if machine.level >= WITH_LOGGED_LEASES:
-            logged_s = (machine.lease_end_ms(lease) - self._started_ms) / 1000  # negative if it is overdue
+            logged_s = (
+                machine.lease_end_ms(lease) - self._start.log_time_ms
+            ) / 1000  # negative if it is overdue
             grace_s = min(ttl_s, GRACE_S)
-            return self._started_at + min(ttl_s, logged_s + grace_s)
-        return self._started_at + ttl_s
+            return self._start.at + min(ttl_s, logged_s + grace_s)
+        return self._start.at + ttl_s
 
     def _advance_clock(self) -> None:
-        """Also called before setting a deadline, so that it counts from now rather than from the last
-        tick."""
+        """Advances the timers' clock. A new deadline needs that too, or it would count from the last tick."""
         previous, self._clock_reading = self._clock_reading, self._clock()
         self._now += min(self._clock_reading - previous, STEP_S_MAX)
 
-    def _read_batch(self) -> None:
-        assert self._read_after is not None
-        leases = self._machine().leases.after(self._read_after, READS_PER_TICK)
-        for lease in leases:
-            if lease.id not in self._ends:  # otherwise it was granted or renewed since
-                self._set(lease.id, self._inherited_end(lease))
-        self._read_after = leases[-1].id if leases else None
+    def _batches(self) -> Iterator[Sequence[Lease]]:
+        """Yields all leases in the order of their IDs. Each batch is read only when it is needed."""
+        last_id = 0
+        while leases := self._machine().leases.after(last_id, READS_PER_TICK):
+            yield leases
+            last_id = leases[-1].id
 
     def _set(self, lease: int, end: float) -> None:
         self._ends[lease] = end
@@ -128,7 +134,7 @@ class Deadlines:
 
     def entries_applied(self) -> None:
         """Updates the timers of the leases that were granted, renewed or ended."""
-        if self._epoch != self._current_epoch():
+        if self._start.epoch != self._current_epoch():
             self.restart(leads=self._leads)
         updates = self._machine().leases.news
         if not updates:
@@ -150,19 +156,21 @@ class Deadlines:
             heapq.heapify(self._queue)
 
     def tick(self) -> None:
-        """Must be called several times per second."""
+        """Sets more timers after a `restart`, and acts on those of a leader. Call it on every tick."""
         self._advance_clock()
-        if self._read_after is not None:
-            self._read_batch()
-        if self._leads and self._machine().level >= WITH_LOGGED_LEASES:
-            self._checkpoint()
-        self._expire_due()
+        for lease in next(self._unread, ()):
+            if lease.id not in self._ends:  # otherwise it was granted or renewed since
+                self._set(lease.id, self._inherited_end(lease))
+        if self._leads:
+            if self._machine().level >= WITH_LOGGED_LEASES:
+                self._checkpoint()
+            self._expire_due()
 
     def _expire_due(self) -> None:
-        """On the leader, proposes the end of each lease whose deadline has passed."""
+        """Proposes the end of each lease whose deadline has passed."""
         queue = self._queue
         for _ in range(EXPIRIES_PER_TICK_MAX):
-            if not self._leads or not queue:
+            if not queue:
                 return
             due_at, lease = queue[0]
             if due_at > self._now:
@@ -183,7 +191,7 @@ class Deadlines:
                 heapq.heappush(queue, (self._now + RETRY_S, lease))
 
     def _checkpoint(self) -> None:
-        """Advances the log time of an idle cluster that has leases; see `CHECKPOINT_S_MIN`."""
+        """Advances the log time of an idle cluster that has leases, by logging an empty renewal."""
         machine = self._machine()
         if machine.log_time_ms != self._logged_ms or not machine.leases.count:
             self._logged_ms, self._logged_at = machine.log_time_ms, self._now
@@ -191,9 +199,9 @@ class Deadlines:
         idle_s = self._now - self._logged_at
         if idle_s < CHECKPOINT_S_MIN:
             return
-        following = self._next_lease()
-        for_lease_s = 0.0 if following is None else following.ttl_ms / (1000 * CHECKPOINTS_PER_TTL)
-        for_tenure_s = (self._now - self._started_at) / CHECKPOINTS_PER_TENURE
+        next_to_end = self._next_lease()
+        for_lease_s = 0.0 if next_to_end is None else next_to_end.ttl_ms / (1000 * CHECKPOINTS_PER_TTL)
+        for_tenure_s = (self._now - self._start.at) / CHECKPOINTS_PER_TENURE
         if idle_s >= min(for_lease_s, for_tenure_s, CHECKPOINT_S_MAX):
             self._logged_at = self._now
             with suppress(RaftkvError):  # the next one makes up for it
