@@ -31,7 +31,11 @@ log = logging.getLogger("raftkv.snapshot")
 
 
 class Checkpoint:
-    """The journal's `Overflow`. The store is opened on first use, which is after the journal is locked."""
+    """Takes the entries that the journal can't keep in memory while it is opened, beyond `bytes_kept`.
+
+    The journal calls `apply` for them, and then `commit`. The store is opened on first use, because that
+    must wait until the journal is locked.
+    """
 
     def __init__(
         self, open_store: Callable[[], DirectoryStore], bytes_kept: int, journal_directory: str
@@ -39,7 +43,7 @@ class Checkpoint:
         self.bytes_kept = bytes_kept
         self._open_store = open_store
         self._journal_directory = journal_directory
-        self._term: int | None = None  # of the last entry that was applied after the snapshot
+        self._term: int | None = None  # of the last entry applied after the snapshot; None if there is none
         self._membership: Membership | None = None  # the latest one among those entries
 
     @cached_property

@@ -1,12 +1,12 @@
 """Measures a node's disk for the rules in `raft/disk_stages.py`, and saves space when they say so.
 
+The *room* is what would be left if the next snapshot were written now.
 Other programs can't take the space that the next snapshot needs, because `journal/reserve.py` holds it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -44,6 +44,7 @@ class DiskSpace:
     def __init__(self, directory: DataDirectory, engine: Engine) -> None:
         self._directory = directory
         self._engine = engine
+        self.others = engine.fitness.rooms
         # These three are as of the latest `measure`.
         self._last_sizes = self._current_sizes()
         self._room_bytes_min = 0
@@ -62,25 +63,9 @@ class DiskSpace:
         engine.handle(lambda: self._save(room, room_bytes_min, replaceable))
         return room
 
-    @property
-    def least_room_of_others(self) -> int | None:
-        return self._engine.fitness.rooms.least_room_bytes()
-
-    @property
-    def followers_stage(self) -> Stage:
-        return self._engine.fitness.rooms.followers_stage()
-
     def expected_room_of_followers(self, copies: int) -> int | None:
-        """See `PeerRooms.expected_room_bytes`."""
-        return self._engine.fitness.rooms.expected_room_bytes(copies)
-
-    @property
-    def low_rooms_of_others(self) -> Collection[int]:
-        return self._engine.fitness.rooms.low_rooms().values()
-
-    @property
-    def spaces_of_full_members(self) -> Collection[int]:
-        return self._engine.fitness.rooms.spaces_of_full_members()
+        """On a leader, returns the room that a majority will have once it stores `copies` of each write."""
+        return self.others.expected_room_bytes(copies)
 
     @property
     def space_bytes(self) -> int | None:
@@ -91,7 +76,7 @@ class DiskSpace:
         return max(files * reserve.RESERVE_FILE_BYTES, reserve.rescue_bytes())
 
     def usage(self) -> Usage:
-        """Like the room, this counts the writes since `measure`, but not the files deleted since."""
+        """Returns the sizes of the node's files, with the writes since `measure` but not the deletions."""
         return self._usage_since(self._last_sizes)
 
     def _usage_since(self, sizes: _Sizes) -> Usage:

@@ -238,11 +238,11 @@ def _sorted_by_name(members: Collection[Member]) -> tuple[Member, ...]:
 
 
 def check_quorum(
-    before: Membership, after: Membership, reachable: Collection[str], cut_off: str = ""
+    before: Membership, after: Membership, reachable: Collection[str], cut_off: str | None = None
 ) -> None:
     """Raises QuorumAtRisk if too few of the new voters are reachable to commit anything. `cut_off` is a
     member that the change makes unreachable."""
-    if after.voters == before.voters and not cut_off:
+    if after.voters == before.voters and cut_off is None:
         return
     reachable = [name for name in reachable if name != cut_off]
     quorum = quorum_of(after.voters, after.learners, reachable)

@@ -41,11 +41,12 @@ def keeps_up(core: Core, peer: str) -> bool:
 
 
 def is_caught_up(core: Core, peer: str) -> bool:
+    """Returns whether the peer could vote or lead without delaying commits."""
     return core.commit_index - core.match_index.get(peer, 0) <= CAUGHT_UP_ENTRIES or keeps_up(core, peer)
 
 
 class MembershipChanges:
-    """`check_leads` raises an error if this node does not accept writes."""
+    """Checks and proposes changes. `check_leads` raises an error if this node does not accept writes."""
 
     def __init__(
         self,
@@ -55,7 +56,7 @@ class MembershipChanges:
         awaiting_move: Callable[[], set[str]],
     ) -> None:
         self.departures = Departures(core, core.clock)
-        self.awaiting_move = awaiting_move  # members that may be lost until they restart
+        self._awaiting_move = awaiting_move  # members that may be lost until they restart
         self._core = core
         self._proposals = proposals
         self._check_leads = check_leads
@@ -104,8 +105,8 @@ class MembershipChanges:
         reachable = core.replication.reachable & {core.name, *core.connected}
         if isinstance(change, Redirect):
             # A redirected member is lost until it restarts. A sole voter needs no connection to itself.
-            cut_off = change.name if len(after.voters) > 1 else ""
-            check_quorum(core.membership, after, reachable - self.awaiting_move(), cut_off)
+            cut_off = change.name if len(after.voters) > 1 else None
+            check_quorum(core.membership, after, reachable - self._awaiting_move(), cut_off)
         else:
             check_quorum(core.membership, after, reachable)
 
@@ -135,7 +136,7 @@ class MembershipChanges:
         membership = core.membership
         if level > membership.level and self._try(Raise(level)):
             return True
-        if store not in (None, membership.stores) and self._try(Remember(store)):
+        if store is not None and store != membership.stores and self._try(Remember(store)):
             return True
         for name in membership.names:
             change: Change | None = change_due(name)

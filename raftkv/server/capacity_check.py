@@ -83,7 +83,10 @@ class CapacityCheck:
         capacity, usage = self._service.capacity, space.usage()
         disk = Disk(Room(capacity.disks.least_room_bytes()), capacity.disks.room_bytes_min, usage)
         delay_s = cut_delay_s(
-            capacity.disks.stage, disk, space.low_rooms_of_others, space.spaces_of_full_members
+            capacity.disks.stage,
+            disk,
+            space.others.low_rooms().values(),
+            space.others.spaces_of_full_members(),
         )
         self._history_cut.check(
             capacity.reading.taken_at, delay_s=delay_s, spare_bytes=usage.spare_history_bytes
@@ -103,6 +106,6 @@ def _with_others(reading: Reading, space: DiskSpace) -> Reading:
     """Adds what the other members have reported about their disks."""
     return replace(
         reading,
-        followers_stage=space.followers_stage,
-        least_room_of_others=space.least_room_of_others,
+        followers_stage=space.others.followers_stage(),
+        least_room_of_others=space.others.least_room_bytes(),
     )

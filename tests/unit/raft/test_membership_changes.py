@@ -48,7 +48,7 @@ def test_a_redirect_counts_its_member_as_lost_unless_that_is_the_only_one() -> N
     cluster = Cluster()
     changes, redirect = cluster.leader.engine.changes, Redirect(cluster.second.name, "new:1")
     assert changes.plan(redirect).index == cluster.leader.engine.core.last_index + 1
-    changes.awaiting_move = lambda: {cluster.third.name}
+    changes._awaiting_move = lambda: {cluster.third.name}
     with pytest.raises(
         QuorumAtRisk, match=f"n1, n2, n3 must .* {redirect.name}, {cluster.third.name} do not"
     ):
