@@ -68,8 +68,7 @@ class Agreement:
         # A pending hash is not replaced, or a follower that lags would never reach one.
         if self.pending is None or self.pending.message.index <= core.last_applied:
             self.pending = _Expected(peer, message)
-        if message.index == core.last_applied:
-            self._compare(self.pending)
+        self.entry_applied(core.last_applied)
 
     def entry_applied(self, index: int) -> None:
         """Call it after each entry while a hash is `pending`."""
