@@ -17,7 +17,7 @@ def _nothing(*_: object) -> None:
 
 
 RequestTimes.add = Histogram.add = _nothing  # type: ignore[method-assign,assignment]
-Measures.synced = Measures.follows = _nothing  # type: ignore[method-assign,assignment]
+Measures.synced = Measures.note_leader = _nothing  # type: ignore[method-assign,assignment]
 Measures.watch_collector = _nothing  # type: ignore[method-assign,assignment]
 
 if __name__ == "__main__":
