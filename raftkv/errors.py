@@ -14,7 +14,7 @@ Callers mostly catch a family:
     NoRoom           the quota, the disk or the memory is full, but deletes still work
     Fatal            the node must stop
 
-The client has errors of its own (`client/errors.py`), and tells these apart by their `code`.
+The client has errors of its own (`client/responses.py`), and tells these apart by their `code`.
 `wire/problems.py` has the only table from these types to HTTP statuses.
 """
 

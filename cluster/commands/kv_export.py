@@ -28,8 +28,8 @@ from cluster.formats.records import Entry, FormatError, is_claim
 from cluster.formats.value_types import written_as_text
 from raftkv.client import SyncClient
 from raftkv.client.compat import Compat
-from raftkv.client.encoding import key_bytes, key_text
-from raftkv.client.responses import Item, item_of
+from raftkv.client.encoding import item_of, key_bytes, key_text
+from raftkv.client.responses import Item
 from raftkv.model import DEFAULT_CONTENT_TYPE
 
 

@@ -29,7 +29,7 @@ from cluster.commands.connection import client_settings, connection_options, des
 from cluster.commands.duration import Duration
 from cluster.commands.member_list import member_option, parse_members
 from raftkv.client import ClientError, NotFound, OutcomeUnknown, SyncClient, Unavailable
-from raftkv.client.errors import transient
+from raftkv.client.responses import transient
 from raftkv.model import Member
 
 POLL_INTERVAL_SECONDS = 0.5  # the polling interval while members catch up or no leader is known

@@ -33,8 +33,7 @@ The request path (start with `requests.py` to follow a `put`):
     connections.py     makes one attempt, and tracks whether it was sent; `sessions.py` sets up aiohttp
     race.py            keeps an overdue attempt open beside the next
     cache.py           caches values and tracks their age                       PURE
-    responses.py       turns a response into a result or an error               PURE
-    errors.py          defines the errors                                       PURE
+    responses.py       the results and errors, and their parsing                PURE
     encoding.py        converts keys and values to and from JSON                PURE
     environment.py     finds the endpoints, the token and the certificates
     compat.py          lists the earlier behaviours that `RAFTKV_COMPAT` brings back
@@ -44,10 +43,14 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from raftkv.client.environment import DEFAULT_ENDPOINTS, parse_endpoints
-from raftkv.client.errors import (
+from raftkv.client.responses import (
+    Appended,
     BadRequest,
     ClientError,
     Compacted,
+    Deleted,
+    Incremented,
+    Item,
     LockHeld,
     LockLost,
     NotARaftkv,
@@ -57,9 +60,11 @@ from raftkv.client.errors import (
     Problem,
     QueueEmpty,
     StreamCut,
+    TransactionResult,
     Unavailable,
+    Value,
+    Written,
 )
-from raftkv.client.responses import Appended, Deleted, Incremented, Item, TransactionResult, Value, Written
 from raftkv.net.tls.contexts import client_context as tls_context
 
 if TYPE_CHECKING:
@@ -67,9 +72,8 @@ if TYPE_CHECKING:
     from raftkv.client.batch import LineResult
     from raftkv.client.coordination import HeldLock, Lock
     from raftkv.client.downloads import ValueReader
-    from raftkv.client.jobs import Job, JobStatus
     from raftkv.client.mirror import Mirror, Snapshot
-    from raftkv.client.queues import Queue
+    from raftkv.client.queues import Job, JobStatus, Queue
     from raftkv.client.synchronous import SyncClient
     from raftkv.client.transactions import Append, Compare, Delete, Get, Increment, Put
     from raftkv.client.value_file import ValueFile
@@ -127,7 +131,7 @@ _LAZY_IMPORTS = {
     "LineResult": "batch",
     **dict.fromkeys(("HeldLock", "Lock"), "coordination"),
     **dict.fromkeys(("Mirror", "Snapshot"), "mirror"),
-    **dict.fromkeys(("Job", "JobStatus", "Queue"), "queues"),  # the module that their pickles name
+    **dict.fromkeys(("Job", "JobStatus", "Queue"), "queues"),
     "SyncClient": "synchronous",
     "ValueFile": "value_file",
     "ValueReader": "downloads",

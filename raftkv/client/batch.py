@@ -26,9 +26,8 @@ import msgspec
 
 from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.encoding import Json, from_json, key_of, to_json
-from raftkv.client.errors import ClientError, not_a_raftkv
 from raftkv.client.requests import ANSWER_SECONDS, ATTEMPT_SECONDS_FIRST, Request, Requests, Stream
-from raftkv.client.responses import Response
+from raftkv.client.responses import ClientError, Response, not_a_raftkv
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, Step
 
 IN_FLIGHT_BYTES_MAX: Final = 8 << 20

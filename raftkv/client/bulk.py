@@ -11,10 +11,9 @@ import msgspec
 
 from raftkv.client.batch import Batch, LineResult, Operation
 from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
-from raftkv.client.encoding import fields_of_key
-from raftkv.client.errors import StreamCut, transient
+from raftkv.client.encoding import fields_of_key, item_of
 from raftkv.client.requests import Requests
-from raftkv.client.responses import Item, item_of
+from raftkv.client.responses import Item, StreamCut, transient
 
 SILENCE_S: Final = 25.0  # the read timeout during an export
 

@@ -23,7 +23,6 @@ from typing import Any, Final, Literal, Protocol, Self
 from urllib.parse import quote
 
 from raftkv.client.encoding import Json, key_of
-from raftkv.client.errors import NO_STATUS, LockHeld, LockLost, NotFound, Problem, Unavailable, transient
 from raftkv.client.requests import (
     TIMEOUT_SECONDS_MAX,
     TIMEOUT_SECONDS_MIN,
@@ -32,7 +31,16 @@ from raftkv.client.requests import (
     Requests,
     json_request,
 )
-from raftkv.client.responses import integer_of
+from raftkv.client.responses import (
+    NO_STATUS,
+    LockHeld,
+    LockLost,
+    NotFound,
+    Problem,
+    Unavailable,
+    integer_of,
+    transient,
+)
 from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.client")

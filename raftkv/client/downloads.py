@@ -19,9 +19,16 @@ from typing import Final
 import aiohttp
 
 from raftkv.client.connections import TRANSPORT_ERRORS
-from raftkv.client.errors import NotFound, PreconditionFailed, StreamCut, not_a_raftkv, transient
 from raftkv.client.requests import Request, Requests
-from raftkv.client.responses import Response, revision_of
+from raftkv.client.responses import (
+    NotFound,
+    PreconditionFailed,
+    Response,
+    StreamCut,
+    not_a_raftkv,
+    revision_of,
+    transient,
+)
 from raftkv.system.threads import in_thread
 
 BLOCK_BYTES: Final = 1 << 20

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftkv.client.errors import not_a_raftkv
+from raftkv.client.responses import Item, not_a_raftkv
 from raftkv.model import key_fields
 
 Json = dict[str, Any]
@@ -66,6 +66,24 @@ def value_of(document: Mapping[str, Any]) -> bytes | None:
     if "base64" in document:
         return _from_base64(document["base64"])
     return None
+
+
+def item_of(document: Mapping[str, Any]) -> Item:
+    """Parses an item's JSON envelope."""
+    try:
+        return Item(
+            key=key_of(document),
+            value=value_of(document),
+            content_type=document.get("content_type", ""),
+            create_revision=document["create_revision"],
+            mod_revision=document["mod_revision"],
+            version=document["version"],
+            lease=document.get("lease"),
+            size=document.get("size"),
+            sha256=document.get("sha256"),
+        )
+    except KeyError as error:
+        raise not_a_raftkv(f"an item without {error}") from None
 
 
 def _from_base64(text: str) -> bytes:

@@ -16,10 +16,9 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Final, NamedTuple
 
 from raftkv.client.encoding import Json
-from raftkv.client.errors import BadRequest
-from raftkv.client.jobs import Job, JobKeys, state_of
+from raftkv.client.jobs import JobKeys, state_of
 from raftkv.client.reads import Reads
-from raftkv.client.responses import Item
+from raftkv.client.responses import BadRequest, Item
 from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, Transactions, nested
 
 # How many free jobs a worker lists. If others claim all of them first, it lists the queue again.
@@ -34,8 +33,10 @@ _NO_LEASE: Final = "0"  # also true of a key that doesn't exist
 class Claim(NamedTuple):
     """A job that belongs to a worker for as long as its `lease` lives."""
 
-    job: Job
     keys: JobKeys
+    value: bytes
+    attempt: int  # counts from 1, and includes this one
+    token: int  # fences the writes of this attempt
     lease: str
     previous_error: bytes | None  # why the attempt before this one failed, if its worker reported that
 
@@ -125,9 +126,15 @@ def _claim_of(keys: JobKeys, lease: str, responses: Sequence[Json], revision: in
     """Parses the responses to the `success` operations above. The revision has created the fence's key, so it
     is the fencing token."""
     stored, counted, deleted_error, *_ = responses
-    job = Job(keys.job, stored["value"], attempt=counted["value"], token=revision)
     error = deleted_error.get("prev")
-    return Claim(job, keys, lease, previous_error=error["value"] if error else None)
+    return Claim(
+        keys=keys,
+        value=stored["value"],
+        attempt=counted["value"],
+        token=revision,
+        lease=lease,
+        previous_error=error["value"] if error else None,
+    )
 
 
 def _successful_branch(succeeded: bool, responses: Sequence[Json]) -> tuple[int, Sequence[Json]] | None:

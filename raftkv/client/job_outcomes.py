@@ -14,9 +14,9 @@ from random import Random
 from typing import Final
 
 from raftkv.client.encoding import Json
-from raftkv.client.errors import NO_STATUS, ClientError, LockLost, Problem
 from raftkv.client.job_claims import Claim
 from raftkv.client.jobs import BACKING_OFF, put_job
+from raftkv.client.responses import NO_STATUS, ClientError, LockLost, Problem
 from raftkv.client.transactions import Compare, Delete, Operation, Put, Transactions
 
 log = logging.getLogger("raftkv.client")
@@ -76,12 +76,12 @@ class Outcomes:
 
     def may_run(self, claim: Claim) -> bool:
         """Whether the job had an attempt left. It has none if a worker has died during the last one."""
-        return not self._policy.is_last(claim.job.attempt - 1)
+        return not self._policy.is_last(claim.attempt - 1)
 
     async def give_up(self, claim: Claim) -> None:
         """Makes a dead letter of a job that may not run. This claim does not count as an attempt."""
         reason = _ABANDONED if claim.previous_error is None else claim.previous_error
-        await self._make_dead_letter(claim, claim.job.attempt - 1, reason)
+        await self._make_dead_letter(claim, claim.attempt - 1, reason)
 
     async def _finish(self, claim: Claim) -> None:
         """Deletes a job that is done. Raises LockLost."""
@@ -92,7 +92,7 @@ class Outcomes:
 
     async def _fail(self, claim: Claim, error: str) -> None:
         """Delays a job whose attempt has failed, or makes it a dead letter."""
-        keys, attempt = claim.keys, claim.job.attempt
+        keys, attempt = claim.keys, claim.attempt
         reason = error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace")
         if self._policy.is_last(attempt):
             await self._make_dead_letter(claim, attempt, reason)
@@ -107,7 +107,7 @@ class Outcomes:
     async def _make_dead_letter(self, claim: Claim, attempts: int, reason: bytes | str) -> None:
         keys = claim.keys
         operations: list[Operation | Json] = [
-            put_job(keys.dead, claim.job.value),
+            put_job(keys.dead, claim.value),
             Put(keys.attempts, str(attempts)),
             Put(keys.error, reason),
             Delete(keys.job),
@@ -115,7 +115,7 @@ class Outcomes:
         ]
         if await self._end_attempt(claim, operations):
             # The reason is not logged, because it may quote the job.
-            log.warning("dead_letter queue=%r id=%d attempts=%d", self._name, claim.job.id, attempts)
+            log.warning("dead_letter queue=%r id=%d attempts=%d", self._name, int(keys.number), attempts)
 
     async def _end_attempt(self, claim: Claim, operations: list[Operation | Json]) -> bool:
         """Runs the operations and removes the fence. Returns False, and changes nothing, if the job is no

@@ -18,7 +18,6 @@ The *number* in a key is the job's id, padded with zeros so that the keys sort o
 from __future__ import annotations
 
 import base64
-from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from raftkv.client.encoding import Json
@@ -29,44 +28,11 @@ BACKING_OFF: Final = b"backoff"  # the value of a claim that no worker holds
 JobState = Literal["ready", "running", "delayed", "dead"]
 
 
-@dataclass(frozen=True, slots=True)
-class Job:
-    """A job that a worker has taken. `attempt` counts from 1.
-
-    A job is also a lock with a `name` and a fencing `token`, which is higher for each attempt. A write with
-    `lock=job` raises LockLost once the worker no longer has the job.
-    """
-
-    key: str
-    value: bytes
-    attempt: int = 1
-    token: int = field(default=0, compare=False)
-
-    @property
-    def name(self) -> str:
-        queue, _, number = self.key.rpartition("/jobs/")
-        return f"{queue}/fence/{number}"
-
-    @property
-    def id(self) -> int:
-        return int(self.key.rpartition("/")[2])
-
-
-@dataclass(frozen=True, slots=True)
-class JobStatus:
-    """A job in a listing. `error` says why its last attempt failed, and is empty if none has."""
-
-    id: int
-    state: JobState
-    attempts: int
-    error: str
-    value: bytes
-
-
 class JobKeys:
     """The keys of the job with this number. They need not exist."""
 
     def __init__(self, queue: str, number: str) -> None:
+        self.number = number
         self.job = f"{queue}/jobs/{number}"
         self.claim = f"{queue}/taken/{number}"
         self.fence_prefix = f"{queue}/fence/{number}/"
@@ -98,6 +64,3 @@ def put_job(key: str, value: bytes) -> Json:
     """Returns the operation that stores a job. It uses base64, because JSON escapes could make a job six
     times as large and exceed the request limit."""
     return {"put": {"key": key, "base64": base64.b64encode(value).decode()}}
-
-
-Job.__module__ = JobStatus.__module__ = "raftkv.client.queues"  # for pickles, as in `errors.py`

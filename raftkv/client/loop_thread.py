@@ -22,7 +22,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from raftkv.client.asynchronous import Client
 from raftkv.client.connections import CLOSED
-from raftkv.client.errors import NO_STATUS, ClientError, OutcomeUnknown, Problem, Unavailable, transient
+from raftkv.client.responses import NO_STATUS, ClientError, OutcomeUnknown, Problem, Unavailable, transient
 from raftkv.system.threads import FORKED, Wakeup, start_real_thread, threads_are_greenlets
 
 # The garbage collector may close a client in a thread that holds a lock, such as a logging lock. Without a

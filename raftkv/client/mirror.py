@@ -15,9 +15,8 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
 from typing import Any, Final, Self
 
-from raftkv.client.errors import ClientError, Unavailable, transient
 from raftkv.client.requests import Requests
-from raftkv.client.responses import Item
+from raftkv.client.responses import ClientError, Item, Unavailable, transient
 from raftkv.client.watching import OpenWatch, Update, follow
 from raftkv.system.clock import now_s
 from raftkv.system.threads import FORKED, STALE_AFTER_FORK

@@ -13,6 +13,8 @@ job, and `job_outcomes.py` how its attempt ends. A job moves through these state
 
 An attempt is counted when the job is claimed, not when it fails. So a job that kills its workers also becomes
 a dead letter: the next worker finds that it has no attempts left.
+
+`Job` and `JobStatus` must stay in this module: their pickles name it, and other releases must load those.
 """
 
 from __future__ import annotations
@@ -21,13 +23,26 @@ import asyncio
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
 from raftkv.client.compat import Compat
 from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination
 from raftkv.client.encoding import bytes_of, fields_of_key
-from raftkv.client.errors import (
+from raftkv.client.job_claims import Claim, Claimer, list_folder
+from raftkv.client.job_outcomes import Outcomes, RetryPolicy
+from raftkv.client.jobs import (
+    JobKeys,
+    JobState,
+    folders_of,
+    number_of,
+    put_job,
+    state_of,
+)
+from raftkv.client.reads import Reads
+from raftkv.client.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN
+from raftkv.client.responses import (
     ClientError,
     Compacted,
     NotFound,
@@ -38,20 +53,6 @@ from raftkv.client.errors import (
     deadline_exceeded,
     transient,
 )
-from raftkv.client.job_claims import Claim, Claimer, list_folder
-from raftkv.client.job_outcomes import Outcomes, RetryPolicy
-from raftkv.client.jobs import (
-    Job,
-    JobKeys,
-    JobState,
-    JobStatus,
-    folders_of,
-    number_of,
-    put_job,
-    state_of,
-)
-from raftkv.client.reads import Reads
-from raftkv.client.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN
 from raftkv.client.transactions import Compare, Delete, Transactions
 from raftkv.client.watching import Watching
 from raftkv.client.writes import Writes
@@ -67,6 +68,40 @@ _DEFAULT: Final[Any] = ...  # stands for `default_attempts_max()`, since None me
 
 def default_attempts_max() -> int | None:
     return None if Compat.ENDLESS_ATTEMPTS.enabled() else ATTEMPTS_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A job that a worker has taken. `attempt` counts from 1.
+
+    A job is also a lock with a `name` and a fencing `token`, which is higher for each attempt. A write with
+    `lock=job` raises LockLost once the worker no longer has the job.
+    """
+
+    key: str
+    value: bytes
+    attempt: int = 1
+    token: int = field(default=0, compare=False)
+
+    @property
+    def name(self) -> str:
+        queue, _, number = self.key.rpartition("/jobs/")
+        return f"{queue}/fence/{number}"
+
+    @property
+    def id(self) -> int:
+        return int(self.key.rpartition("/")[2])
+
+
+@dataclass(frozen=True, slots=True)
+class JobStatus:
+    """A job in a listing. `error` says why its last attempt failed, and is empty if none has."""
+
+    id: int
+    state: JobState
+    attempts: int
+    error: str
+    value: bytes
 
 
 class Queues(Reads, Writes, Transactions, Watching, Coordination):
@@ -176,7 +211,7 @@ class Queue:
                 raise
             else:
                 async with self._outcomes.attempt(claim):
-                    yield claim.job
+                    yield Job(claim.keys.job, claim.value, claim.attempt, claim.token)
                 return
             finally:
                 keepalive_task.cancel()

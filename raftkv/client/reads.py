@@ -17,10 +17,17 @@ from typing import Any, Final, TypeVar
 
 from raftkv.client.cache import Cache
 from raftkv.client.downloads import ValueReader
-from raftkv.client.encoding import fields_of_keys
-from raftkv.client.errors import NotFound, not_a_raftkv
+from raftkv.client.encoding import fields_of_keys, item_of
 from raftkv.client.requests import Query, Request, Requests, at_key
-from raftkv.client.responses import Item, Response, Value, item_of, revision_of, store_revision_of
+from raftkv.client.responses import (
+    Item,
+    NotFound,
+    Response,
+    Value,
+    not_a_raftkv,
+    revision_of,
+    store_revision_of,
+)
 
 Default = TypeVar("Default")
 RAISE: Final[Any] = NotFound  # the sentinel for "no default", since None is a useful default

@@ -40,11 +40,10 @@ from yarl import URL
 from raftkv.client.cache import Cache
 from raftkv.client.connections import Connections, NoResponse
 from raftkv.client.encoding import Json, fields_of_key
-from raftkv.client.errors import deadline_exceeded
 from raftkv.client.failover import fail_over, note_no_response
 from raftkv.client.nodes import Nodes
 from raftkv.client.race import Race
-from raftkv.client.responses import Response
+from raftkv.client.responses import Response, deadline_exceeded
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, origin_of
 from raftkv.client.timeouts import Pace, Timeouts
 

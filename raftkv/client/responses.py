@@ -1,54 +1,37 @@
-"""The results of the client's calls, and how an HTTP response becomes a result or an error. PURE.
+"""What a call returns or raises, and how an HTTP response becomes one of the two. PURE.
+
+Each error has an `outcome`: `not_applied` if the write was not applied and never will be, `unknown` if it may
+have been or may still be. The classes say what the caller can do next, so there are far fewer of them than a
+node has error codes. `error_of` chooses the class.
 
 A response need not come from a node: the address may be wrong, or a proxy may respond in the node's place. So
 a success that lacks a required field raises NotARaftkv, and a failure in another format is judged by its
 status alone.
+
+The public classes must stay in this module: their pickles name it, and other releases must load those.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass, field
+from functools import wraps
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from raftkv.client.encoding import Json, key_of, value_of
-from raftkv.client.errors import (
-    BadRequest,
-    ClientError,
-    Compacted,
-    LockHeld,
-    LockLost,
-    NotARaftkv,
-    NotFound,
-    OutcomeUnknown,
-    PreconditionFailed,
-    Problem,
-    QueueEmpty,  # noqa: F401 (pickles of 0.3.0 look for every error in this module)
-    StreamCut,  # noqa: F401 (for pickles too)
-    Unavailable,
-    not_a_raftkv,
-)
-from raftkv.errors import Outcome
+from raftkv.errors import Outcome, reduce_error
 
 if TYPE_CHECKING:
     from aiohttp import ClientResponse
 
+NO_STATUS: Final = 0  # the `status` of a problem that the client has detected itself
+
+_SETTLED_POSITION: Final = 5  # among the arguments of `Problem` in the second release
+_T = TypeVar("_T")
 _QUOTED_BYTES_MAX: Final = 200  # of another server's response, in an error message
-_ERROR_BY_CODE: Final = {"compacted": Compacted, "lock_held": LockHeld, "lock_lost": LockLost}
-_NOT_FOUND_CODES: Final = frozenset(
-    {
-        "key_not_found",
-        "lease_not_found",
-        "token_not_found",
-        "role_not_found",
-        "snapshot_missing",
-        "no_such_member",
-        "no_such_operation",
-    }
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +124,121 @@ class TransactionResult:
     replayed: bool = False
 
 
+def _accept_legacy_argument_order(cls: type[_T]) -> type[_T]:
+    """Accepts positional arguments in the second release's order too: `settled` before `request_id`."""
+    construct = cls.__init__
+
+    @wraps(construct)
+    def init(self: _T, *args: Any, **kwargs: Any) -> None:
+        positional = list(args)
+        if len(positional) > _SETTLED_POSITION and isinstance(positional[_SETTLED_POSITION], bool):
+            kwargs["settled"] = positional.pop(_SETTLED_POSITION)
+        construct(self, *positional, **kwargs)
+
+    cls.__init__ = init  # type: ignore[method-assign,assignment]  # wraps the generated method
+    return cls
+
+
+@_accept_legacy_argument_order
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """Why a request failed: a node's `application/problem+json`, or the client's own description if there was
+    no response (`status` 0). If `settled`, the outcome holds for every attempt with this idempotency key."""
+
+    status: int
+    code: str
+    detail: str
+    outcome: Outcome
+    retryable: bool
+    request_id: str = ""
+    fields: Mapping[str, Any] = field(default_factory=dict)
+    settled: bool = False
+
+
+class ClientError(Exception):
+    """The base class of all request errors."""
+
+    def __init__(self, problem: Problem) -> None:
+        super().__init__(f"{problem.code}: {problem.detail}" if problem.detail else problem.code)
+        self.problem = problem
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduce_error(self)
+
+    @property
+    def outcome(self) -> Outcome:
+        return self.problem.outcome
+
+
+class NotFound(ClientError):
+    """The key, lease, token, role, snapshot or member doesn't exist. `revision` is that of the store at the
+    time, or 0 if the response didn't say."""
+
+    def __init__(self, problem: Problem, revision: int = 0) -> None:
+        super().__init__(problem)
+        self.revision = revision
+
+
+class PreconditionFailed(ClientError):
+    """The condition of a write was false. `current` is the key's revision: 0 if it doesn't exist, None if the
+    response didn't say."""
+
+    def __init__(self, problem: Problem, current: int | None) -> None:
+        super().__init__(problem)
+        self.current = current
+
+
+class Compacted(ClientError):
+    """The requested revision has been compacted. Read the current state, and continue from there."""
+
+
+class LockHeld(ClientError):
+    """The wait timed out while another client held the lock."""
+
+
+class LockLost(ClientError):
+    """This client no longer holds the lock."""
+
+
+class QueueEmpty(ClientError, TimeoutError):
+    """No job became ready within the timeout of `take`. The cluster did respond."""
+
+
+class BadRequest(ClientError):
+    """The request is invalid, for example malformed, too large or forbidden. A retry would fail too."""
+
+
+class Unavailable(ClientError):
+    """No node accepted the request before the deadline. If it was a write, it was not applied."""
+
+
+class OutcomeUnknown(ClientError):
+    """The write may have been applied, or may still be. Read the key before you write again."""
+
+
+class StreamCut(ClientError):
+    """An export, a batch or a download ended early, or its checksum is wrong."""
+
+
+class NotARaftkv(ClientError):
+    """The server at this URL is not a raftkv node."""
+
+
+def transient(code: str, detail: str) -> Problem:
+    """Describes a failure that the client detected itself, that changed nothing and that may be retried."""
+    return Problem(NO_STATUS, code, detail, "not_applied", retryable=True)
+
+
+def not_a_raftkv(detail: str) -> NotARaftkv:
+    """Describes a response that no node would send. Such a response proves nothing about a write, so the
+    outcome is unknown."""
+    return NotARaftkv(Problem(NO_STATUS, "not_raftkv", detail, "unknown", retryable=False))
+
+
+def deadline_exceeded() -> Unavailable:
+    return Unavailable(transient("deadline", "no response before the deadline"))
+
+
 @dataclass(frozen=True, slots=True)
 class Response:
     """An HTTP response. The names in `headers` are in lower case. A large value is not in `body`: the
@@ -151,7 +249,7 @@ class Response:
     body: bytes
     stream: ClientResponse | None = None
 
-    def json(self) -> Json:
+    def json(self) -> dict[str, Any]:
         """Parses the body. Raises NotARaftkv unless it is a JSON object."""
         try:
             document = msgspec.json.decode(self.body)
@@ -170,13 +268,13 @@ class Response:
 def problem_of(response: Response, *, write: bool) -> Problem:
     """Parses an error response. One that isn't problem+json came from a proxy: a 4xx status means that the
     proxy rejected the request, while after a 5xx status a node behind it may have applied the write."""
-    document: Json = {}
+    document: dict[str, Any] = {}
     if response.headers.get("content-type", "").startswith("application/problem+json"):
         with suppress(NotARaftkv):
             document = response.json()
     if not document:
         document = {"detail": _describe_foreign_response(response)}
-    is_server_error = response.status >= 500
+    is_server_error = response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
     outcome = document.get("outcome")
     default: Outcome = "unknown" if is_server_error and write else "not_applied"
     return Problem(
@@ -198,6 +296,20 @@ def _describe_foreign_response(response: Response) -> str:
     return description if not text or text.startswith("<") else f"{description}: {text}"
 
 
+_ERROR_BY_CODE: Final = {"compacted": Compacted, "lock_held": LockHeld, "lock_lost": LockLost}
+_NOT_FOUND_CODES: Final = frozenset(
+    {
+        "key_not_found",
+        "lease_not_found",
+        "token_not_found",
+        "role_not_found",
+        "snapshot_missing",
+        "no_such_member",
+        "no_such_operation",
+    }
+)
+
+
 def error_of(problem: Problem, headers: Mapping[str, str]) -> ClientError:
     """Returns the error to raise. An unknown outcome takes precedence over the code, because a caller must
     never mistake a write that may have been applied for a rejected one."""
@@ -209,7 +321,8 @@ def error_of(problem: Problem, headers: Mapping[str, str]) -> ClientError:
         return NotFound(problem, store_revision_of(headers))
     if problem.code == "precondition_failed":
         return PreconditionFailed(problem, problem.fields.get("current", revision_of(headers)))
-    if problem.retryable or problem.status >= 500 or problem.status == 429:
+    is_server_error = problem.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+    if problem.retryable or is_server_error or problem.status == HTTPStatus.TOO_MANY_REQUESTS:
         return Unavailable(problem)
     return BadRequest(problem)
 
@@ -226,27 +339,9 @@ def store_revision_of(headers: Mapping[str, str]) -> int:
     return int(text) if text.isascii() and text.isdigit() else 0
 
 
-def integer_of(document: Json, name: str) -> int:
+def integer_of(document: dict[str, Any], name: str) -> int:
     """Returns a required field of a response. Raises NotARaftkv if it is missing."""
     value = document.get(name)
     if not isinstance(value, int):
         raise not_a_raftkv(f"a response without an integer {name}")
     return value
-
-
-def item_of(document: Mapping[str, Any]) -> Item:
-    """Parses an item's JSON envelope."""
-    try:
-        return Item(
-            key=key_of(document),
-            value=value_of(document),
-            content_type=document.get("content_type", ""),
-            create_revision=document["create_revision"],
-            mod_revision=document["mod_revision"],
-            version=document["version"],
-            lease=document.get("lease"),
-            size=document.get("size"),
-            sha256=document.get("sha256"),
-        )
-    except KeyError as error:
-        raise not_a_raftkv(f"an item without {error}") from None

@@ -18,17 +18,19 @@ from dataclasses import dataclass, replace
 from random import Random
 from urllib.parse import urlsplit
 
-from raftkv.client.errors import (
+from raftkv.client.responses import (
     NO_STATUS,
     ClientError,
     OutcomeUnknown,
     Problem,
+    Response,
     Unavailable,
     deadline_exceeded,
+    error_of,
     not_a_raftkv,
+    problem_of,
     transient,
 )
-from raftkv.client.responses import Response, error_of, problem_of
 from raftkv.errors import Outcome
 
 log = logging.getLogger("raftkv.client")

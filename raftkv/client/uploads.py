@@ -17,10 +17,9 @@ from functools import partial
 from typing import IO, Final
 
 from raftkv.client.connections import Connections, NoResponse
-from raftkv.client.errors import NO_STATUS, OutcomeUnknown, Problem
 from raftkv.client.failover import back_off
 from raftkv.client.requests import ATTEMPT_SECONDS_FIRST, Request, Requests
-from raftkv.client.responses import Response
+from raftkv.client.responses import NO_STATUS, OutcomeUnknown, Problem, Response
 from raftkv.client.retry import CUT_OFF, Accept, Attempts, Fail, Step
 from raftkv.system.threads import in_thread
 

@@ -27,10 +27,9 @@ import msgspec
 
 from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.coordination import WAIT_S
-from raftkv.client.encoding import fields_of_key, fields_of_keys, key_of
-from raftkv.client.errors import Compacted, Problem, deadline_exceeded
+from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of, key_of
 from raftkv.client.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, Query, Requests
-from raftkv.client.responses import Item, integer_of, item_of
+from raftkv.client.responses import Compacted, Item, Problem, deadline_exceeded, integer_of
 
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
 _NDJSON: Final = "application/x-ndjson"

@@ -14,7 +14,7 @@ from http import HTTPStatus
 from typing import IO, Any, Final, NamedTuple, cast
 
 from raftkv.client.coordination import Fence, fence
-from raftkv.client.encoding import Json, bytes_of, fields_of_key, json_bytes
+from raftkv.client.encoding import Json, bytes_of, fields_of_key, item_of, json_bytes
 from raftkv.client.requests import Query, Request, Requests, at_key
 from raftkv.client.responses import (
     Appended,
@@ -24,7 +24,6 @@ from raftkv.client.responses import (
     Response,
     Written,
     integer_of,
-    item_of,
 )
 from raftkv.client.uploads import STREAMED_BYTES_MIN, Source, upload
 from raftkv.system.threads import in_thread

@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from raftkv.client import Client, SyncClient
-from raftkv.client.errors import Unavailable, transient
+from raftkv.client.responses import Unavailable, transient
 from raftkv.client.watching import follow
 from raftkv.objects.appender import Appender
 from raftkv.objects.calls import Call

@@ -21,7 +21,7 @@ from click.testing import CliRunner, Result
 from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import BadRequest, Get, SyncClient
-from raftkv.client.errors import ClientError
+from raftkv.client.responses import ClientError
 from tests.issuer import SUBJECT, Issuer, running
 from tests.waiting import wait_settled, wait_until
 

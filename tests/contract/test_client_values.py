@@ -10,8 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.client import LineResult, NotFound, SyncClient
-from raftkv.client.errors import Problem
-from raftkv.client.responses import error_of
+from raftkv.client.responses import Problem, error_of
 from raftkv.wire.problems import TABLE
 from tests.contract.conftest import client_of_new_node
 

@@ -12,7 +12,7 @@ import pytest
 from pysyncobj import SyncObjConsumer, replicated
 
 from raftkv.client import Client
-from raftkv.client.errors import Unavailable, transient
+from raftkv.client.responses import Unavailable, transient
 from raftkv.objects import Replica, replica
 from raftkv.objects.log import Entry, Log
 from tests.embedded.memory_store import MemoryStore

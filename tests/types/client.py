@@ -18,7 +18,7 @@ from raftkv.client import (
     Value,
     Written,
 )
-from raftkv.client.jobs import Job
+from raftkv.client.queues import Job
 
 
 async def asynchronous(client: Client) -> None:

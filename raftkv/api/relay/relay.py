@@ -24,9 +24,8 @@ from raftkv.api.relay.exchange import Exchange
 from raftkv.api.relay.leader import Leader, NoResponse, identity_of, unreachable, wait_unless
 from raftkv.api.request import Request, Streamed
 from raftkv.budget import Budget, Part
-from raftkv.client.errors import Problem
+from raftkv.client.responses import Problem, problem_of
 from raftkv.client.responses import Response as Received
-from raftkv.client.responses import problem_of
 from raftkv.client.retry import CUT_OFF, Again, Attempts, Fail, KeyNumbers
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, Draining, NoLeader, NotLeader, RaftkvError

@@ -7,8 +7,14 @@ from random import Random
 
 import pytest
 
-from raftkv.client.errors import BadRequest, NotFound, OutcomeUnknown, PreconditionFailed, Unavailable
-from raftkv.client.responses import Response
+from raftkv.client.responses import (
+    BadRequest,
+    NotFound,
+    OutcomeUnknown,
+    PreconditionFailed,
+    Response,
+    Unavailable,
+)
 from raftkv.client.retry import (
     IN_FLIGHT_MAX,
     SPAN_MAX,

@@ -61,3 +61,9 @@ def test_pickles_name_the_modules_that_earlier_releases_have() -> None:
             assert module in pickle.dumps(kind)
             assert pickle.loads(pickle.dumps(kind)) is kind
             typing.get_type_hints(kind)  # Libraries such as pydantic resolve annotations in that module.
+
+
+def test_the_source_of_every_class_can_be_found() -> None:
+    """Debuggers and documentation tools look for it in the module that a pickle names."""
+    for kind in filter(inspect.isclass, EXPORTED):
+        assert f"class {kind.__name__}" in inspect.getsource(kind)

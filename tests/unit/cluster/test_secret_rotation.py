@@ -11,7 +11,7 @@ from cluster.deployment import rotation
 from cluster.deployment.directory import ClusterDirectory
 from cluster.deployment.plan import Plan
 from cluster.deployment.rotation import Rotation, RotationStopped
-from raftkv.client.errors import ClientError, Problem
+from raftkv.client.responses import ClientError, Problem
 
 PLAN = Plan({name: f"{name}.example" for name in ("n1", "n2", "n3")}, 8400)
 

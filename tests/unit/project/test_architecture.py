@@ -67,7 +67,7 @@ PARTS = {
     "access": FOUNDATION | {"budget", "kv", "net.tls.contexts"},
     "wire": FOUNDATION | {"access", "budget", "config.limits", "kv", "service"},
     # A node that forwards a write is a client of the leader.
-    "api": SERVING | {"backup", "client.errors", "client.responses", "client.retry", "client.sessions"},
+    "api": SERVING | {"backup", "client.responses", "client.retry", "client.sessions"},
     "rest": SERVING | {"api", "backup", "snapshot"},
     "etcd": SERVING | {"api"},
     "http": SERVING | {"api", "rest"},
