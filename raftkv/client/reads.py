@@ -66,7 +66,7 @@ class Reads:
         returns the value as it was then, and raises Compacted if the history no longer has it.
 
         If the client has a cache, `max_staleness_ms` without `stale` allows a cached value up to that age.
-        `age_ms` in the result says how old it is.
+        `age_ms` in the result says how old it is. A read that the cache doesn't serve stays linearizable.
 
         A large value is loaded into memory too. `open` streams it.
         """
@@ -92,8 +92,7 @@ class Reads:
         timeout_s: float | None = None,
     ) -> AsyncIterator[ValueReader]:
         """Gives the block a value of any size as a seekable binary file. Takes the same options as `get`, but
-        `timeout_s` limits only the time without progress, and `max_staleness_ms` needs `stale`. Raises
-        NotFound.
+        `timeout_s` limits only the time without progress, and no cache is used. Raises NotFound.
 
         >>> written = await client.put("hello", "world")
         >>> async with client.open("hello") as file:
@@ -149,7 +148,7 @@ class Reads:
         timeout_s: float | None = None,
     ) -> Item:
         """Returns the key with its value, revisions and version. Takes the same options as `get`, but uses no
-        cache, so `max_staleness_ms` needs `stale`. Raises NotFound.
+        cache. Raises NotFound.
 
         >>> written = await client.put("hello", "world")
         >>> item = await client.get_item("hello")
@@ -254,7 +253,9 @@ def _freshness(
 ) -> dict[str, str | int]:
     """Returns the query parameters for the options of `get`."""
     query: dict[str, str | int] = {"consistency": "stale"} if stale else {}
-    numbers = {"revision": revision, "min_revision": min_revision, "max_staleness_ms": max_staleness_ms}
+    numbers = {"revision": revision, "min_revision": min_revision}
+    if stale:  # A linearizable read meets any bound, and a node rejects one that names a bound.
+        numbers["max_staleness_ms"] = max_staleness_ms
     return query | {name: value for name, value in numbers.items() if value is not None}
 
 
