@@ -26,7 +26,7 @@ methods are the application's code, so copies can diverge; that must never go un
     origins.py         names a hook's call, so that it takes effect once, however many processes make it
     outbox.py          this process's calls, until they have their results
     results.py         futures that raise where waiting could only hang
-    attributes.py      which attributes of an object are its state; `descriptors.py` watches their use
+    attributes.py      an object's state; `candidates.py` decides doubtful cases, through `descriptors.py`
     checkpoints.py     saves and loads objects; also `checkpoint_format.py`, `round_trip.py`, `collector.py`
     comparisons.py     holds the state until a checkpoint has arrived; `differences.py` compares the two
     fingerprints.py    a hash of a value that is the same in every process

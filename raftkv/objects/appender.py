@@ -87,7 +87,7 @@ class Appender:
     def _entry_for(self, batch: Batch) -> Entry:
         starts_checkpoint = self._player.is_checkpoint_due
         # Release 0.3.0 takes some local attributes for state, and would dispute a checkpoint without them.
-        is_quiet = starts_checkpoint and self._consumers.has_undecided_attributes
+        is_quiet = starts_checkpoint and self._consumers.has_candidates
         return Entry(
             segment=batch.segment,
             id=entry_id(

@@ -6,9 +6,9 @@ compared with the objects before it is written (`round_trip.py`). `checkpoint_fo
 Each object is encoded separately, but two objects may hold the same list, and must do so again after a
 restore. The first object that has a value is its *owner*, and the later ones refer to it.
 
-Not every attribute is state (`attributes.py`). One that PySyncObj would not save, for example because it is
-set before `super().__init__()`, is *undecided*: it stays out of checkpoints until a replicated method changes
-it. It is *individual* if processes start with different values in it, such as their own names.
+Not every attribute is state. One that PySyncObj would not save, for example because it is set before
+`super().__init__()`, is a *candidate*: it stays out of checkpoints until a replicated method changes it
+(`candidates.py`). It is *individual* if processes start with different values in it, such as their own names.
 """
 
 from __future__ import annotations
@@ -88,8 +88,7 @@ class Checkpoints:
                 state = states.get(name, initial[name]).value
                 if keeps_individual:
                     _warn_not_saved(name, attributes.leave_individual_local(each.defaults))
-                attributes.learn_defaults(state, {*each.deleted, *each.undecided}, each.defaults)
-                attributes.restore(initial[name].value, state, each.deleted)
+                attributes.restore(each, state=state, initial=initial[name].value)
         except Exception as error:  # including whatever an object's `_deserialize` raises
             raise ReplicaError(f"the checkpoint can't be loaded: {error}") from error
 
@@ -104,7 +103,10 @@ class Checkpoints:
         return self._differences.first(own, theirs)
 
     def _encode(self, *, skips_unsavable: bool = False) -> dict[str, EncodedObject]:
-        """Encodes all objects. It starts again whenever that shows more attributes to be state."""
+        """Adopts the candidates that have become state, and encodes all objects. Only the encoding shows
+        which values are shared, so it is repeated until no further candidate shares one."""
+        for attributes in self._objects.values():
+            attributes.candidates.adopt_changed()
         while True:
             encoded = {
                 name: encode_object(each, skips_unsavable=skips_unsavable)
@@ -114,15 +116,15 @@ class Checkpoints:
                 return encoded
 
     def _adopt_shared(self, encoded: Mapping[str, EncodedObject]) -> list[str]:
-        """Adds the undecided attributes that share a mutable value with the state, and returns them."""
-        if not any(attributes.may_share for attributes in self._objects.values()):
+        """Adopts the candidates that share a mutable value with the state, and returns them."""
+        if not any(attributes.candidates.adoptable() for attributes in self._objects.values()):
             return []
         ids = {id(value) for each in encoded.values() for value in each.numbered}
 
         def is_state(value: object) -> bool:
             return id(value) in ids and not _is_constant(value)
 
-        return [name for attributes in self._objects.values() for name in attributes.adopt_shared(is_state)]
+        return [name for each in self._objects.values() for name in each.candidates.adopt_shared(is_state)]
 
     def _without_initial(self, encoded: Mapping[str, EncodedObject]) -> dict[str, EncodedObject]:
         """Leaves out the objects in their initial state, unless they share a mutable value with another."""
@@ -153,7 +155,7 @@ class Checkpoints:
             deleted=attributes.deleted(),
             defaults={name: default for name, default in attributes.defaults.items() if name in present},
             shared=shared,
-            undecided=attributes.undecided(),
+            undecided=attributes.candidates.not_adopted(),
             positions=self._positions_in(encoded),
             unsavable=encoded.unsavable,
         )

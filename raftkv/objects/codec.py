@@ -64,8 +64,11 @@ class Parts(NamedTuple):
 
 
 class Codec:
-    """Types are registered under their qualified names without the module, which differs between a program
-    that is run and one that is imported."""
+    """Encodes and decodes plain data, and instances of `types`.
+
+    Types are registered under their qualified names without the module, which differs between a program that
+    is run and one that is imported.
+    """
 
     def __init__(self, types: Iterable[type] = ()) -> None:
         self._types: dict[str, type] = {}
@@ -82,6 +85,13 @@ class Codec:
     def encode(self, value: object) -> bytes:
         """Raises TypeError for a type that is not registered, and ValueError if nested too deeply."""
         return _Encoder(self._types).encode(value, depth=0).encode()
+
+    def try_encode(self, value: object) -> bytes | None:
+        """Like `encode`, but returns None for a value that can't be encoded."""
+        try:
+            return self.encode(value)
+        except (TypeError, ValueError):
+            return None
 
     def encode_numbered(self, value: object) -> Encoded:
         """Like `encode`, and also returns the objects that a reference could name, by their numbers."""

@@ -11,10 +11,11 @@ import logging
 import os
 import weakref
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from raftkv.objects.applier import Applier, CodeVersion
-from raftkv.objects.attributes import Attributes
+from raftkv.objects.attributes import attributes_of
 from raftkv.objects.checkpoints import Checkpoints
 from raftkv.objects.codec import Codec
 from raftkv.objects.interceptor import Interceptor, Sender
@@ -50,7 +51,7 @@ class Consumers:
             check_is_ordinary(method)
         self._applier = Applier(self._consumers, codec, CodeVersion.of(methods, version))
         self._attributes = {
-            name: Attributes(name, consumer, codec) for name, consumer in self._consumers.items()
+            name: attributes_of(name, consumer, codec) for name, consumer in self._consumers.items()
         }
         self._own_code = OwnCode((*kinds, *codec.types))
         self.version = self._applier.version.chosen
@@ -60,8 +61,9 @@ class Consumers:
             consumer._syncObj = NOT_STARTED
 
     @property
-    def has_undecided_attributes(self) -> bool:
-        return any(attributes.possibly_local for attributes in self._attributes.values())
+    def has_candidates(self) -> bool:
+        """Whether any object has an attribute that PySyncObj would not save (`candidates.py`)."""
+        return any(attributes.candidates for attributes in self._attributes.values())
 
     def attach(self, sender: Sender) -> None:
         """Routes the replicated calls of all objects to `sender`, from now on."""
@@ -71,7 +73,7 @@ class Consumers:
             attributes.note_start()
             kind = type(consumer_of(self._objects[name]))  # Another replica may have taken it meanwhile.
             classes[name] = interceptor.subclass_for(
-                name, kind, attributes.descriptors(self._applier.is_applying)
+                name, kind, attributes.candidates.descriptors(self._applier.is_applying)
             )
         for name, consumer in self._consumers.items():
             consumer.__class__, consumer._syncObj = classes[name], interceptor
@@ -85,25 +87,31 @@ class Consumers:
         _running.discard(self)
 
     def copy_of(self, result: Any) -> Any:
-        """A result may be part of the state, which its caller must neither change nor see change."""
+        """Copies a call's result. It may be part of the state, which the caller must neither change nor see
+        change."""
         try:
             return self._codec.copy(result)
         except Exception:  # noqa: BLE001 (what can't be copied is not part of a state that can be saved)
             return result
 
     def warn_at_first_read(self) -> None:
-        """In a forked process the objects stay as they are. That suits a pool's worker, not a server's."""
+        """Runs in a forked process, where the objects no longer follow the log. That suits a pool's worker
+        but not a server's, so the first read of each object logs a warning."""
+        for name, consumer in self._consumers.items():
+            _warn_at_first_read(name, type(consumer))
 
-        def getattribute(consumer: Any, attribute: str) -> Any:
-            kind: Any = type(consumer)
-            if not attribute.startswith("__") and (name := unread.pop(kind, None)) is not None:
+
+def _warn_at_first_read(name: str, kind: Any) -> None:
+    """`kind` is the subclass that only the object `name` has."""
+
+    def getattribute(consumer: Any, attribute: str) -> Any:
+        if not attribute.startswith("__"):
+            with suppress(AttributeError):  # Another thread was first.
                 del kind.__getattribute__
                 log.warning("read_after_fork object=%r reason=%s", name, STALE_AFTER_FORK)
-            return super(kind, consumer).__getattribute__(attribute)
+        return super(kind, consumer).__getattribute__(attribute)
 
-        unread: dict[Any, str] = {type(consumer): name for name, consumer in self._consumers.items()}
-        for kind in unread:  # each object has a class of its own
-            kind.__getattribute__ = getattribute
+    kind.__getattribute__ = getattribute
 
 
 _running: Final[weakref.WeakSet[Consumers]] = weakref.WeakSet()

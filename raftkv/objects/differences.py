@@ -4,7 +4,7 @@ Equal digests settle the comparison of an object. Equal states can still have di
 decoded, and compared attribute by attribute through their fingerprints (`fingerprints.py`).
 
 Two kinds of attribute may belong to one process, and cause only a warning if they differ: those that
-PySyncObj would not save (`Attributes.possibly_local`), and those that can't be encoded here.
+PySyncObj would not save (`candidates.py`), and those that can't be encoded here.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Differences:
         except (TypeError, ValueError) as error:
             return f"their copies of {name} can't be compared: {error}"
         for attribute in different:
-            if attribute not in (*self._objects[name].possibly_local, *mine.unsavable):
+            if attribute not in (*self._objects[name].candidates, *mine.unsavable):
                 return f"they have different values in {name}.{attribute}"
             self._warn_of_difference(name, attribute)
         return None

@@ -36,7 +36,7 @@ def encode_object(attributes: Attributes, *, skips_unsavable: bool) -> EncodedOb
         line, numbered = attributes.encode(state)
     except (TypeError, ValueError):
         if skips_unsavable:
-            unsavable = list(attributes.unsavable(state))
+            unsavable = attributes.unsavable(state)
         if not unsavable:
             raise
         state = {name: value for name, value in state.items() if name not in unsavable}
