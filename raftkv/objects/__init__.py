@@ -16,7 +16,7 @@ methods are the application's code, so copies can diverge; that must never go un
     appender.py        appends this process's calls to the log
     follower.py        watches the log, which `player.py` applies
     checkpointer.py    writes checkpoints, and disputes those that differ from this process's state
-    log.py             the keys of the log and of checkpoints, and why a repeated append does no harm
+    log.py             the stored keys, and why a repeated append does no harm; `log_parser.py` reads them
     consumers.py       the objects of a replica; only `pysyncobj_adapter.py` imports PySyncObj
     interceptor.py     catches each call to a `@replicated` method, and sends it or runs it on the spot
     applier.py         runs the calls of the log, and decides which exceptions stop the replica

@@ -22,7 +22,8 @@ from raftkv.objects.checkpoint_format import Capture
 from raftkv.objects.checkpoints import Checkpoints
 from raftkv.objects.comparisons import Comparisons
 from raftkv.objects.hooks import HookRule
-from raftkv.objects.log import Chunk, Contents, Dispute, Log, ReplicaError
+from raftkv.objects.log import Log, ReplicaError
+from raftkv.objects.log_parser import Chunk, Contents, Dispute
 from raftkv.objects.monitor import Monitor
 from raftkv.objects.sizes import Sizes
 

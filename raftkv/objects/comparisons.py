@@ -7,7 +7,7 @@ from typing import Final
 
 from raftkv.objects.checkpoint_format import Capture
 from raftkv.objects.checkpoints import Checkpoints
-from raftkv.objects.log import Chunk, Dispute, join_chunks
+from raftkv.objects.log_parser import Chunk, Dispute, join_chunks
 
 COMPARISONS_MAX: Final = 4  # that wait for their checkpoints, which never come if the writer has died
 

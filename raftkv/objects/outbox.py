@@ -54,10 +54,13 @@ class Batch:
 
 
 class Outbox:
-    """`add` may be called on any thread, and everything else on the replica's event loop."""
+    """Holds each call until it has a result or has failed.
+
+    `add` may be called on any thread, and everything else only on the replica's event loop.
+    """
 
     def __init__(self, queued_max: int, wake_appender: Callable[[], object]) -> None:
-        self.batch = Batch()
+        self._batch = Batch()
         self._queued_max = queued_max
         self._wake_appender = wake_appender
         self._queue: deque[Outgoing] = deque()
@@ -70,7 +73,7 @@ class Outbox:
 
     @property
     def is_empty(self) -> bool:
-        return not self._queue and not self.batch.calls
+        return not self._queue and not self._batch.calls
 
     def add(self, outgoing: Outgoing) -> None:
         """Queues the call, or fails it if the queue is full or closed."""
@@ -90,7 +93,7 @@ class Outbox:
 
     def next_batch(self, bytes_max: int, origins_max: int) -> Batch:
         """Moves calls from the queue to a new batch. Its first call may exceed the limits."""
-        self.batch = batch = Batch()
+        self._batch = batch = Batch()
         size = origins = 0
         while self._queue:
             outgoing = self._queue[0]
@@ -105,13 +108,17 @@ class Outbox:
             self._queue.popleft()
         return batch
 
+    def is_own(self, entry: Entry) -> bool:
+        """Returns whether the entry was made from the current batch."""
+        return entry.token == self._batch.token
+
     def call_at(self, entry: Entry, number: int) -> Call | None:
-        """Returns this process's call for which that call of the entry stands, if there is one."""
+        """Returns this process's future for call `number` of the entry, if it has one."""
         if number in entry.origins:
             return self._unapplied.get(entry.origins[number])
-        if entry.token != self.batch.token:
+        if not self.is_own(entry):
             return None
-        return self.batch.calls[number].call if self.batch.calls else None
+        return self._batch.calls[number].call if self._batch.calls else None
 
     def call_applied(self, call: Call, origin: str | None, applied: Applied) -> None:
         if origin is not None:
@@ -120,14 +127,14 @@ class Outbox:
         self._deliver_results()
 
     def entry_applied(self, entry: Entry) -> None:
-        """Removes the calls for which the entry stands from the batch."""
-        if entry.token == self.batch.token:
-            self.batch.calls = []
+        """Removes the entry's calls from the batch, whichever process has appended them."""
+        if self.is_own(entry):
+            self._batch.calls = []
         elif entry.origins:
-            self.batch.calls = list(filter(self._must_send, self.batch.calls))
+            self._batch.calls = list(filter(self._must_send, self._batch.calls))
 
     def fail_batch(self, code: int, detail: str) -> None:
-        calls, self.batch.calls = self.batch.calls, []
+        calls, self._batch.calls = self._batch.calls, []
         for outgoing in calls:
             if outgoing.origin is not None:
                 del self._unapplied[outgoing.origin]
@@ -138,7 +145,7 @@ class Outbox:
         """Fails the calls that may be in the log before `segment`, which this process will never see. Any
         process may have appended the call of a hook there."""
         detail = "this process fell behind a checkpoint, which may include the call"
-        if NO_SEGMENT < self.batch.segment < segment:
+        if NO_SEGMENT < self._batch.segment < segment:
             self.fail_batch(UNKNOWN_OUTCOME, detail)
         self._fail_calls_of_hooks(detail)
 
@@ -153,7 +160,7 @@ class Outbox:
 
     def _fail_calls_of_hooks(self, detail: str) -> None:
         calls, self._unapplied = self._unapplied.values(), {}
-        self.batch.calls = list(filter(self._must_send, self.batch.calls))
+        self._batch.calls = list(filter(self._must_send, self._batch.calls))
         self._deliver_results()
         for call in calls:
             call.fail(CallFailed(UNKNOWN_OUTCOME, detail))

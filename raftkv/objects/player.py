@@ -16,7 +16,8 @@ from raftkv.client.watching import Update
 from raftkv.objects.checkpointer import Checkpointer
 from raftkv.objects.consumers import Consumers
 from raftkv.objects.hooks import HookRule
-from raftkv.objects.log import NO_SEGMENT, Contents, Entry, Log
+from raftkv.objects.log import NO_SEGMENT, Entry
+from raftkv.objects.log_parser import Contents, LogParser
 from raftkv.objects.origins import Origins
 from raftkv.objects.outbox import Applied, Outbox
 from raftkv.objects.sizes import VALUE_BYTES, Sizes
@@ -41,14 +42,14 @@ class Player:
     def __init__(
         self,
         *,
-        call_log: Log,
+        parser: LogParser,
         consumers: Consumers,
         hook_rule: HookRule,
         outbox: Outbox,
         checkpointer: Checkpointer,
         sizes: Sizes,
     ) -> None:
-        self._log = call_log
+        self._parser = parser
         self._consumers = consumers
         self._hook_rule = hook_rule
         self._outbox = outbox
@@ -86,12 +87,13 @@ class Player:
 
     def play(self, update: Update) -> None:
         """Handles the changes of one revision, or a listing of the whole prefix."""
-        # This comes first, because the chunks and disputes that a revert brings back mean nothing.
+        # The parser raises if the log was reverted. It must do so before the chunks and disputes that the
+        # revert has brought back are taken for new ones.
         changes = () if update.is_listing else update.changes
-        entry = self._log.appended_by(changes, self.segment.number, self.segment.entries)
-        for dispute in self._log.disputes_in(update.changes):
+        entry = self._parser.appended_by(changes, self.segment.number, self.segment.entries)
+        for dispute in self._parser.disputes_in(update.changes):
             self._checkpointer.on_dispute(dispute)
-        for chunk in self._log.chunks_in(update.changes):
+        for chunk in self._parser.chunks_in(update.changes):
             if chunk.number == 1:  # Only the last chunk may be shorter.
                 self._checkpoint_bytes = len(chunk.data) * chunk.count
             self._checkpointer.on_chunk(chunk)
@@ -105,14 +107,14 @@ class Player:
 
     def _load(self, listing: Update) -> None:
         """Catches up from the stored log: at the start, and when the watch has missed revisions."""
-        contents = self._log.contents_of(listing.changes)
+        contents = self._parser.contents_of(listing.changes)
         ids = [entry.id for entry in contents.entries]
         if self._last_entry is not None and self._last_entry in ids:
             # Continue from there, so that readers never see the objects go back.
             entries = contents.entries[ids.index(self._last_entry) + 1 :]
         else:
             entries = contents.entries
-            disputed = {dispute.segment for dispute in self._log.disputes_in(listing.changes)}
+            disputed = {dispute.segment for dispute in self._parser.disputes_in(listing.changes)}
             self._start_over(contents, is_disputed=contents.first_segment in disputed)
         self._checkpoint_bytes = len(contents.checkpoint or b"")
         for entry in entries:
@@ -132,7 +134,7 @@ class Player:
         """Applies an entry. If it announces a checkpoint, the state is captured first: to save it if the
         entry is this process's, and otherwise, with `compares`, to compare it with the writer's."""
         self._hook_rule.note_entry(entry)
-        is_own = entry.token == self._outbox.batch.token
+        is_own = self._outbox.is_own(entry)
         if entry.starts_checkpoint and is_own:
             self._checkpointer.begin_checkpoint(entry.segment)
         elif compares and entry.starts_checkpoint:

@@ -29,6 +29,7 @@ from raftkv.objects.consumers import Consumers
 from raftkv.objects.follower import Follower
 from raftkv.objects.hooks import HookRule
 from raftkv.objects.log import Log, ReplicaError
+from raftkv.objects.log_parser import LogParser
 from raftkv.objects.monitor import Monitor
 from raftkv.objects.outbox import Outbox, Outgoing
 from raftkv.objects.player import Player
@@ -111,7 +112,7 @@ class Replica:
             dispute_s=DISPUTE_S,
         )
         self._player = Player(
-            call_log=self._log,
+            parser=LogParser(self._log.prefix),
             consumers=self._consumers,
             hook_rule=hook_rule,
             outbox=self._outbox,

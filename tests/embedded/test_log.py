@@ -6,9 +6,10 @@ import pytest
 
 from raftkv.client import Change, Item
 from raftkv.objects import ReplicaError
-from raftkv.objects.log import Chunk, Contents, Entry, Log
+from raftkv.objects.log import Entry
+from raftkv.objects.log_parser import Chunk, Contents, LogParser
 
-LOG = Log(None, "app")
+LOG = LogParser("app/")
 
 
 def listing(values: dict[str, bytes]) -> list[Change]:
