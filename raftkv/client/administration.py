@@ -15,7 +15,7 @@ from urllib.parse import quote
 from yarl import URL
 
 from raftkv.client.encoding import Json
-from raftkv.client.requests import Request, Requests, json_request
+from raftkv.client.requests import Mixin, Request, json_request
 from raftkv.client.responses import Unavailable, integer_of, transient
 
 OPERATION_POLL_SECONDS: Final = 0.1
@@ -24,10 +24,8 @@ _VALUES: Final = "/v1/cluster/values"
 _MEMBERS: Final = "/v1/cluster/members"
 
 
-class Administration:
+class Administration(Mixin):
     """The methods of `Client` for operators."""
-
-    _requests: Requests
 
     async def status(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
         """Returns the state of one node, in the format of `GET /v1/status`.

@@ -12,16 +12,14 @@ import msgspec
 from raftkv.client.batch import Batch, LineResult, Operation
 from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.encoding import fields_of_key, item_of
-from raftkv.client.requests import Requests
+from raftkv.client.requests import Mixin
 from raftkv.client.responses import Item, StreamCut, transient
 
 SILENCE_S: Final = 25.0  # the read timeout during an export
 
 
-class Bulk:
+class Bulk(Mixin):
     """The methods of `Client` for batches and exports."""
-
-    _requests: Requests
 
     async def batch(
         self,

@@ -26,9 +26,9 @@ from raftkv.client.encoding import Json, key_of
 from raftkv.client.requests import (
     TIMEOUT_SECONDS_MAX,
     TIMEOUT_SECONDS_MIN,
+    Mixin,
     Query,
     Request,
-    Requests,
     json_request,
 )
 from raftkv.client.responses import (
@@ -51,10 +51,8 @@ RETRY_S: Final = 0.1  # between two attempts to renew a lock's lease
 CANCELLED_S: Final = 2.0  # to revoke a lease after a cancellation; longer than an election takes
 
 
-class Coordination:
+class Coordination(Mixin):
     """The methods of `Client` for leases, locks and elections."""
-
-    _requests: Requests
 
     async def grant_lease(
         self, ttl_s: float, *, lease: str | None = None, timeout_s: float | None = None

@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 
 import aiohttp
 
-from raftkv.client.requests import Query, Request, Requests, Stream
+from raftkv.client.requests import Mixin, Query, Request, Stream
 from raftkv.client.retry import Accept, Attempts, Step
 
 
@@ -16,10 +16,8 @@ def _warn(name: str, advice: str) -> None:
     warnings.warn(f"Client.{name} is deprecated: {advice}", DeprecationWarning, stacklevel=3)
 
 
-class DeprecatedCalls:
+class DeprecatedCalls(Mixin):
     """The low-level methods of the first release's `Client`."""
-
-    _requests: Requests
 
     def route(self, *, to_leader: bool) -> str:
         """Deprecated. Returns the URL of the node that the next request goes to."""

@@ -49,7 +49,7 @@ class ValueReader:
     ) -> None:
         self._requests = requests
         self._request = request
-        self._timeout_s = timeout_s
+        self.timeout_s = timeout_s  # for each wait without progress; None means the client's
         # Where the next `read` begins. After a `seek` it may lie outside the block, or beyond the value.
         self._position = 0
         # The part of the value that is in memory, and its offset. A small value is one block.
@@ -83,7 +83,7 @@ class ValueReader:
         end = self.size if size < 0 else min(self.size, start + size)
         pieces = []
         while at < end:
-            if not 0 <= at - self._block_at < len(self._block):
+            if not self._block_at <= at < self._block_at + len(self._block):
                 await self._load(at)
             pieces.append(self._block[at - self._block_at : end - self._block_at])
             at += len(pieces[-1])
@@ -125,7 +125,7 @@ class ValueReader:
         while at < end:
             stream = self._stream or await self._resume(at)
             try:
-                async with asyncio.timeout_at(self._requests.deadline(self._timeout_s)):
+                async with asyncio.timeout_at(self._requests.deadline(self.timeout_s)):
                     piece = await stream.content.read(end - at)
             except TRANSPORT_ERRORS:
                 piece = b""
@@ -148,7 +148,7 @@ class ValueReader:
         query = {**request.query, "min_revision": self.revision}  # A stale read may reach a lagging node.
         try:
             response = await self._requests.read(
-                request.path, query, headers=headers, timeout_s=self._timeout_s
+                request.path, query, headers=headers, timeout_s=self.timeout_s
             )
         except (NotFound, PreconditionFailed):
             if request.query.get("revision") == self.revision:

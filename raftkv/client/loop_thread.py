@@ -17,11 +17,12 @@ import threading
 import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from raftkv.client.asynchronous import Client
 from raftkv.client.connections import CLOSED
+from raftkv.client.requests import requests_of
 from raftkv.client.responses import NO_STATUS, ClientError, OutcomeUnknown, Problem, Unavailable, transient
 from raftkv.system.threads import FORKED, Wakeup, start_real_thread, threads_are_greenlets
 
@@ -33,14 +34,6 @@ STALL_S: Final = 1.0  # after a call's timeout, the loop has this long to show t
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class Limit:
-    """A call's timeout, and whether the call may write."""
-
-    timeout_s: float
-    writes: bool
-
-
 class LoopThread:
     """A thread with an event loop that runs calls from other threads.
 
@@ -50,14 +43,9 @@ class LoopThread:
     """
 
     def __init__(self, client: Client) -> None:
-        self.timeout_s = client._requests.timeout_s
-        self._client = client
-        # The first call sets the next five fields.
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None  # stays None under gevent
-        self._ident: int | None = None  # the thread's id, which reveals a call from the thread itself
-        self._pid: int | None = None  # owns the thread; `is_alive` can be wrong after a signal
-        self._stop: Callable[[], object] = lambda: None
+        self.timeout_s = requests_of(client).timeout_s
+        self.client = client
+        self._runner: _Runner | None = None  # The first call starts it.
         self._closed = False
         self._stalled = False  # a call has given up on the loop, which has run nothing since
         # A call that started after `close` would never finish. The lock is reentrant because a signal handler
@@ -66,33 +54,37 @@ class LoopThread:
 
     @property
     def is_forked(self) -> bool:
-        return self._pid not in (None, os.getpid())
+        return self._runner is not None and self._runner.pid != os.getpid()
 
     def run(self, call: Coroutine[Any, Any, T]) -> T:
         """Runs the coroutine on the loop and returns its result. Interrupting the caller cancels it."""
-        return self.run_within(call, limit=None)
-
-    def run_within(self, call: Coroutine[Any, Any, T], limit: Limit | None) -> T:
-        """Like `run`. The coroutine keeps its own timeout, but can't while a callback blocks the loop. Then
-        this raises a ClientError in its place."""
-        pending = _Call(call)
-        loop = self._submit(pending)
+        pending = self._submit(call)
         try:
-            if limit is None:
-                pending.ended.wait()
-            elif not _wait_while_running(loop, pending.ended, limit.timeout_s):
-                pending.is_abandoned = True  # must come first: a call without a task now never runs
-                self._note_stall(loop)
-                raise stalled(may_have_written=limit.writes and pending.task is not None)
+            pending.wait()
         except BaseException:
-            with suppress(RuntimeError):  # the loop is closed, and all its calls have ended
-                loop.call_soon_threadsafe(pending.cancel)
+            pending.cancel()
+            raise
+        return pending.take_result()
+
+    def run_within(
+        self, call: Coroutine[Any, Any, T], timeout_s: float | None = None, *, writes: bool = False
+    ) -> T:
+        """Like `run`, for a coroutine that has a timeout, by default the client's. If a stall keeps that
+        timeout from firing, this raises Unavailable, or OutcomeUnknown if the call `writes` and has begun."""
+        pending = self._submit(call)
+        try:
+            if not pending.wait_unless_stalled(self.timeout_s if timeout_s is None else timeout_s):
+                has_begun = pending.abandon()
+                self._note_stall(pending.loop)
+                raise stalled(may_have_written=writes and has_begun)
+        except BaseException:
+            pending.cancel()
             raise
         return pending.take_result()
 
     def check_running(self) -> None:
         """Raises Unavailable if the loop stays blocked for the client's timeout."""
-        self.run_within(asyncio.sleep(0), Limit(self.timeout_s, writes=False))
+        self.run_within(asyncio.sleep(0))
 
     def finish(self, call: Coroutine[Any, Any, object], *, quietly: bool = False) -> None:
         """Runs the end of a block. If the loop is blocked, this stops waiting, but the call still runs, or a
@@ -101,13 +93,12 @@ class LoopThread:
         if self.is_forked:
             call.close()
             return
-        pending = _Call(call)
-        loop = self._submit(pending)
+        pending = self._submit(call)
         skips_wait = quietly and self._stalled  # An earlier call has already waited for this stall.
-        if not skips_wait and _wait_while_running(loop, pending.ended, self.timeout_s):
+        if not skips_wait and pending.wait_unless_stalled(self.timeout_s):
             pending.take_result()
             return
-        self._note_stall(loop)
+        self._note_stall(pending.loop)
         if not quietly:
             raise stalled(may_have_written=True)
 
@@ -117,111 +108,136 @@ class LoopThread:
             return
         with self._lock:
             self._closed = True
-        self._stop()
+        if self._runner is not None:
+            self._runner.stop()
 
-    def _submit(self, call: _Call[T]) -> asyncio.AbstractEventLoop:
-        """Hands the call to the loop, and returns the loop. Raises RuntimeError if the client is unusable."""
+    def _submit(self, coroutine: Coroutine[Any, Any, T]) -> _Call[T]:
+        """Hands a call to the loop, which it starts if necessary. Raises RuntimeError if that can't work."""
         try:
-            return self._call_soon(call.begin)
+            self._check_caller()
+            with self._lock:
+                if self._closed or sys.is_finalizing():
+                    raise RuntimeError(CLOSED)
+                if self._runner is None:
+                    self._runner = _Runner(self.client, owner=self)
+                call = _Call(coroutine, self._runner.loop)
+                if self._closed:  # A signal handler has just closed the client.
+                    raise RuntimeError(CLOSED)
+                return call
         except RuntimeError:
-            call.coroutine.close()  # or Python would warn that it was never awaited
+            coroutine.close()  # or Python would warn that it was never awaited
             raise
+
+    def _check_caller(self) -> None:
+        """Raises RuntimeError in a process or thread in which a call could only hang."""
+        if self.is_forked:
+            raise RuntimeError(CLOSED if self._closed else f"this client {FORKED}")
+        is_own_thread = self._runner is not None and self._runner.ident == threading.get_ident()
+        if is_own_thread and not self._closed:
+            raise RuntimeError("the client's own thread would wait for itself; use another client there")
 
     def _note_stall(self, loop: asyncio.AbstractEventLoop) -> None:
         self._stalled = True
-        with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(setattr, self, "_stalled", False)
+        _call_soon(loop, self._end_stall)
 
-    def _call_soon(self, begin: Callable[[], None]) -> asyncio.AbstractEventLoop:
-        """Schedules `begin` on the loop, starting the thread if necessary. Returns the loop."""
-        if self.is_forked:
-            raise RuntimeError(CLOSED if self._closed else f"this client {FORKED}")
-        if self._ident == threading.get_ident() and not self._closed:
-            raise RuntimeError("the client's own thread would wait for itself; use another client there")
-        with self._lock:
-            if self._closed or sys.is_finalizing():
-                raise RuntimeError(CLOSED)
-            if self._loop is None:
-                self._loop = self._start()  # set last, or an interrupt could leave a loop that doesn't run
-            with suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(begin)
-            if self._closed:  # a signal handler has just closed the client
-                raise RuntimeError(CLOSED)
-            return self._loop
-
-    def _start(self) -> asyncio.AbstractEventLoop:
-        runner = _Runner(self._client)
-        self._thread = runner.start()
-        self._pid, self._ident = os.getpid(), runner.ident
-        finalizer = weakref.finalize(self, runner.stop)
-        finalizer.atexit = False
-
-        def stop() -> None:
-            if finalizer.detach():  # calling it would do nothing once `weakref`'s own exit handler has run
-                runner.stop()
-
-        self._stop = stop
-        return runner.loop
+    def _end_stall(self) -> None:
+        self._stalled = False
 
 
 class _Call(Generic[T]):
-    """One call, as its caller and the loop share it. `begin` and `cancel` run on the loop, in that order."""
+    """A coroutine that is scheduled on the loop at once. The public methods are for its caller's thread."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
-        self.coroutine = coroutine
-        self.task: asyncio.Task[T] | None = None  # from `begin` until `take_result`
-        self.ended = Wakeup()
-        self.is_abandoned = False  # The caller has given up, and may have reported that nothing was written.
+    def __init__(self, coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self._coroutine = coroutine
+        self._task: asyncio.Task[T] | None = None  # from `_begin` until `take_result`
+        self._ended = Wakeup()
+        self._is_abandoned = False  # The caller has given up, and may have reported that nothing was written.
+        _call_soon(loop, self._begin)
 
-    def begin(self) -> None:
-        self.task = asyncio.get_running_loop().create_task(self.coroutine)
-        self.task.add_done_callback(lambda _: self.ended.set())
-        if self.is_abandoned:
-            self.task.cancel()
+    def wait(self) -> None:
+        self._ended.wait()
+
+    def wait_unless_stalled(self, timeout_s: float) -> bool:
+        """Returns True once the call has ended, or False if the loop is stalled after the timeout.
+
+        A call that outlasts its timeout on a running loop, such as an upload, is making progress. It gets the
+        whole timeout for each further stall.
+        """
+        if self._ended.wait(timeout_s):
+            return True
+        allowed_s = STALL_S
+        while True:
+            answers: list[None] = []  # gets an element as soon as the loop runs a callback
+            _call_soon(self.loop, partial(answers.append, None))
+            if self._ended.wait(allowed_s):
+                return True
+            if not answers:
+                return False
+            allowed_s = max(STALL_S, timeout_s)
+
+    def abandon(self) -> bool:
+        """Keeps the call from beginning, and returns whether it may have begun already."""
+        self._is_abandoned = True  # This must come first: `_begin` sets the task, and then reads the flag.
+        return self._task is not None
 
     def cancel(self) -> None:
-        assert self.task is not None
-        self.task.cancel()
+        _call_soon(self.loop, self._cancel_task)
 
     def take_result(self) -> T:
         """Returns the result of a call that has ended, or raises its error."""
-        assert self.task is not None
+        assert self._task is not None
         try:
-            return self.task.result()
+            return self._task.result()
         except asyncio.CancelledError:  # by `_Runner._shut_down`
             raise RuntimeError(CLOSED) from None
         finally:
-            self.task = None  # An error's traceback refers to this call, which would make a cycle.
+            self._task = None  # An error's traceback refers to this call, which would make a cycle.
+
+    def _begin(self) -> None:
+        self._task = self.loop.create_task(self._coroutine)
+        self._task.add_done_callback(lambda _: self._ended.set())
+        if self._is_abandoned:
+            self._task.cancel()
+
+    def _cancel_task(self) -> None:
+        assert self._task is not None  # The loop runs callbacks in order, so `_begin` has run.
+        self._task.cancel()
 
 
 class _Runner:
-    """The thread's own state. It must not refer to the `LoopThread`, or the running thread would keep an
-    unused client from being garbage collected."""
+    """A thread and its loop, which run until `stop`, or until `owner` is garbage collected. So this must keep
+    no reference to the owner."""
 
-    def __init__(self, client: Client) -> None:
-        self.loop: asyncio.AbstractEventLoop  # `_run` sets this and `ident` before `start` returns
-        self.ident: int | None = None
+    # The new thread sets these before the constructor returns. Under gevent, a loop belongs to the thread
+    # that creates it.
+    loop: asyncio.AbstractEventLoop
+    ident: int
+
+    def __init__(self, client: Client, *, owner: object) -> None:
+        self.pid = os.getpid()  # reveals a fork; `Thread.is_alive` can be wrong after a signal
         self._client = client
-        self._pid = os.getpid()
         self._error: Exception | None = None  # why the loop could not be created
         self._stopped: Wakeup | None = None  # wakes the caller of `stop` once the loop is closed
-
-    def start(self) -> threading.Thread | None:
-        """Returns once the loop exists. Under gevent it belongs to the thread that creates it."""
         created = Wakeup()
-        thread = None
         if threads_are_greenlets():
             start_real_thread(lambda: self._run(created))
         else:
-            thread = threading.Thread(target=self._run, args=(created,), name="raftkv-client", daemon=True)
-            thread.start()
+            threading.Thread(target=self._run, args=(created,), name="raftkv-client", daemon=True).start()
         created.wait()
         if self._error is not None:
             raise self._error
-        return thread
+        self._finalizer = weakref.finalize(owner, self._stop_loop)
+        self._finalizer.atexit = False
 
     def stop(self) -> None:
-        if self._pid == os.getpid() and not sys.is_finalizing():
+        """Waits up to CLOSE_S for the loop to close. A second call does nothing."""
+        # Calling the finalizer would do nothing once `weakref`'s own exit handler has run.
+        if self._finalizer.detach():
+            self._stop_loop()
+
+    def _stop_loop(self) -> None:
+        if self.pid == os.getpid() and not sys.is_finalizing():
             self._stopped = Wakeup()
             asyncio.run_coroutine_threadsafe(self._shut_down(), self.loop)
             if self.ident != threading.get_ident():
@@ -257,21 +273,9 @@ class _Runner:
             self.loop.stop()
 
 
-def _wait_while_running(loop: asyncio.AbstractEventLoop, ended: Wakeup, timeout_s: float) -> bool:
-    """Returns False if the loop is blocked after the timeout. A call that outlasts it on a running loop, such
-    as an upload, is making progress, and gets the whole timeout for each further stall."""
-    if ended.wait(timeout_s):
-        return True
-    allowed_s = STALL_S
-    while True:
-        answers: list[None] = []  # gets an element as soon as the loop runs a callback
-        with suppress(RuntimeError):  # the loop is closed, and all its calls have ended
-            loop.call_soon_threadsafe(answers.append, None)
-        if ended.wait(allowed_s):
-            return True
-        if not answers:
-            return False
-        allowed_s = max(STALL_S, timeout_s)
+def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
+    with suppress(RuntimeError):  # The loop is closed, and all its calls have ended.
+        loop.call_soon_threadsafe(callback)
 
 
 def stalled(*, may_have_written: bool) -> ClientError:

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
 from typing import Any, Final, Self
 
-from raftkv.client.requests import Requests
+from raftkv.client.requests import Mixin, Requests
 from raftkv.client.responses import ClientError, Item, Unavailable, transient
 from raftkv.client.watching import OpenWatch, Update, follow
 from raftkv.system.clock import now_s
@@ -32,10 +32,8 @@ _REQUIRED: Final[Any] = object()
 _Values = dict[str, bytes | Item]  # An Item stands for a large value, which is not copied.
 
 
-class Mirrors:
+class Mirrors(Mixin):
     """The method of `Client` that mirrors a prefix."""
-
-    _requests: Requests
 
     def mirror(self, prefix: str, *, wait: bool = True) -> Mirror:
         """Keeps a local copy of the keys with the prefix for the duration of the block.

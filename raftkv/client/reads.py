@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 from raftkv.client.cache import Cache
 from raftkv.client.downloads import ValueReader
 from raftkv.client.encoding import fields_of_keys, item_of
-from raftkv.client.requests import Query, Request, Requests, at_key
+from raftkv.client.requests import Mixin, Query, Request, at_key
 from raftkv.client.responses import (
     Item,
     NotFound,
@@ -35,10 +35,8 @@ RAISE: Final[Any] = NotFound  # the sentinel for "no default", since None is a u
 PAGE_ITEMS: Final = 1000  # in one request of `list`
 
 
-class Reads:
+class Reads(Mixin):
     """The methods of `Client` that read keys."""
-
-    _requests: Requests
 
     async def get(
         self,

@@ -313,6 +313,18 @@ class Requests:
             self.nodes.note_leader(leader, asyncio.get_running_loop().time())
 
 
+class Mixin:
+    """The base of the classes from which `Client` inherits its methods."""
+
+    _requests: Requests
+
+
+def requests_of(client: Mixin) -> Requests:
+    """Returns a client's request path, for what is built on a client: locks, queues, threads and replicas.
+    As an attribute, it would be part of the client's public API."""
+    return client._requests
+
+
 def _timeouts(
     attempts: Attempts, request: Request, deadline: float, pace: Pace, *, has_other_node: bool
 ) -> Timeouts:

@@ -42,7 +42,7 @@ class SyncMirror(Synchronous):
     _asynchronous: Mirror
 
     def __enter__(self) -> Self:
-        self._run_in_time(self._asynchronous.__aenter__())
+        self._thread.run_within(self._asynchronous.__aenter__())
         return self
 
     def __exit__(self, *exc_info: object) -> None:

@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 from raftkv.client.coordination import Fence, fence
 from raftkv.client.encoding import Json, from_json, to_json
-from raftkv.client.requests import Requests, json_request
+from raftkv.client.requests import Mixin, json_request
 from raftkv.client.responses import TransactionResult, integer_of
 
 
@@ -63,10 +63,8 @@ _MEMBERS: Final = {"previous": "prev", "ttl_s": "ttl"}
 Operation = Put | Get | Delete | Append | Increment
 
 
-class Transactions:
+class Transactions(Mixin):
     """The method of `Client` for transactions."""
-
-    _requests: Requests
 
     async def txn(
         self,

@@ -7,7 +7,7 @@ import os
 from typing import Any
 
 from raftkv.client.downloads import BLOCK_BYTES, ValueReader
-from raftkv.client.loop_thread import Limit, LoopThread
+from raftkv.client.loop_thread import LoopThread
 
 
 class ValueFile(io.BufferedReader):
@@ -26,7 +26,6 @@ class _RawValue(io.RawIOBase):
 
     def __init__(self, reader: ValueReader, thread: LoopThread) -> None:
         self._reader = reader
-        self._limit = Limit(reader._timeout_s or thread.timeout_s, writes=False)  # for each read
         self._thread = thread
 
     def readable(self) -> bool:
@@ -44,7 +43,7 @@ class _RawValue(io.RawIOBase):
         return self._read(-1)
 
     def _read(self, size: int) -> bytes:
-        return self._thread.run_within(self._reader.read(size), self._limit)
+        return self._thread.run_within(self._reader.read(size), self._reader.timeout_s)
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         reader = self._reader

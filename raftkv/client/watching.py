@@ -28,7 +28,7 @@ import msgspec
 from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.coordination import WAIT_S
 from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of, key_of
-from raftkv.client.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, Query, Requests
+from raftkv.client.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, Mixin, Query, Requests
 from raftkv.client.responses import Compacted, Item, Problem, deadline_exceeded, integer_of
 
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
@@ -98,10 +98,9 @@ class _Silence:
     until: float
 
 
-class Watching:
+class Watching(Mixin):
     """The methods of `Client` that watch for changes."""
 
-    _requests: Requests
     _silence: _Silence | None = None
 
     def watch(

@@ -21,7 +21,7 @@ from functools import wraps
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
 
 from raftkv.client.downloads import ValueReader
-from raftkv.client.loop_thread import Limit, LoopThread
+from raftkv.client.loop_thread import LoopThread
 from raftkv.client.value_file import ValueFile
 
 BATCH_WINDOW_S: Final = 0.005  # the batching window for listings and exports; bounds latency and memory
@@ -43,19 +43,12 @@ class Synchronous:
     def run(self, call: Coroutine[Any, Any, T]) -> T:
         return self._thread.run(call)
 
-    def _run_in_time(
-        self, call: Coroutine[Any, Any, T], timeout_s: float | None = None, *, writes: bool = False
-    ) -> T:
-        """Runs a call that has a timeout, by default the client's."""
-        return self._thread.run_within(
-            call, Limit(self._thread.timeout_s if timeout_s is None else timeout_s, writes)
-        )
-
     def _iterate(
-        self, items: AsyncIterator[T], batch_window_s: float, limit: Limit | None = None
+        self, items: AsyncIterator[T], batch_window_s: float, timeout_s: float | None = None
     ) -> Iterator[T]:
         """Fetches items on demand, batching those that arrive within `batch_window_s`. On a busy machine each
-        handoff between threads takes a millisecond or more."""
+        handoff between threads takes a millisecond or more. Without `timeout_s`, a batch may take any
+        time."""
 
         async def fetch(ready: list[T]) -> bool:
             """Adds one batch to `ready`. Returns False once there are no more items."""
@@ -72,7 +65,7 @@ class Synchronous:
             ready: list[T] = []
             try:
                 call = fetch(ready)
-                more = self.run(call) if limit is None else self._thread.run_within(call, limit)
+                more = self.run(call) if timeout_s is None else self._thread.run_within(call, timeout_s)
             except Exception:  # the items before an error are still valid
                 yield from ready
                 raise
@@ -87,11 +80,17 @@ class Synchronous:
             if wait_s is None:
                 yield self.run(wrapper.enter())
             else:
-                yield self._run_in_time(wrapper.enter(), wait_s)
+                yield self._thread.run_within(wrapper.enter(), wait_s)
             self._thread.finish(wrapper.leave(None))
         except BaseException as error:
             self._thread.finish(wrapper.leave(error), quietly=True)
             raise
+
+
+def thread_of(wrapper: Synchronous) -> LoopThread:
+    """Returns the thread of a blocking client, for a replica that runs there too. As an attribute, it would
+    be part of the client's public API."""
+    return wrapper._thread
 
 
 class _Block(Generic[T]):
@@ -102,11 +101,11 @@ class _Block(Generic[T]):
     def __init__(self, block: AbstractAsyncContextManager[T]) -> None:
         self._block = block
         self._mutex = asyncio.Lock()  # makes `leave` wait until `enter` has succeeded or failed
-        self.entering: asyncio.Task[Any] | None = None
-        self._entered = False
+        self._enter_task: asyncio.Task[Any] | None = None  # once `enter` has begun
+        self._entered = False  # whether the block still needs its `__aexit__`
 
     async def enter(self) -> T:
-        self.entering = asyncio.current_task()
+        self._enter_task = asyncio.current_task()
         async with self._mutex:
             inside = await self._block.__aenter__()
             self._entered = True
@@ -114,8 +113,8 @@ class _Block(Generic[T]):
 
     async def leave(self, error: BaseException | None) -> None:
         """Cancels an `enter` that is still waiting, or exits the block. A second call does nothing."""
-        if self.entering is not None and not self.entering.cancelling():
-            self.entering.cancel()
+        if self._enter_task is not None and not self._enter_task.cancelling():
+            self._enter_task.cancel()
         async with self._mutex:
             if self._entered:
                 self._entered = False
@@ -130,7 +129,7 @@ def _blocking(
     """Wraps a coroutine that has a timeout. With `writes`, an overdue call has an unknown outcome."""
 
     def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._run_in_time(
+        return self._thread.run_within(
             method(self._asynchronous, *args, **kwargs), _timeout_of(kwargs), writes=writes
         )
 
@@ -169,8 +168,8 @@ def listing(
     """Wraps an iterator over items that exist already. They come in batches, each within the timeout."""
 
     def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        limit = Limit(_timeout_of(kwargs) or self._thread.timeout_s, writes=False)
-        return self._iterate(method(self._asynchronous, *args, **kwargs), BATCH_WINDOW_S, limit)
+        timeout_s = _timeout_of(kwargs) or self._thread.timeout_s
+        return self._iterate(method(self._asynchronous, *args, **kwargs), BATCH_WINDOW_S, timeout_s)
 
     return _copy_metadata(method, call)
 
@@ -182,9 +181,8 @@ def watching(
     the call has a timeout of its own."""
 
     def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        timeout_s = _timeout_of(kwargs)
-        limit = Limit(timeout_s, writes=False) if timeout_s else None
-        return self._iterate(method(self._asynchronous, *args, **kwargs), batch_window_s=0.0, limit=limit)
+        events = method(self._asynchronous, *args, **kwargs)
+        return self._iterate(events, batch_window_s=0.0, timeout_s=_timeout_of(kwargs) or None)
 
     return _copy_metadata(method, call)
 
@@ -237,7 +235,6 @@ def _copy_metadata(method: Callable[..., Any], call: Callable[P, T]) -> Callable
     call = wraps(method)(call)
     signature = inspect.signature(method)
     returned = str(signature.return_annotation).removeprefix("Async")
-    # `inspect` reads this attribute, which functions do not declare.
     # `inspect.signature` reads this attribute, which the type of a function does not declare.
     call.__signature__ = signature.replace(return_annotation=returned)  # type: ignore[attr-defined]
     text = re.sub(r"(?<!\w)\(await (.*?\))\)", r"\1", method.__doc__ or "")  # (await f()).x becomes f().x

@@ -15,7 +15,7 @@ from typing import IO, Any, Final, NamedTuple, cast
 
 from raftkv.client.coordination import Fence, fence
 from raftkv.client.encoding import Json, bytes_of, fields_of_key, item_of, json_bytes
-from raftkv.client.requests import Query, Request, Requests, at_key
+from raftkv.client.requests import Mixin, Query, Request, at_key
 from raftkv.client.responses import (
     Appended,
     Deleted,
@@ -31,10 +31,8 @@ from raftkv.system.threads import in_thread
 _BINARY: Final = "application/octet-stream"
 
 
-class Writes:
+class Writes(Mixin):
     """The methods of `Client` that write keys."""
-
-    _requests: Requests
 
     async def put(
         self,

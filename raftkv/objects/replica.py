@@ -19,8 +19,10 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from raftkv.client import Client, SyncClient
+from raftkv.client.requests import requests_of
 from raftkv.client.responses import Unavailable, transient
 from raftkv.client.watching import follow
+from raftkv.client.wrappers import thread_of
 from raftkv.objects.appender import Appender
 from raftkv.objects.calls import Call
 from raftkv.objects.checkpointer import Checkpointer
@@ -89,11 +91,14 @@ class Replica:
             raise ValueError("prefix must not be empty")
         self.home = Home()
         self.stopped: Completion[None] = Result(self.home)  # has the error if the replica fails
-        self._sync_client = client if isinstance(client, SyncClient) else None
-        self._client = client._asynchronous if isinstance(client, SyncClient) else client
+        self._thread = None  # of a SyncClient
+        if isinstance(client, SyncClient):
+            self._thread = thread_of(client)
+            client = self._thread.client
+        self._client = client
         self._log = Log(self._client, prefix)
         self._consumers = Consumers(objects, Codec(types), version)
-        self._requests = self._client._requests
+        self._requests = requests_of(client)
         self._sizes = Sizes(SEGMENT_ENTRIES_MAX, SEGMENT_BYTES_MAX, ENTRY_OVERHEAD_BYTES)
         self._monitor = Monitor(self.stopped)
         self._outbox = Outbox(QUEUED_CALLS_MAX, self._wake_appender)
@@ -146,24 +151,24 @@ class Replica:
         return self._follower.connected and not self.home.is_forked
 
     def __enter__(self) -> Self:
-        if self._sync_client is None:
+        if self._thread is None:
             raise TypeError("use `async with` for a Replica with a Client, or pass a SyncClient")
-        self._sync_client._run_in_time(self._read_limits())
-        self._sync_client.run(self._start())  # which itself blocks the loop while it loads a large state
+        self._thread.run_within(self._read_limits())
+        self._thread.run(self._start())  # which itself blocks the loop while it loads a large state
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._sync_client is not None
+        assert self._thread is not None
         if self.home.is_forked:
             return
         if not self.stopped.done():
-            self._sync_client._thread.finish(self._stop())
+            self._thread.finish(self._stop())
         self._raise_if_failed(error)
 
     async def __aenter__(self) -> Self:
-        if self._sync_client is not None:
+        if self._thread is not None:
             raise TypeError("use `with` for a Replica with a SyncClient, or pass a Client")
         await self._read_limits()
         await self._start()

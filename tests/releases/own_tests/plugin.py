@@ -10,6 +10,7 @@ import builtins
 import os
 import re
 import signal
+import threading
 import tomllib
 import traceback
 from collections.abc import Generator, Iterator
@@ -21,6 +22,7 @@ from typing import Any, NoReturn
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
+from raftkv.client.loop_thread import LoopThread
 from raftkv.objects import Replica
 
 EXCEPTIONS = tomllib.loads(Path(__file__).resolve().with_name("exceptions.toml").read_text())
@@ -125,6 +127,15 @@ def _with_moved_fields_of_replica() -> None:
     }
     for name, path in moved.items():
         setattr(Replica, name, property(attrgetter(path)))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _with_moved_fields_of_loop_thread() -> None:
+    """Tests of public behaviour read these private fields to wait for the thread's start and end."""
+    LoopThread._loop = property(lambda self: self._runner and self._runner.loop)
+    LoopThread._thread = property(
+        lambda self: next(each for each in threading.enumerate() if each.ident == self._runner.ident)
+    )
 
 
 @pytest.fixture(autouse=True)

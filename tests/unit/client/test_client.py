@@ -12,6 +12,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import threading
 import time
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -677,7 +678,7 @@ def test_close_aborts_the_calls_of_other_threads() -> None:
     client = SyncClient(refused_port())
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(client.put, "k", "v")
-        while client._thread._loop is None:
+        while client._thread._runner is None:
             pass
         client.close()
         with pytest.raises(RuntimeError, match="closed"):
@@ -690,8 +691,7 @@ def test_unreferenced_client_stops_its_thread() -> None:
     client = SyncClient(refused_port(), timeout_s=0.1)
     with pytest.raises(Unavailable):
         client.get("k")
-    thread = client._thread._thread
-    assert thread is not None
+    (thread,) = (each for each in threading.enumerate() if each.ident == client._thread._runner.ident)
     assert thread.is_alive()
     del client
     gc.collect()
