@@ -12,7 +12,8 @@ application code, and their access control, encryption and backups apply as to a
 forever, and whoever can write the prefix must not be able to run code in its readers, as with pickle. The
 methods are the application's code, so copies can diverge; that must never go unnoticed.
 
-    replica.py         `Replica`: starts and stops the next three, which share `monitor.py` and `sizes.py`
+    replica.py         `Replica`: the block during which the objects are replicated
+    replicator.py      starts and stops the next three, which share `monitor.py` and `sizes.py`
     appender.py        appends this process's calls to the log
     follower.py        watches the log, which `player.py` applies
     checkpointer.py    writes checkpoints, and disputes those that differ from this process's state

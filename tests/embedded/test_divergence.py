@@ -58,9 +58,9 @@ class Process:
     async def checkpoint(self) -> None:
         """Makes calls until one of them has begun a checkpoint."""
         await self.ticks.inc()
-        while self.replica._player._log_bytes > 300:
+        while self.replica._replicator._player._log_bytes > 300:
             await self.ticks.inc()
-        while self.replica._player.segment.number == 1:
+        while self.replica._replicator._player.segment.number == 1:
             await self.ticks.inc()
 
 
@@ -364,7 +364,7 @@ async def test_what_belongs_to_one_process_stays_there(client: Client, caplog) -
         one.listeners["add"].append(lambda: None)
         await one.add()
         await first.checkpoint()
-        await until(lambda: not first.replica._checkpointer._saves_running)
+        await until(lambda: not first.replica._replicator._checkpointer._saves_running)
         await second.replica.refresh()
     three = await restarted(client, Worker("three"))
     assert (three.name, three.label, three.reads, three.applied, three.total) == ("three", "THREE", 0, [], 1)
@@ -675,7 +675,7 @@ async def test_equal_states_with_different_encodings_are_no_divergence(client: C
         one.rawData()["a"] = one["b"]
         for writer in (first, second):
             await writer.checkpoint()
-            await until(lambda: not writer.replica._checkpointer._saves_running)  # noqa: B023 (it is called at once)
+            await until(lambda: not writer.replica._replicator._checkpointer._saves_running)  # noqa: B023 (it is called at once)
         async with Process(client, [Decimal], it=ReplDict()) as third:  # it loads the new attribute
             await first.checkpoint()
             await third.checkpoint()
@@ -742,7 +742,7 @@ async def test_what_a_program_sets_itself_is_neither_lost_nor_replicated(client:
         one.name, two.on_change = "one", print
         assert await one.greet() == "one"
         await writer.checkpoint()
-        await until(lambda: not writer.replica._checkpointer._saves_running)
+        await until(lambda: not writer.replica._replicator._checkpointer._saves_running)
         await reader.ticks.inc()
     assert one.replica is writer.replica
     assert (await restarted(client, Named())).name == ""
@@ -791,7 +791,7 @@ async def test_a_revert_stops_running_replicas(
     async def stored_after(count: int) -> dict:
         for _ in range(count):
             await process.ticks.inc()
-        await until(lambda: not process.replica._checkpointer._saves_running)
+        await until(lambda: not process.replica._replicator._checkpointer._saves_running)
         return {item.key: item.value async for item in client.list("app/")}
 
     process = await Process(client).__aenter__()

@@ -192,17 +192,17 @@ class Process:
 
     @property
     def is_paused(self) -> bool:
-        return self.replica._follower._task.done()
+        return self.replica._replicator._follower._task.done()
 
     async def pause(self) -> None:
-        self.replica._follower._task.cancel()
-        await asyncio.wait([self.replica._follower._task])
+        self.replica._replicator._follower._task.cancel()
+        await asyncio.wait([self.replica._replicator._follower._task])
 
     def resume(self, *, missed_history: bool) -> None:
         """Without a revision to continue from, the watch begins with a listing."""
         if missed_history:
-            self.replica._player.revision = None
-        self.replica._follower.start()
+            self.replica._replicator._player.revision = None
+        self.replica._replicator._follower.start()
 
 
 class Case:
@@ -268,7 +268,11 @@ class Case:
 
     async def check(self) -> None:
         await until(
-            lambda: not any(process.replica._checkpointer._saves_running for process in self.processes)
+            lambda: (
+                not any(
+                    process.replica._replicator._checkpointer._saves_running for process in self.processes
+                )
+            )
         )
         for process in self.processes:
             await process.replica.refresh()
@@ -282,9 +286,9 @@ class Case:
         victim.objects["late"].b = "corrupt"
         with pytest.MonkeyPatch.context() as patch:
             for process in self.processes:
-                patch.setattr(process.replica._checkpointer, "_dispute_s", 3600)
+                patch.setattr(process.replica._replicator._checkpointer, "_dispute_s", 3600)
             with contextlib.suppress(CallFailed):
-                while not writer.replica._checkpointer._saves_running:
+                while not writer.replica._replicator._checkpointer._saves_running:
                     await writer.objects["late"].tick()
             await until(lambda: victim.replica.stopped.done() and writer.replica.stopped.done())
         for process in {victim, writer}:

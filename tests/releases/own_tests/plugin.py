@@ -121,9 +121,9 @@ def _without_the_users_contexts(tmp_path_factory: pytest.TempPathFactory) -> Non
 def _with_moved_fields_of_replica() -> None:
     """Tests of public behaviour read these private fields to wait for a checkpoint."""
     moved = {
-        "_checkpoints": "_checkpointer._saves_running",
-        "_log_bytes": "_player._log_bytes",
-        "_segment": "_player.segment.number",
+        "_checkpoints": "_replicator._checkpointer._saves_running",
+        "_log_bytes": "_replicator._player._log_bytes",
+        "_segment": "_replicator._player.segment.number",
     }
     for name, path in moved.items():
         setattr(Replica, name, property(attrgetter(path)))
