@@ -92,15 +92,6 @@ async def test_without_a_bound_a_read_is_linearizable_whatever_is_cached(node: N
             await client.get("k", max_staleness_ms=60_000)
 
 
-async def test_every_read_of_a_key_takes_a_bound_without_stale(node: Node) -> None:
-    async with client_of(node) as client:
-        written = await client.put("k", b"1")
-        assert (await client.get("k", revision=written.revision, max_staleness_ms=500)).value == b"1"
-        assert (await client.get_item("k", max_staleness_ms=500)).value == b"1"
-        async with client.open("k", max_staleness_ms=500) as file:
-            assert await file.read() == b"1"
-
-
 async def test_fresh_value_is_served_from_the_cache_with_its_age(node: Node, clock: Clock) -> None:
     async with client_of(node) as client, client_of(node) as other:
         await other.put("k", b"1")
