@@ -145,8 +145,8 @@ class LogParser:
 
     def _rewritten(self) -> ReplicaError:
         return ReplicaError(
-            f"the log under {self._prefix!r} was changed from outside, for example by `raftkv backup revert`. "
-            "Start this process again when that has finished"
+            f"the log under {self._prefix!r} was changed from outside, for example by "
+            "`raftkv backup revert`. Start this process again when that has finished"
         )
 
 
