@@ -131,6 +131,16 @@ class Connections:
         self._connect_s.pop(url.raw_authority, None)
         return response
 
+    def reserve_overdue(self) -> bool:
+        """Counts one more attempt that stays open after its timeout. Returns False if there are too many."""
+        if self.overdue >= OVERDUE_MAX:
+            return False
+        self.overdue += 1
+        return True
+
+    def release_overdue(self, count: int) -> None:
+        self.overdue -= count
+
     async def look_up(self, origin: str, timeout_s: float) -> None:
         """Waits for the node's address, which a request does only briefly before it tries another node."""
         self.adopt_loop()

@@ -30,6 +30,7 @@ from raftkv.client.requests import (
     Query,
     Request,
     json_request,
+    requests_of,
 )
 from raftkv.client.responses import (
     NO_STATUS,
@@ -85,32 +86,6 @@ class Coordination(Mixin):
         """
         response = await self._requests.write(Request("DELETE", f"/v1/leases/{lease}"), timeout_s=timeout_s)
         return integer_of(response.json(), "deleted")
-
-    async def _release_lease(self, lease: str, ttl_s: float, *, is_late: bool = False) -> None:
-        """Revokes a lease, so that others need not wait for it to expire.
-
-        The wait for the response is limited to CANCELLED_S if this task is or gets cancelled. `is_late`
-        means that the caller has already run out of time, and limits it to RETRY_S.
-        """
-
-        async def end() -> None:
-            with suppress(Exception):  # the lease, if it exists, will expire anyway
-                await self.end_lease(lease, timeout_s=min(ttl_s, TIMEOUT_SECONDS_MAX))
-
-        ending_task = asyncio.create_task(end())
-        task = asyncio.current_task()
-        assert task is not None
-        if is_late:
-            wait_s = RETRY_S
-        elif task.cancelling():
-            wait_s = CANCELLED_S
-        else:
-            wait_s = self._requests.timeout_s
-        try:
-            await asyncio.wait((ending_task,), timeout=wait_s)
-        except asyncio.CancelledError:
-            await asyncio.wait((ending_task,), timeout=CANCELLED_S)
-            raise
 
     async def leases(self, *, timeout_s: float | None = None) -> Sequence[Json]:
         """Returns all leases, in order of their ids.
@@ -196,6 +171,33 @@ class Coordination(Mixin):
         return (await self._requests.read(path, timeout_s=timeout_s)).json().get("value")
 
 
+async def release_lease(client: Coordination, lease: str, ttl_s: float, *, is_late: bool = False) -> None:
+    """Revokes a lease, so that others need not wait for it to expire.
+
+    The wait for the response is limited to CANCELLED_S if this task is or gets cancelled. `is_late`
+    means that the caller has already run out of time, and limits it to RETRY_S.
+    """
+
+    async def end() -> None:
+        with suppress(Exception):  # the lease, if it exists, will expire anyway
+            await client.end_lease(lease, timeout_s=min(ttl_s, TIMEOUT_SECONDS_MAX))
+
+    ending_task = asyncio.create_task(end())
+    task = asyncio.current_task()
+    assert task is not None
+    if is_late:
+        wait_s = RETRY_S
+    elif task.cancelling():
+        wait_s = CANCELLED_S
+    else:
+        wait_s = requests_of(client).timeout_s
+    try:
+        await asyncio.wait((ending_task,), timeout=wait_s)
+    except asyncio.CancelledError:
+        await asyncio.wait((ending_task,), timeout=CANCELLED_S)
+        raise
+
+
 @dataclass(frozen=True, slots=True)
 class HeldLock:
     """The name and fencing token of a lock that another process holds. Any process that knows them can write
@@ -245,6 +247,7 @@ class Lock:
         value: str | None,
     ) -> None:
         self._client = client
+        self._requests = requests_of(client)
         self._path = f"/v1/{kind}/{quote(name, safe='')}"
         self._ttl_s = ttl_s
         self._wait_s = wait_s
@@ -302,7 +305,7 @@ class Lock:
             if not self.held:
                 if late_since is None:
                     late_since = now_s()
-                give_up_at = max(deadline, late_since + self._client._requests.timeout_s)
+                give_up_at = max(deadline, late_since + self._requests.timeout_s)
                 self._report_late_grant(now_s() - sent_at, give_up_at)
 
     def _report_late_grant(self, took_s: float, give_up_at: float) -> None:
@@ -327,7 +330,7 @@ class Lock:
         request = replace(json_request("POST", self._path, body), wait_s=wait_s)
         # The lease belongs to this lock alone, so a retry is harmless. With idempotency keys, lock waiters
         # would use up the in-flight slots of other writes.
-        return (await self._client._requests.send_to_leader(request, timeout_s=None)).json()
+        return (await self._requests.send_to_leader(request, timeout_s=None)).json()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -352,7 +355,7 @@ class Lock:
         """Releases the lock, or leaves the queue of waiters."""
         self._state = _State.RELEASING
         try:
-            await self._client._release_lease(self.lease, self._ttl_s, is_late=is_late)
+            await release_lease(self._client, self.lease, self._ttl_s, is_late=is_late)
         finally:
             self._state = _State.IDLE
 

@@ -111,6 +111,7 @@ class Mirror:
 
         # Only `_follow` assigns these. Other threads may read them.
         self._current: Snapshot | None = None  # None until the first listing is complete
+        self._values: _Values = {}  # those of `_current`; replaced only if a value changes
         self._last_contact_at = -math.inf  # the time of the latest update, by `now_s`
         self._error: Exception | None = None  # why the watch has failed since that update
 
@@ -188,13 +189,13 @@ class Mirror:
         """Yields the current snapshot, and another one whenever the values have changed, until the mirror's
         block ends. A slow reader skips to the newest snapshot."""
         self._check_not_forked()
-        last: Snapshot | None = None
+        yielded: _Values | None = None
         while self._task is not None and not self._task.done():
             current = self._current
-            if current is None or (last is not None and current._values is last._values):
+            if current is None or self._values is yielded:
                 await self._updated.wait()
             else:
-                last = current
+                yielded = self._values
                 yield current
 
     async def _follow(self) -> None:
@@ -216,8 +217,8 @@ class Mirror:
                 return
 
     def _apply(self, update: Update) -> None:
-        before = {} if self._current is None else self._current._values
-        self._current = Snapshot(update.revision, _values_after(before, update, self.prefix))
+        self._values = _values_after(self._values, update, self.prefix)
+        self._current = Snapshot(update.revision, self._values)
         self._last_contact_at = now_s()
         self._error = None
         self._notify()

@@ -28,7 +28,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv.client.compat import Compat
-from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination
+from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination, release_lease
 from raftkv.client.encoding import bytes_of, fields_of_key
 from raftkv.client.job_claims import Claim, Claimer, list_folder
 from raftkv.client.job_outcomes import Outcomes, RetryPolicy
@@ -41,7 +41,7 @@ from raftkv.client.jobs import (
     state_of,
 )
 from raftkv.client.reads import Reads
-from raftkv.client.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN
+from raftkv.client.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, requests_of
 from raftkv.client.responses import (
     ClientError,
     Compacted,
@@ -157,6 +157,7 @@ class Queue:
             attempts_max = default_attempts_max()
         policy = RetryPolicy(attempts_max, backoff_s, backoff_s_max)
         self._client = client
+        self._requests = requests_of(client)
         self._name = name
         self._ttl_s = ttl_s
         self._outcomes = Outcomes(name, policy, transactions=client)
@@ -174,7 +175,7 @@ class Queue:
     async def put(self, value: bytes | str) -> int:
         """Adds a job to the end, and returns its id."""
         data = bytes_of(value)
-        deadline = self._client._requests.deadline()
+        deadline = self._requests.deadline()
         number = (await self._client.incr(f"{self._name}/last")).value
         # Unlike a put, a transaction never stores a large value, which `take` could not return.
         timeout_s = max(TIMEOUT_SECONDS_MIN, deadline - asyncio.get_running_loop().time())
@@ -215,7 +216,7 @@ class Queue:
                 return
             finally:
                 keepalive_task.cancel()
-                await self._client._release_lease(lease, self._ttl_s, is_late=is_late)
+                await release_lease(self._client, lease, self._ttl_s, is_late=is_late)
 
     async def jobs(self, state: JobState | None = None) -> AsyncIterator[JobStatus]:
         """Yields the jobs in order and then the dead letters, or only those in `state`. The listing is not a
@@ -265,7 +266,7 @@ class Queue:
 
         def deadline() -> float:
             silent_since = max(until, clock())
-            return min(silent_since, until + self._client._requests.timeout_s) + CLAIM_S
+            return min(silent_since, until + self._requests.timeout_s) + CLAIM_S
 
         async def extend_while_reads_succeed() -> None:
             while True:

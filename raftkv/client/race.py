@@ -12,7 +12,7 @@ from http import HTTPStatus
 
 from yarl import URL
 
-from raftkv.client.connections import OVERDUE_MAX, Connections, NoResponse
+from raftkv.client.connections import Connections, NoResponse
 from raftkv.client.responses import Response
 from raftkv.client.retry import CUT_OFF
 from raftkv.client.sessions import Link
@@ -41,15 +41,14 @@ class Race:
         if response is not None:
             return response
         # An attempt without a connection is reported as not sent, so it must never get one.
-        if link.established and self._connections.overdue < OVERDUE_MAX:
-            self._connections.overdue += 1
+        if link.established and self._connections.reserve_overdue():
             self._overdue += 1
         else:
             self._abandon(newest)
         raise NoResponse(f"{method} {url.origin()}: {CUT_OFF}", connected=link.established)
 
     def close(self) -> None:
-        self._connections.overdue -= self._overdue
+        self._connections.release_overdue(self._overdue)
         for task in list(self._open):
             self._abandon(task)
 

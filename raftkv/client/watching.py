@@ -68,19 +68,22 @@ class OpenWatch:
     that expects an update can make the watch move on sooner."""
 
     def __init__(self) -> None:
-        self.response: aiohttp.ClientResponse | None = None
+        self._response: aiohttp.ClientResponse | None = None
         self._stalled_at: object = None  # the `progress` at the latest timeout
         self._stalled_since = 0.0  # the time of the first timeout with that progress
 
     @property
     def progress(self) -> object:
         """Changes with every byte that arrives, so a long update on a slow link is not silence."""
-        return None if self.response is None else (self.response, self.response.content.total_bytes)
+        return None if self._response is None else (self._response, self._response.content.total_bytes)
+
+    def note_opened(self, response: aiohttp.ClientResponse) -> None:
+        self._response = response
 
     def leave_if_still_at(self, progress: object) -> None:
         """Closes the stream if nothing has arrived since `progress`. `follow` then tries the next node."""
-        if self.response is not None and self.progress == progress:
-            self.response.close()
+        if self._response is not None and self.progress == progress:
+            self._response.close()
 
     def note_timeout(self, now: float, patience_s: float) -> None:
         """Leaves a node that stays silent through several waits, each too short to judge it."""
@@ -277,7 +280,7 @@ async def follow(
             "/v1/watch", query, accept=_NDJSON, deadline=requests.deadline()
         )
         if watch is not None:
-            watch.response = response
+            watch.note_opened(response)
         changes: list[Change] = []
         async with response:
             if after is not None:
@@ -321,4 +324,6 @@ def _changes_in(message: Mapping[str, Any]) -> list[Change]:
 
 def _problem(message: Mapping[str, Any]) -> Problem:
     detail = str(message.get("detail", ""))
-    return Problem(410, str(message["code"]), detail, "not_applied", retryable=False, fields=message)
+    return Problem(
+        HTTPStatus.GONE.value, str(message["code"]), detail, "not_applied", retryable=False, fields=message
+    )
