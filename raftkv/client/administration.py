@@ -175,7 +175,7 @@ class Administration(Mixin):
         """
         document: dict[str, Any] = {
             "name": name,
-            "grants": _grants(grants),
+            "grants": [_grant(each) for each in grants],
             "rate": rate,
             "expires_in_seconds": expires_in_s,
         }
@@ -214,7 +214,9 @@ class Administration(Mixin):
 
         >>> await client.set_role("on-call", ["operator", ("read", "config/")])
         """
-        request = json_request("PUT", f"/v1/roles/{quote(name, safe='')}", {"grants": _grants(grants)})
+        request = json_request(
+            "PUT", f"/v1/roles/{quote(name, safe='')}", {"grants": [_grant(each) for each in grants]}
+        )
         return integer_of((await self._requests.write(request, timeout_s=timeout_s)).json(), "revision")
 
     async def delete_role(self, name: str, *, timeout_s: float | None = None) -> int:
@@ -348,12 +350,11 @@ class Administration(Mixin):
         return result if isinstance(result, dict) else document
 
 
-def _grants(grants: Iterable[tuple[str, str] | str]) -> list[dict[str, str]]:
-    """Converts grants to JSON. Each is the name of a role, or a pair of a role and a prefix."""
-    return [
-        {"role": grant} if isinstance(grant, str) else {"role": grant[0], "prefix": grant[1]}
-        for grant in grants
-    ]
+def _grant(grant: tuple[str, str] | str) -> dict[str, str]:
+    if isinstance(grant, str):
+        return {"role": grant}
+    role, prefix = grant
+    return {"role": role, "prefix": prefix}
 
 
 def _dry_run_query(dry_run: bool) -> dict[str, str]:

@@ -144,7 +144,7 @@ class Batch:
         # A paused node must leave time for the others.
         attempt_timeout_s = ATTEMPT_SECONDS_FIRST if len(nodes.endpoints) > 1 else math.inf
         while await self._more_to_send():
-            settled_before = self._numbers.settled
+            done_before = self._numbers.done_count
             opened = await self._requests.open_once(
                 attempts, request, self._body(), origin, timeout_s=min(attempt_timeout_s, self._patience_s())
             )
@@ -154,7 +154,7 @@ class Batch:
                 step = opened
                 attempt_timeout_s *= 2
             self._requeue(refused=attempts.last_outcome == "not_applied")
-            if self._numbers.settled > settled_before:  # Progress resets the backoff.
+            if self._numbers.done_count > done_before:  # Progress resets the backoff.
                 attempts = Attempts(write=True, keyed=True, random=self._requests.random)
             match step:
                 case Fail(error):

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from http import HTTPStatus
 from random import Random
 from urllib.parse import urlsplit
 
@@ -83,13 +84,13 @@ class Attempts:
 
     def responded(self, response: Response) -> Step:
         """Returns the next step after a response."""
-        if response.status < 300 or response.status == 304:
+        if response.status < 300 or response.status == HTTPStatus.NOT_MODIFIED:
             return Accept()
         return self.unsuccessful(response)
 
     def unsuccessful(self, response: Response) -> Again | Fail:
         """Returns the next step after a redirect or an error response."""
-        if response.status < 400:
+        if response.status < HTTPStatus.BAD_REQUEST:
             return Fail(_redirected(response))
         return self.refused(problem_of(response, write=self._write), response.headers)
 
@@ -163,7 +164,7 @@ def _retry_after(problem: Problem, headers: Mapping[str, str]) -> float:
     """Honors Retry-After only if the node is overloaded. During an election, which takes about a second,
     whole seconds are too coarse, and another request costs the node almost nothing."""
     text = headers.get("retry-after", "")
-    if problem.status != 429 or not (text.isascii() and text.isdigit()):
+    if problem.status != HTTPStatus.TOO_MANY_REQUESTS or not (text.isascii() and text.isdigit()):
         return 0
     return min(float(text), RETRY_AFTER_SECONDS_MAX)
 
@@ -184,7 +185,7 @@ class KeyNumbers:
     """
 
     def __init__(self) -> None:
-        self.settled = 0  # how many are done
+        self.done_count = 0
         self._next = 1
         self._in_flight: dict[int, None] = {}  # in order of number
 
@@ -204,4 +205,4 @@ class KeyNumbers:
 
     def done(self, number: int) -> None:
         del self._in_flight[number]
-        self.settled += 1
+        self.done_count += 1

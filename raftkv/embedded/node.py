@@ -108,8 +108,7 @@ class Node(Generic[ClientT]):
             run.started.result()
             self._client = SyncClient(run.url, **self._options(run))
         except BaseException:
-            run.stop()
-            run.join()
+            run.stop_and_join()
             raise
         return self  # type: ignore[return-value]  # `with` or `async with` decides the client type
 
@@ -122,8 +121,7 @@ class Node(Generic[ClientT]):
         try:
             self._client.close()
         finally:
-            run.stop()
-            run.join()
+            run.stop_and_join()
         if isinstance(error, Exception | None):  # KeyboardInterrupt and SystemExit take precedence
             run.stopped.result()
 
@@ -201,14 +199,12 @@ class _Run:
         self._thread = threading.Thread(target=self._main, name=f"raftkv-node-{config.name}", daemon=True)
         self._thread.start()
 
-    def stop(self) -> None:
+    def stop_and_join(self) -> None:
         self._stop_requested.complete(None)
-
-    def join(self) -> None:
         self._thread.join()
 
     async def stop_and_wait(self) -> None:
-        self.stop()
+        self._stop_requested.complete(None)
         with suppress(Exception):  # the caller finds the error in `stopped`
             await self.stopped
 
