@@ -10,13 +10,16 @@ write is safe to repeat.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, Protocol
 
 RECORD: Final = "store"  # the register that every store has (`store.py`)
 # Each retry means that another process changed the same register within milliseconds, which is rare.
 CHANGES_MAX: Final = 20
+
+# Long work calls this before each transfer. Its owner thus sees progress, and can abort it by raising.
+Step = Callable[[], None]
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,7 @@ from typing import Final
 import msgspec
 
 from raftkv.backup.any_copy import AnyCopy
+from raftkv.backup.bucket import Step
 from raftkv.backup.catalogue import Catalogue, Extent, Pin, Upload, names_of
 from raftkv.backup.failures import unless_full
 from raftkv.backup.log_reader import LogReader, Newest
@@ -104,7 +105,7 @@ class BackupMirror:
     """
 
     def __init__(
-        self, store: BackupStore, mirror: BackupStore, cluster: str, step: Callable[[], None] = lambda: None
+        self, store: BackupStore, mirror: BackupStore, cluster: str, step: Step = lambda: None
     ) -> None:
         self._store = store.with_object_errors()
         self._mirror = mirror
@@ -167,12 +168,8 @@ class BackupMirror:
         )
 
     def _copy_snapshot(self, upload: Upload, copies: AnyCopy) -> Upload | None:
-        def should_continue() -> bool:
-            self._step()
-            return True
-
         try:
-            return self.snapshots.copy(copies, upload.snapshot, should_continue, upload.sent_log_ms)
+            return self.snapshots.copy(copies, upload.snapshot, self._step, upload.sent_log_ms)
         except (SnapshotDamaged, SnapshotMissing):
             with contextlib.suppress(SnapshotMissing):  # This records the damage, for the leader to repair.
                 PublishedSnapshots(self._store, self._cluster).verify(upload.snapshot)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from raftkv.backup import ranges, stretches
 from raftkv.backup.any_copy import AnyCopy
+from raftkv.backup.bucket import Step
 from raftkv.backup.catalogue import OBJECT_BYTES_MAX, Catalogue, Extent, Upload, encode_with_locations
 from raftkv.backup.failures import unless_full
 from raftkv.backup.log_reader import LogReader
@@ -35,7 +36,7 @@ class Repair:
     Its methods block, and raise StoreUnavailable. `step` is called before each transfer.
     """
 
-    def __init__(self, store: BackupStore, cluster: str, step: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, store: BackupStore, cluster: str, step: Step = lambda: None) -> None:
         self._store = store
         self._cluster = cluster
         self._step = step

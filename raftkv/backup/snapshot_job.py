@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 
+from raftkv.backup.bucket import Step
 from raftkv.backup.catalogue import Catalogue, Upload
 from raftkv.backup.failures import is_full
 from raftkv.backup.publishing import OLD_MS
@@ -16,7 +18,7 @@ from raftkv.backup.restorable import Restorable, raise_floor
 from raftkv.backup.retention import Retention, horizon_ms
 from raftkv.backup.snapshots import Pruned, PublishedSnapshots
 from raftkv.backup.stored_log import StoredLog
-from raftkv.errors import RaftkvError, StoreUnavailable
+from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 
@@ -73,7 +75,8 @@ class SnapshotJob:
     is_requested: bool  # Somebody waits for `target`, so it is sent even if the log would do.
     restorable: Restorable  # as the previous job left it
     expiry: Callable[[], Expiry]  # asked at each decision, because an upload may take long
-    should_continue: Callable[[], bool]  # called before each chunk; False aborts an upload
+    on_chunk: Step  # reports progress
+    is_interrupted: Callable[[], bool]  # whether the node has been deposed, or is stopping
     clock: Callable[[], float]
 
     def run(self) -> Outcome:
@@ -83,7 +86,7 @@ class SnapshotJob:
             # A snapshot that is there already satisfies the request only if it can still be read.
             for stored in catalogue.intact:
                 if stored.index >= target.index:
-                    catalogue = self.snapshots.confirm(catalogue, stored, self.should_continue)
+                    catalogue = self.snapshots.confirm(catalogue, stored, self.on_chunk)
         outcome = Outcome(catalogue.newest_intact, catalogue, self.restorable)
         if target is not None:
             try:
@@ -109,10 +112,15 @@ class SnapshotJob:
                 term=self.term,
                 publisher=self.node,
                 sent_log_ms=self.expiry().log_time_ms,
-                should_continue=self.should_continue,
+                step=partial(self._upload_step, target),
             )
         uploaded = Uploaded(target, self.clock() - started_at)
         return replace(outcome, published=stored, result=target, uploaded=uploaded, decided=True)
+
+    def _upload_step(self, target: Manifest) -> None:
+        self.on_chunk()
+        if self.is_interrupted():
+            raise StoreFenced(f"publishing {target.id} was interrupted")
 
     def _is_outdated(self, stored: Upload | None) -> bool:
         """Whether the store's newest snapshot has lost values, or is too old. Nothing expires before a later
@@ -134,7 +142,7 @@ class SnapshotJob:
         expiry = self.expiry()
         try:
             pruned = self.snapshots.prune(
-                expiry.keep, term=self.term, now_log_ms=expiry.log_time_ms, step=self.should_continue
+                expiry.keep, term=self.term, now_log_ms=expiry.log_time_ms, step=self.on_chunk
             )
             outcome = replace(outcome, pruned=pruned)
             outcome = replace(outcome, restorable=self._release_values(pruned))

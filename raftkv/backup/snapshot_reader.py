@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from raftkv.backup.bucket import Bucket
+from raftkv.backup.bucket import Bucket, Step
 from raftkv.backup.catalogue import Catalogue, ChunkLocation, Upload, decode_with_locations, with_damage
 from raftkv.backup.store import BackupStore
 from raftkv.backup.wrappers import ObjectErrors
@@ -100,9 +99,7 @@ class SnapshotReader:
         catalogue = self.catalogue()
         return self.confirm(catalogue, catalogue.snapshot(snapshot)).snapshot(snapshot).damage
 
-    def confirm(
-        self, catalogue: Catalogue, upload: Upload, step: Callable[[], object] = lambda: None
-    ) -> Catalogue:
+    def confirm(self, catalogue: Catalogue, upload: Upload, step: Step = lambda: None) -> Catalogue:
         """Reads a snapshot back, records the result, and returns `catalogue` with it. `step` is called before
         each read."""
         damage = ""  # the first that was found

@@ -16,6 +16,7 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.backup.catalogue import restorable_since_ms
@@ -165,7 +166,8 @@ class SnapshotShipper:
             is_requested=bool(self._waiting),
             restorable=self.restorable,
             expiry=self._expiry,
-            should_continue=lambda: self._should_continue(term),
+            on_chunk=self._on_chunk,
+            is_interrupted=partial(self._is_interrupted, term),
             clock=self._clock,
         )
         self._progress_at = self._clock()
@@ -178,11 +180,13 @@ class SnapshotShipper:
         now = self.schedule.now
         return Expiry(self._keep(), now.log_time_ms, now.retired_index, now.released_index)
 
-    def _should_continue(self, term: int) -> bool:
+    def _on_chunk(self) -> None:
         """Runs on the job's thread before each chunk, which also shows that the store responds."""
         self._progress_at = self._clock()
         self.chunks_done += 1
-        return self.schedule.now.term == term and not self._stopped
+
+    def _is_interrupted(self, term: int) -> bool:
+        return self.schedule.now.term != term or self._stopped
 
     def _ended(self, term: int, result: Outcome | BaseException | None) -> None:
         """Takes the result of the job that began in `term`. Only some errors are the store's failures."""

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from raftkv.backup import publishing, retention
+from raftkv.backup.bucket import Step
 from raftkv.backup.catalogue import (
     OBJECT_BYTES_MAX,
     Catalogue,
@@ -61,13 +62,12 @@ class PublishedSnapshots(SnapshotReader):
         term: int,
         publisher: str,
         sent_log_ms: int = 0,
-        should_continue: Callable[[], bool] = lambda: True,
+        step: Step = lambda: None,
     ) -> Upload:
         """Copies a snapshot from `source`, unless the store already has it.
 
-        `term` is the publisher's term as leader. `should_continue` is polled between chunks, and False aborts
-        the copy with StoreFenced. Also raises StoreUnavailable, SnapshotMissing or SnapshotDamaged. After an
-        error the snapshot is not listed, unless the commit timed out.
+        `term` is the publisher's term as leader. Raises StoreFenced, StoreUnavailable, SnapshotMissing or
+        SnapshotDamaged. After an error the snapshot is not listed, unless the commit timed out.
         """
         manifest = source.manifest(snapshot)
         for existing in self.catalogue().intact:
@@ -77,8 +77,8 @@ class PublishedSnapshots(SnapshotReader):
                     return existing
         upload = replace(self._new_upload(manifest, term, publisher), sent_log_ms=sent_log_ms)
         try:
-            upload = self._claim(manifest, upload, should_continue)
-            self._bucket.write(_objects(source, manifest, upload, should_continue))
+            upload = self._claim(manifest, upload, step)
+            self._bucket.write(_objects(source, manifest, upload, step))
             self._create(upload.manifest_object, encode_with_locations(manifest, upload.shared))
             whole = self._change(lambda known: publishing.commit(known, upload)).snapshot(snapshot)
         except (StoreFenced, SnapshotDamaged, SnapshotMissing, StoreUnavailable) as error:
@@ -98,7 +98,7 @@ class PublishedSnapshots(SnapshotReader):
         self,
         source: Reader,
         snapshot: str,
-        should_continue: Callable[[], bool] = lambda: True,
+        step: Step = lambda: None,
         sent_log_ms: int = 0,
     ) -> Upload:
         """Publishes a snapshot from another store, without being the leader. It uses the last publisher's
@@ -112,17 +112,17 @@ class PublishedSnapshots(SnapshotReader):
             term=term,
             publisher="copy",
             sent_log_ms=sent_log_ms,
-            should_continue=should_continue,
+            step=step,
         )
 
-    def _claim(self, manifest: Manifest, upload: Upload, should_continue: Callable[[], bool]) -> Upload:
+    def _claim(self, manifest: Manifest, upload: Upload, step: Step) -> Upload:
         """Registers the upload in the catalogue, and returns it with the chunks that it shares."""
         sharing = self._store.allows_sharing(manifest.membership.level)
         other, shared = self._to_share(manifest) if sharing else (None, {})
         requested = replace(upload, shared=shared)
-        if other is not None and not self._can_read_shared(requested, manifest, should_continue):
+        if other is not None and not self._can_read_shared(requested, manifest, step):
             # This records the damage. The upload then sends every chunk itself.
-            self.confirm(self.catalogue(), other, should_continue)
+            self.confirm(self.catalogue(), other, step)
             requested = upload
         after = self._change(lambda known: publishing.claim(known, requested, self._store.now_ms()))
         shared = next(claimed.shared for claimed in after.uploads if claimed.name == upload.name)
@@ -130,14 +130,13 @@ class PublishedSnapshots(SnapshotReader):
             self._bucket.read(other.manifest_object)  # see `_discard` for the reason
         return with_locations(upload, manifest, shared)
 
-    def _can_read_shared(
-        self, upload: Upload, manifest: Manifest, should_continue: Callable[[], bool]
-    ) -> bool:
-        return all(
-            should_continue() and self.sound_chunk(upload, number, manifest.chunks[number])
-            for run in upload.runs
-            for number in run.numbers
-        )
+    def _can_read_shared(self, upload: Upload, manifest: Manifest, step: Step) -> bool:
+        for run in upload.runs:
+            for number in run.numbers:
+                step()
+                if not self.sound_chunk(upload, number, manifest.chunks[number]):
+                    return False
+        return True
 
     def _to_share(self, manifest: Manifest) -> tuple[Upload | None, Shared]:
         """Returns an earlier snapshot to share with, and the chunks that the two have in common."""
@@ -207,7 +206,7 @@ class PublishedSnapshots(SnapshotReader):
         term: int | None = None,
         now_log_ms: int = 0,
         spared: Container[str] = (),
-        step: Callable[[], object] = lambda: None,
+        step: Step = lambda: None,
     ) -> Pruned:
         """Removes everything that `keep` doesn't need: snapshots, the log before them, and unfinished
         uploads. With `term`, the caller is the leader of that term and has no upload in progress. The
@@ -244,7 +243,7 @@ class PublishedSnapshots(SnapshotReader):
         return unfinished
 
     def _prunable(
-        self, keep: Retention, now_log_ms: int, spared: Container[str], step: Callable[[], object]
+        self, keep: Retention, now_log_ms: int, spared: Container[str], step: Step
     ) -> tuple[list[Upload], int]:
         """Returns the snapshots to remove, and the index up to which to remove the log.
 
@@ -321,9 +320,7 @@ class PublishedSnapshots(SnapshotReader):
         return after
 
 
-def _objects(
-    source: Reader, manifest: Manifest, upload: Upload, should_continue: Callable[[], bool]
-) -> Iterator[tuple[str, bytes]]:
+def _objects(source: Reader, manifest: Manifest, upload: Upload, step: Step) -> Iterator[tuple[str, bytes]]:
     """Yields the objects of the unshared chunks. Raises SnapshotDamaged before the last part of a chunk that
     does not match the manifest, so that local corruption never reaches the backup.
     """
@@ -331,8 +328,7 @@ def _objects(
         chunk, names = manifest.chunks[number], upload.chunk_objects(number)
         digest, size = hashlib.sha256(), 0
         for part, name in enumerate(names):
-            if not should_continue():
-                raise StoreFenced(f"publishing {manifest.id} was interrupted")
+            step()
             try:
                 data = source.read_chunk(manifest.id, number, part * OBJECT_BYTES_MAX, OBJECT_BYTES_MAX)
             except OSError as error:  # an error of the local disk, not of the store

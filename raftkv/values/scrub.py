@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from raftkv.backup.bucket import Step
 from raftkv.backup.schedule import next_batch
 from raftkv.backup.store import BackupStore
 from raftkv.errors import StoreUnavailable, ValueLost
@@ -95,7 +96,7 @@ class Scrub:
         self,
         store: Objects,
         mirror: Objects | None,
-        step: Callable[[], None] = lambda: None,
+        step: Step = lambda: None,
         *,
         repairs_mirror: Callable[[], bool] = lambda: True,
     ) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -319,9 +320,9 @@ def test_an_aborted_publication_leaves_nothing(
     remote: PublishedSnapshots, local: DirectoryStore, backend: Backend
 ) -> None:
     manifest = publish(local, random_machine(1))
-    keep_going = [True, True, True, False]
+    step = Mock(side_effect=[None, None, None, StoreFenced("it was interrupted")])
     with pytest.raises(StoreFenced, match="was interrupted"):
-        remote.publish(local, manifest.id, term=3, publisher="n1", should_continue=lambda: keep_going.pop(0))
+        remote.publish(local, manifest.id, term=3, publisher="n1", step=step)
     assert manifests(remote) == []
     assert backend.names() == expected_objects(backend)
 

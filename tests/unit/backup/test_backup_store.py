@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -205,7 +206,11 @@ def test_a_failed_clean_up_does_not_hide_why_an_upload_failed(source: Source, mo
 
     with pytest.raises(StoreFenced, match="was interrupted"):
         source.snapshots.publish(
-            source.local, snapshot, term=1, publisher="n1", should_continue=lambda: False
+            source.local,
+            snapshot,
+            term=1,
+            publisher="n1",
+            step=Mock(side_effect=StoreFenced("it was interrupted")),
         )
 
 

@@ -13,6 +13,7 @@ import random
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -23,7 +24,7 @@ from raftkv.backup.catalogue import Catalogue, Run, Upload
 from raftkv.backup.publishing import GRACE_MS, claim, to_share_with
 from raftkv.backup.retention import Newest
 from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.snapshot import store as snapshot_store
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
@@ -297,6 +298,18 @@ def simulate(
         else:
             store.delete(upload.snapshot)
     check_all(bucket)
+
+
+def test_an_upload_that_is_interrupted_while_it_checks_shared_chunks_claims_nothing(
+    local: DirectoryStore, published: list[Manifest]
+) -> None:
+    _, store = make_store(local, published[:4])
+    before, step = store.catalogue(), Mock(side_effect=StoreFenced("deposed"))
+
+    with pytest.raises(StoreFenced, match="deposed"):
+        store.publish(local, published[4].id, term=9, publisher="n2", step=step)
+
+    assert (step.call_count, store.catalogue()) == (1, before)
 
 
 def simulate_all(local: DirectoryStore, published: list[Manifest], seeds: Iterable[int]) -> None:
