@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 
-from raftkv.backup.catalogue import Upload
 from raftkv.backup.snapshot_reader import SnapshotReader
 from raftkv.backup.store import BackupStore
+from raftkv.backup.uploads import Upload
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.codec import Manifest
 

@@ -15,13 +15,13 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from raftkv.backup.catalogue import Upload
 from raftkv.backup.failures import LONG_AGO
 from raftkv.backup.leader_clocks import LeaderClocks
 from raftkv.backup.log_reader import Newest
 from raftkv.backup.position import Position
 from raftkv.backup.ranges import Entry
 from raftkv.backup.stored_log import Addition
+from raftkv.backup.uploads import Upload
 
 SLICE_BYTES_MAX: Final = 8 << 20  # payload bytes per job; a larger entry gets a job of its own
 SLICE_ENTRIES_MAX: Final = 4_000  # so that collecting them blocks any thread for at most 2 ms

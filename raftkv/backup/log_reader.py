@@ -18,9 +18,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from raftkv.backup import ranges
-from raftkv.backup.catalogue import NO_END, Catalogue, Extent, Stretch, Upload
+from raftkv.backup.catalogue import NO_END, Catalogue, Extent, Stretch
 from raftkv.backup.ranges import Head, Range, decode_range, head_after, object_name
 from raftkv.backup.store import BackupStore
+from raftkv.backup.uploads import Upload
 from raftkv.backup.wrappers import ObjectErrors
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import log_time_of

@@ -25,7 +25,6 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
-from raftkv.backup.catalogue import Upload
 from raftkv.backup.failures import CONFLICTS_MAX, LONG_AGO, Failures
 from raftkv.backup.history_check import HistoryCheck
 from raftkv.backup.log_additions import Additions
@@ -35,6 +34,7 @@ from raftkv.backup.ranges import COMMANDS
 from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.backup.status import LogArchiveStatus
 from raftkv.backup.stored_log import StoredLog
+from raftkv.backup.uploads import Upload
 from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
 from raftkv.kv.command import log_time_of
 

@@ -24,7 +24,7 @@ import msgspec
 
 from raftkv.backup.any_copy import AnyCopy
 from raftkv.backup.bucket import Step
-from raftkv.backup.catalogue import Catalogue, Extent, Pin, Upload, names_of
+from raftkv.backup.catalogue import Catalogue, Extent, names_of
 from raftkv.backup.failures import unless_full
 from raftkv.backup.log_reader import LogReader, Newest
 from raftkv.backup.ranges import Range, clocks_from
@@ -34,6 +34,7 @@ from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import OTHER_HISTORY, Addition, StoredLog
 from raftkv.backup.stretches import with_lost
+from raftkv.backup.uploads import Pin, Upload
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.model import StoreIdentity, StoreList
 

@@ -12,8 +12,9 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
+from raftkv.backup.documents import Loaded
 from raftkv.backup.mirror import BackupMirror, copy_mirror_identity
-from raftkv.backup.store import BackupStore, Loaded
+from raftkv.backup.store import BackupStore
 from raftkv.errors import StoreUnavailable
 from raftkv.model import Membership, StoreIdentity
 

@@ -28,7 +28,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.backup.catalogue import Catalogue, Run, Shared, Stage, Upload
+from raftkv.backup.catalogue import Catalogue
+from raftkv.backup.uploads import Run, Shared, Stage, Upload
 from raftkv.errors import BadRequest, StoreFenced
 from raftkv.snapshot.codec import Chunk
 

@@ -17,15 +17,8 @@ from msgspec.structs import replace
 
 from raftkv.backup import ranges
 from raftkv.backup.bucket import Bucket
-from raftkv.backup.catalogue import (
-    Catalogue,
-    Extent,
-    Stretch,
-    Upload,
-    decode_with_locations,
-    parts_of,
-    with_locations,
-)
+from raftkv.backup.catalogue import Catalogue, Extent, Stretch
+from raftkv.backup.uploads import Upload, decode_with_locations, parts_of, with_locations
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.codec import SNAPSHOT_ID
 

@@ -17,13 +17,14 @@ from msgspec.structs import replace
 from raftkv.backup import ranges, stretches
 from raftkv.backup.any_copy import AnyCopy
 from raftkv.backup.bucket import Step
-from raftkv.backup.catalogue import OBJECT_BYTES_MAX, Catalogue, Extent, Upload, encode_with_locations
+from raftkv.backup.catalogue import Catalogue, Extent
 from raftkv.backup.failures import unless_full
 from raftkv.backup.log_reader import LogReader
 from raftkv.backup.ranges import Head, Range, encode_range, head_at, object_name
 from raftkv.backup.schedule import Batch, next_batch
 from raftkv.backup.snapshot_reader import SnapshotReader
 from raftkv.backup.store import BackupStore
+from raftkv.backup.uploads import OBJECT_BYTES_MAX, Upload, encode_with_locations
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
 ROUND_BYTES_MAX: Final = 64 << 20  # The mirror gets nothing new while it is being read.

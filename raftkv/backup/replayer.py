@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from raftkv.backup.catalogue import Upload
 from raftkv.backup.changes import Changes
 from raftkv.backup.moments import Moment, NotRestorable
 from raftkv.backup.replay import FOUNDED_INDEX, Base, Goal, Replay
 from raftkv.backup.timeline import Timeline
+from raftkv.backup.uploads import Upload
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.machine import Machine
 from raftkv.snapshot.loader import load_machine

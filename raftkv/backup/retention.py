@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from raftkv.backup.catalogue import Catalogue, Upload
+from raftkv.backup.catalogue import Catalogue
+from raftkv.backup.uploads import Upload
 
 # A snapshot may be removed if its neighbours are no further apart than this share of its age. About fifty
 # snapshots then cover a week, and a restore of any moment reads less of the log than an eighth of that

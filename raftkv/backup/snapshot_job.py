@@ -11,13 +11,14 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from raftkv.backup.bucket import Step
-from raftkv.backup.catalogue import Catalogue, Upload
+from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.failures import is_full
 from raftkv.backup.publishing import OLD_MS
 from raftkv.backup.restorable import Restorable, raise_floor
 from raftkv.backup.retention import Retention, horizon_ms
 from raftkv.backup.snapshots import Pruned, PublishedSnapshots
 from raftkv.backup.stored_log import StoredLog
+from raftkv.backup.uploads import Upload
 from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore

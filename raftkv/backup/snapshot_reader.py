@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from functools import partial
 
 from raftkv.backup.bucket import Bucket, Step
-from raftkv.backup.catalogue import Catalogue, ChunkLocation, Upload, decode_with_locations, with_damage
+from raftkv.backup.catalogue import Catalogue, with_damage
 from raftkv.backup.store import BackupStore
+from raftkv.backup.uploads import ChunkLocation, Upload, decode_with_locations
 from raftkv.backup.wrappers import ObjectErrors
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.image import Section

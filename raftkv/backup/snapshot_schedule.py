@@ -17,10 +17,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.backup.catalogue import Catalogue, Upload
+from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.failures import LONG_AGO
 from raftkv.backup.retention import DEFAULT_RETENTION, Retention, Window, horizon_ms
 from raftkv.backup.snapshot_job import Outcome
+from raftkv.backup.uploads import Upload
 from raftkv.snapshot.codec import Manifest
 
 HOUSEKEEPING_S: Final = 600.0  # between clean-ups (retention, abandoned uploads), also without new snapshots

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
-from raftkv.backup.catalogue import restorable_since_ms
+from raftkv.backup.catalogue import restorable_since_s
 from raftkv.backup.failures import LONG_AGO, Failures
 from raftkv.backup.restorable import Restorable
 from raftkv.backup.retention import Retention
@@ -267,7 +267,7 @@ class SnapshotShipper:
     def status(self) -> ArchiveStatus:
         leads = self.schedule.now.term is not None
         published = self.schedule.published if leads else None
-        since_ms = restorable_since_ms(self.schedule.catalogue) if leads else 0
+        since_s = restorable_since_s(self.schedule.catalogue) if leads else None
         stalled_s = 0.0 if self._progress_at is None else self._clock() - self._progress_at
         is_stalled = stalled_s > STALL_TIMEOUT_S
         state: Literal["standby", "idle", "publishing", "failing"]
@@ -283,7 +283,7 @@ class SnapshotShipper:
             id=None if published is None else published.snapshot,
             index=0 if published is None else published.index,
             age_s=self.schedule.age_s if leads else None,
-            restorable_since=since_ms / 1000 if since_ms else None,
+            restorable_since=since_s,
             uploads=self._totals.uploads,
             bytes=self._totals.bytes,
             seconds_last=self._upload_seconds_last,

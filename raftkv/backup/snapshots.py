@@ -20,9 +20,14 @@ from msgspec.structs import replace
 
 from raftkv.backup import publishing, retention
 from raftkv.backup.bucket import Step
-from raftkv.backup.catalogue import (
+from raftkv.backup.catalogue import Catalogue
+from raftkv.backup.failures import is_full, unless_full
+from raftkv.backup.log_pruning import expired_ranges, prune_log
+from raftkv.backup.restorable import Restorable, raise_floor
+from raftkv.backup.retention import Retention
+from raftkv.backup.snapshot_reader import SnapshotReader
+from raftkv.backup.uploads import (
     OBJECT_BYTES_MAX,
-    Catalogue,
     Pin,
     Shared,
     Upload,
@@ -30,11 +35,6 @@ from raftkv.backup.catalogue import (
     parts_of,
     with_locations,
 )
-from raftkv.backup.failures import is_full, unless_full
-from raftkv.backup.log_pruning import expired_ranges, prune_log
-from raftkv.backup.restorable import Restorable, raise_floor
-from raftkv.backup.retention import Retention
-from raftkv.backup.snapshot_reader import SnapshotReader
 from raftkv.backup.wrappers import ObjectErrors
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.snapshot.codec import Manifest

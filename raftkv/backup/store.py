@@ -26,13 +26,14 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Hashable, Iterable
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from raftkv.backup.bucket import CHANGES_MAX, RECORD, Bucket
-from raftkv.backup.catalogue import Catalogue, checked, decode, encode
+from raftkv.backup.catalogue import Catalogue, decode
+from raftkv.backup.documents import Loaded, checked, encode
 from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.backup.failures import is_full
 from raftkv.backup.older import format_1
@@ -48,13 +49,6 @@ Decision = Callable[[Catalogue], Catalogue]
 FORMAT: Final = 3
 FORMAT_WITHOUT_SHARING: Final = 2
 _CLUSTER_OBJECT = re.compile(r"(?P<cluster>[0-9a-f]{32})\.(?:.*\.(?:manifest|range)|catalogue|log)", re.ASCII)
-
-
-class Loaded(NamedTuple, Generic[T]):
-    """A register's content, and the version that is needed to replace it: None if it doesn't exist."""
-
-    document: T
-    version: str | None
 
 
 class StoreRecord(msgspec.Struct, frozen=True):

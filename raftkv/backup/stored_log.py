@@ -27,7 +27,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.backup import ranges, stretches
-from raftkv.backup.catalogue import Catalogue, Extent, Section, Upload
+from raftkv.backup.catalogue import Catalogue, Extent, Section
 from raftkv.backup.log_reader import LogReader, Newest
 from raftkv.backup.ranges import (
     Clock,
@@ -38,6 +38,7 @@ from raftkv.backup.ranges import (
     head_after,
     object_name,
 )
+from raftkv.backup.uploads import Upload
 from raftkv.errors import SnapshotDamaged, StoreFenced, StoreUnavailable
 
 SEAL_BYTES: Final = 512 << 10  # bytes of entries; bounds what one interval rewrites

@@ -19,8 +19,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
-from raftkv.backup.catalogue import Catalogue, Upload
+from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.snapshots import PublishedSnapshots
+from raftkv.backup.uploads import Upload
 from raftkv.errors import SnapshotDamaged, StoreUnavailable
 from raftkv.values.objects import Inventory
 

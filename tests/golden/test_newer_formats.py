@@ -15,8 +15,8 @@ import msgspec
 import pytest
 
 from raftkv.backup import ranges
-from raftkv.backup.catalogue import encode
 from raftkv.backup.directory import DirectoryBucket
+from raftkv.backup.documents import encode
 from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.backup.store import BackupStore, StoreRecord
 from raftkv.errors import RaftkvError, ReleaseTooOld

@@ -23,8 +23,10 @@ import msgspec
 from msgspec.structs import replace
 
 from raftkv.backup.bucket import CHANGES_MAX, Bucket
-from raftkv.backup.catalogue import Catalogue, Stretch, Upload, encode
+from raftkv.backup.catalogue import Catalogue, Stretch
+from raftkv.backup.documents import encode
 from raftkv.backup.rebuild import described
+from raftkv.backup.uploads import Upload
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
 Index = Mapping[str, bytes]

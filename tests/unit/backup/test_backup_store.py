@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.backup import catalogue, publishing, retention, store, stored_log
-from raftkv.backup.catalogue import Catalogue, Run, Stretch
+from raftkv.backup.catalogue import Catalogue, Stretch
 from raftkv.backup.changes import Changed, Changes
 from raftkv.backup.moments import Block, Moment, NotRestorable, Span, text_of
 from raftkv.backup.publishing import ABANDONED_MS, GRACE_MS
@@ -20,6 +20,7 @@ from raftkv.backup.restorable import oldest_index
 from raftkv.backup.retention import Newest
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.stored_log import Addition
+from raftkv.backup.uploads import Run
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import CreateToken, Delete, Put, Transaction
@@ -283,12 +284,10 @@ def test_a_store_without_the_values_says_where_they_are(source: Source) -> None:
 )
 def test_a_catalogue_with_an_impossible_upload_is_damaged(fields: dict) -> None:
     upload = make_snapshot(1, shared={"other": (Run(0, 1, 0),)})
-    assert catalogue.decode(catalogue.encode(Catalogue(cluster=CLUSTER, uploads=(upload,)))).uploads == (
-        upload,
-    )
+    assert catalogue.decode(encode(Catalogue(cluster=CLUSTER, uploads=(upload,)))).uploads == (upload,)
 
     with pytest.raises(SnapshotDamaged):
-        catalogue.decode(catalogue.encode(Catalogue(cluster=CLUSTER, uploads=(replace(upload, **fields),))))
+        catalogue.decode(encode(Catalogue(cluster=CLUSTER, uploads=(replace(upload, **fields),))))
 
 
 def test_an_abandoned_upload_is_swept_again_when_no_late_write_can_arrive() -> None:

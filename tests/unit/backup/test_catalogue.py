@@ -6,9 +6,10 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from raftkv.backup.catalogue import Catalogue, Section, Stretch, Upload
+from raftkv.backup.catalogue import Catalogue, Section, Stretch
 from raftkv.backup.publishing import is_worth_sending
 from raftkv.backup.retention import SPACING_SHARE, Newest, Window, prunable
+from raftkv.backup.uploads import Upload
 from raftkv.snapshot.codec import snapshot_id
 from tests.unit.snapshot_samples import CLUSTER
 

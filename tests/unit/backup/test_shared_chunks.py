@@ -20,10 +20,11 @@ from msgspec.structs import replace
 
 from raftkv.backup import publishing
 from raftkv.backup.bucket import Register
-from raftkv.backup.catalogue import Catalogue, Run, Upload
+from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.publishing import GRACE_MS, claim, to_share_with
 from raftkv.backup.retention import Newest
 from raftkv.backup.snapshots import PublishedSnapshots
+from raftkv.backup.uploads import Run, Upload
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.snapshot import store as snapshot_store
 from raftkv.snapshot.codec import Manifest

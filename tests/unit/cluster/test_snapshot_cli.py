@@ -244,7 +244,7 @@ def test_a_chunk_larger_than_an_object_is_fetched_once(
     snapshot: Manifest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots_module, "OBJECT_BYTES_MAX", 300)
-    monkeypatch.setattr("raftkv.backup.catalogue.OBJECT_BYTES_MAX", 300)
+    monkeypatch.setattr("raftkv.backup.uploads.OBJECT_BYTES_MAX", 300)
     with node(serving(tmp_path / "local", snapshot)) as fake:
         result = run_against(fake, "snapshot", "download", snapshot.id, str(tmp_path / "copy"))
     assert result.exit_code == 0, result.stderr
