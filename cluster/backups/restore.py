@@ -31,6 +31,7 @@ from cluster.backups.values import Destination, copy_to_cluster, has_values
 from raftkv.backup import restore_plan
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.bucket_url import open_bucket
+from raftkv.backup.markers import has_copied_values
 from raftkv.backup.moments import text_of
 from raftkv.backup.recovery import Recovered, Target, recover
 from raftkv.backup.store import BackupStore
@@ -161,7 +162,7 @@ class _Restore:
         shared = bool(self.new.shared_id)
         with open_store(self.new.store.url, self.new.keys.keys) as store:
             # Once another machine has copied the values, backups with this id are the new cluster's own.
-            if shared and not store.has_copied_values(cluster):
+            if shared and not has_copied_values(store, cluster):
                 _refuse_used_id(store, cluster)
             copy_to_cluster(
                 recovered,

@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from cluster.backups.progress import ProgressBar
+from raftkv.backup.markers import has_copied_values, mark_copied_values
 from raftkv.backup.recovery import Recovered
 from raftkv.backup.store import BackupStore
 from raftkv.errors import RaftkvError, SnapshotDamaged
@@ -63,7 +64,7 @@ def copy_to_cluster(
     machine = recovered.machine
     old, new = Objects(source.bucket, recovered.cluster), Objects(target.bucket, cluster)
     target.identify(cluster, recorded=None)
-    if target.has_copied_values(cluster):
+    if has_copied_values(target, cluster):
         bar.report(f"values: {target.url} has them already")
         return
     started_at = time.monotonic()
@@ -78,7 +79,7 @@ def copy_to_cluster(
                     "another moment. To give up those values instead, add --skip-lost-values"
                 )
             bar.report(f"WARNING: {problem}")
-        target.mark_copied_values(cluster)
+        mark_copied_values(target, cluster)
     except BaseException:
         if not shared:
             with suppress(RaftkvError):

@@ -15,6 +15,7 @@ import click
 from cluster.commands.connection import client_settings, connection_options, exit_on_error
 from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.store import opened_store, store_option
+from raftkv.backup.markers import successor_of
 from raftkv.backup.moments import Moment, text_of
 from raftkv.backup.move_record import load_move
 from raftkv.backup.recovery import History, clusters_in
@@ -81,7 +82,7 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
         "damaged": {snapshot.snapshot: snapshot.damage for snapshot in snapshots if snapshot.damage},
         "lost_entries": [{"from": first, "to": last} for first, last in history.catalogue.lost],
         "pinned": {snapshot.snapshot: snapshot.pinned for snapshot in snapshots if snapshot.pinned},
-        "moved_to": store.successor(cluster) or None,
+        "moved_to": successor_of(store, cluster),
         "moved_from": [each.url for each in move.previous] if move.inherited_below else [],
         "former_url": move.former_url or None,
         "move_finished": move.is_finished,

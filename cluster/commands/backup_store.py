@@ -204,7 +204,7 @@ def remove_cluster(id_prefix: str, delete_values: bool, url: str, yes: bool) -> 
         contents = "values and backups" if values else "backups"
         confirm(f"Delete all {contents} of cluster {cluster}, the newest from {newest}?", yes=yes)
         listed = {name for name in names if name.startswith(f"{cluster}.")}
-        store.forget(cluster, [*values, *(listed | _backup_object_names(history))])
+        store.remove_cluster(cluster, [*values, *(listed | _backup_object_names(history))])
 
 
 def _cluster_to_remove(store: BackupStore, id_prefix: str) -> str:

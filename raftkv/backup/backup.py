@@ -16,6 +16,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from raftkv.backup.log_shipper import LogShipper
+from raftkv.backup.markers import check_has_values
+from raftkv.backup.older import format_1
 from raftkv.backup.older.format_1_log import CompatibleLog
 from raftkv.backup.position import Position
 from raftkv.backup.restorable import Restorable
@@ -258,12 +260,12 @@ class Backup:
             if self.store.is_new():
                 if self._clock() < self._level_due_at:
                     return False
-                self.store.create_format_1(self._cluster)
+                format_1.create(self.store.bucket, self._cluster)
             self._uses_format_1 = self.store.has_format_1()
             if self._uses_format_1:
                 return True
         if self._committed.has_values and recorded is None:
-            self.store.check_has_values(self._cluster, recorded)
+            check_has_values(self.store, self._cluster, recorded)
         self.identity = self.store.identify(self._cluster, recorded)
         return self.identity == recorded and not self._awaits_comparison
 
@@ -281,7 +283,7 @@ class Backup:
             return job
 
         def checked() -> Any:
-            self.store.check(self._cluster, recorded)
+            self.store.ensure_identity(self._cluster, recorded)
             return job()
 
         return checked

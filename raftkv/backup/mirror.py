@@ -69,7 +69,7 @@ def identify_mirror(
     """Returns the mirror's identity, and creates the mirror if it is new. Raises StoreUnavailable if it is
     empty although the cluster had a copy at that address: its file system may not be mounted."""
     identity, name = listed.primary, f"{cluster}.mirror"
-    store.check(cluster, identity)
+    store.ensure_identity(cluster, identity)
     record, version = store.load(name, _MirrorRecord)
     copies = listed.copies if record is None else (*listed.copies, record.mirror)
     expected = next((each for each in copies if each.url == mirror.url and each.id != identity.id), None)

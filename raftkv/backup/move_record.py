@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftkv.backup.documents import Loaded
+from raftkv.backup.markers import clear_superseded
 from raftkv.backup.mirror import BackupMirror, copy_mirror_identity
 from raftkv.backup.store import BackupStore
 from raftkv.errors import StoreUnavailable
@@ -109,4 +110,4 @@ def record_switch(target: BackupStore, cluster: str, next_number: int, origin: B
     took_backups = origin is not None and not unreadable
     record = replace(record, took_backups=took_backups, unreadable=unreadable, inherited_below=next_number)
     save_move(target, cluster, record, version)
-    target.set_successor(cluster, "")  # The cluster may have left this store before.
+    clear_superseded(target, cluster)  # The cluster may have left this store before.

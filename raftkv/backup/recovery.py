@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Final, TypeVar
 
 from raftkv.backup.changes import Changes
+from raftkv.backup.markers import successor_of
 from raftkv.backup.moments import Moment, NotRestorable, text_of
 from raftkv.backup.replay import Base, Replay
 from raftkv.backup.replayer import Progress, Replayer, Reporter
@@ -150,7 +151,7 @@ class History(Timeline):
 
     def recover(self, target: Target) -> Recovered:
         """Restores the target with the latest tokens, for a new cluster. Raises like `state`."""
-        if successor := self.store.successor(self.cluster):
+        if successor := successor_of(self.store, self.cluster):
             self._report(
                 f"WARNING: the cluster has moved to {successor}, and only that store has later changes"
             )

@@ -117,7 +117,7 @@ class PublishedSnapshots(SnapshotReader):
 
     def _claim(self, manifest: Manifest, upload: Upload, step: Step) -> Upload:
         """Registers the upload in the catalogue, and returns it with the chunks that it shares."""
-        sharing = self._store.allows_sharing(manifest.membership.level)
+        sharing = self._store.prepare_sharing(manifest.membership.level)
         other, shared = self._to_share(manifest) if sharing else (None, {})
         requested = replace(upload, shared=shared)
         if other is not None and not self._can_read_shared(requested, manifest, step):

@@ -1,13 +1,10 @@
 """A store as a whole: its identity, and one catalogue for each cluster.
 
     store                  register: {"id": <32 hex digits>, "clusters": [<cluster id>, …], "format": 3}
-    <cluster>.catalogue    see `catalogue.py`
-    <cluster>.mirror       see `mirror.py`
-    <cluster>.scrub        see `values/scrub.py`
-    <cluster>.copied       register: a restore has copied the values that the cluster starts with
-    <cluster>.move         see `move_record.py`
-    <cluster>.superseded   register: the cluster has moved to another store, so these backups end early
-    <cluster>.download     see `download.py`
+    <cluster>.catalogue    register: the snapshots and the log of one cluster (`catalogue.py`)
+
+The register `store` is the store's *record*. A cluster remembers the id in it, and checks that before each
+job, because a URL may lead elsewhere one day: to an empty mount point, for example.
 
 Clusters can't disturb each other, because each has its own catalogue. A lost or damaged catalogue is rebuilt
 from the objects (`rebuild.py`).
@@ -62,8 +59,25 @@ class StoreRecord(msgspec.Struct, frozen=True):
     awaits_leader: bool = False
 
 
-class _Superseded(msgspec.Struct, frozen=True):
-    by: str  # the URL of the store that the cluster has moved to
+class _Findings:
+    """The findings that a full store had no room to record. Several threads may use this at once.
+
+    A *finding* says whether its subject, a snapshot or a part of the log, could be read back.
+    """
+
+    def __init__(self) -> None:
+        self._by_cluster: dict[str, dict[Hashable, Decision]] = {}
+
+    def of(self, cluster: str) -> dict[Hashable, Decision]:
+        """Returns a copy of the cluster's findings, by subject."""
+        return self._by_cluster.get(cluster, {}).copy()
+
+    def add(self, cluster: str, subject: Hashable, finding: Decision) -> None:
+        self._by_cluster.setdefault(cluster, {})[subject] = finding
+
+    def discard(self, cluster: str, subjects: Iterable[Hashable]) -> None:
+        for subject in subjects:
+            self._by_cluster.get(cluster, {}).pop(subject, None)
 
 
 class BackupStore:
@@ -73,13 +87,13 @@ class BackupStore:
     on an executor thread. `clock` returns Unix time in seconds.
     """
 
-    def __init__(self, bucket: Bucket, clock: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, bucket: Bucket, clock: Callable[[], float] = time.time, unrecorded: _Findings | None = None
+    ) -> None:
         self.bucket = bucket
         self._clock = clock
         self._has_record = False  # whether a record was seen, after which the store never has format 1 again
-        # A *finding* says whether a snapshot or a part of the log could be read back. These are the ones
-        # that a full store had no room to record, by cluster and by what was read.
-        self._unrecorded: dict[str, dict[Hashable, Decision]] = {}
+        self._unrecorded = unrecorded or _Findings()  # shared with the views that `with_object_errors` makes
 
     @property
     def url(self) -> str:
@@ -95,9 +109,7 @@ class BackupStore:
 
     def with_object_errors(self) -> BackupStore:
         """Returns this store for a reader that goes on without an unreadable object. See `ObjectErrors`."""
-        view = BackupStore(ObjectErrors(self.bucket), self._clock)
-        view._unrecorded = self._unrecorded
-        return view
+        return BackupStore(ObjectErrors(self.bucket), self._clock, self._unrecorded)
 
     def load(self, name: str, kind: type[T]) -> Loaded[T | None]:
         """Returns a register's document and its version. The document is None if it is missing or damaged."""
@@ -118,21 +130,26 @@ class BackupStore:
         Raises StoreUnavailable with the reason "other_store" if it isn't the recorded one.
         """
         if recorded is not None:
-            self.check(cluster, recorded)
+            self.ensure_identity(cluster, recorded)
             return recorded
         record, _ = self._record()
-        return StoreIdentity(self.url, (record or self.create(secrets.token_hex(16))).id)
+        if record is None:
+            record = self.create(secrets.token_hex(16))
+        return StoreIdentity(self.url, record.id)
 
     def id(self) -> str | None:
         """Returns None if there is no store at this URL."""
         record, _ = self._record()
         return None if record is None else record.id
 
-    def check(self, cluster: str, recorded: StoreIdentity) -> None:
-        """Raises StoreUnavailable with the reason "other_store" unless this is the recorded store."""
+    def ensure_identity(self, cluster: str, recorded: StoreIdentity) -> None:
+        """Raises StoreUnavailable with the reason "other_store" unless this is the recorded store.
+
+        A store that has the cluster's catalogue but no record has only lost that, and gets it back.
+        """
         record, _ = self._record()
         if record is None and self.bucket.load(f"{cluster}.catalogue") is not None:
-            record = self.create(recorded.id)  # only the record was lost
+            record = self.create(recorded.id)
         if record is None or record.id != recorded.id:
             actual = "no store" if record is None else f"another store, {record.id}"
             raise StoreUnavailable(
@@ -155,24 +172,11 @@ class BackupStore:
         return version is not None
 
     def _check_accepted(self, record: StoreRecord) -> None:
-        if record.awaits_leader and not record.clusters:  # A leader of an earlier release just uses it.
+        # A leader of an earlier release doesn't clear the flag, but it adds its cluster.
+        if record.awaits_leader and not record.clusters:
             raise StoreUnavailable(
                 f"{self.url} is an empty replacement, which the leader has not found yet. If this lasts, the "
                 "leader still has the real store: mount its file system here",
-                reason="other_store",
-            )
-
-    def check_has_values(self, cluster: str, recorded: StoreIdentity | None) -> None:
-        """Raises StoreUnavailable unless this store may have the cluster's values. It must be the old store
-        at a new URL, its mirror, or the target of the cluster's restore."""
-        record, _ = self._record()
-        if record is not None and recorded is not None and record.id == recorded.id:
-            return
-        if not (self.has_backups(cluster) or self.has_copied_values(cluster)):
-            location = "the store that the restore copied them to" if recorded is None else recorded.url
-            raise StoreUnavailable(
-                f"{self.url} does not have this cluster's values, so nothing is sent there. They are in "
-                f"{location}: set --snapshots to that store or to its mirror",
                 reason="other_store",
             )
 
@@ -183,28 +187,8 @@ class BackupStore:
         catalogue = self.catalogue(cluster)
         return bool(catalogue.snapshots or catalogue.log)
 
-    def has_copied_values(self, cluster: str) -> bool:
-        return self.bucket.load(f"{cluster}.copied") is not None
-
-    def mark_copied_values(self, cluster: str) -> None:
-        self.bucket.swap(f"{cluster}.copied", b"{}", None)
-
-    def successor(self, cluster: str) -> str:
-        """Returns the URL of the store for which the cluster has left this one, or ""."""
-        marker, _ = self.load(f"{cluster}.superseded", _Superseded)
-        return "" if marker is None else marker.by
-
-    def set_successor(self, cluster: str, url: str) -> None:
-        """Marks this store as superseded. An empty `url` says that it gets the cluster's backups again."""
-        name = f"{cluster}.superseded"
-        _, version = self.load(name, _Superseded)
-        if url:
-            self.save(name, _Superseded(url), version)
-        elif version is not None:
-            self.bucket.remove([name])
-
-    def create(self, store: str, *, awaits_leader: bool = False) -> StoreRecord:
-        """Creates a store with the id `store`, or returns the existing one."""
+    def create(self, store_id: str, *, awaits_leader: bool = False) -> StoreRecord:
+        """Creates a store with this id, or converts one of format 1. An existing record is returned as is."""
         self.bucket.prepare()
         record, version = self._record()
         if record is not None:
@@ -213,22 +197,23 @@ class BackupStore:
         # If there are clusters, only the record is lost. Their snapshots may share chunks.
         clusters = tuple(self.clusters())
         created = StoreRecord(
-            id=store,
+            id=store_id,
             clusters=clusters,
             format=FORMAT if clusters else FORMAT_WITHOUT_SHARING,
             awaits_leader=awaits_leader,
         )
-        for cluster in clusters:  # reject a store that needs another backup key
+        for cluster in clusters:  # Loading raises if the store needs another backup key.
             self.bucket.load(f"{cluster}.catalogue")
         if not self.save(RECORD, created, version):
-            return self.create(store, awaits_leader=awaits_leader)  # another process won the race
+            return self.create(store_id, awaits_leader=awaits_leader)  # Returns the record that came first.
         if converted_index is not None:  # Its entries are needed until the record exists.
             self.bucket.swap_format_1(format_1.CONVERTED, converted_index)
         return created
 
-    def allows_sharing(self, level: int) -> bool:
-        """Whether snapshots may share chunks at this protocol level. The call that converts a store from
-        format 2 still returns False, because an older release may have read the record and still be running.
+    def prepare_sharing(self, level: int) -> bool:
+        """Converts the store to format 3, if this protocol level allows it. Returns whether it had that
+        format already. The next snapshot may share chunks only then, because an older release may have read
+        the record just before the conversion, and still be running.
         """
         record, version = self._record()
         if record is None:
@@ -261,13 +246,10 @@ class BackupStore:
 
     def catalogue(self, cluster: str) -> Catalogue:
         """If the catalogue is lost or damaged, returns one rebuilt from the objects, without storing it."""
-        return _apply_all(self._findings(cluster).values(), self._catalogue(cluster).document)
+        return _apply_all(self._unrecorded.of(cluster).values(), self._load_catalogue(cluster).document)
 
-    def _findings(self, cluster: str) -> dict[Hashable, Decision]:
-        return self._unrecorded.get(cluster, {}).copy()  # Other threads may add to them.
-
-    def _catalogue(self, cluster: str) -> Loaded[Catalogue]:
-        """Returns the catalogue and its version."""
+    def _load_catalogue(self, cluster: str) -> Loaded[Catalogue]:
+        """Reads the register, or else the index of format 1. If neither has a catalogue, it is rebuilt."""
         register = self.bucket.load(f"{cluster}.catalogue")
         if register is None:
             old = {} if self.bucket.load(RECORD) else format_1.read_catalogues(self.bucket)
@@ -284,12 +266,12 @@ class BackupStore:
         """Applies `decide` to the catalogue, and returns the result once it is stored. If another writer
         comes first, `decide` is called again, so it must have no side effects."""
         for _ in range(CHANGES_MAX):
-            before, version = self._catalogue(cluster)
+            before, version = self._load_catalogue(cluster)
             if version is None and self.has_format_1():
                 if (changed := format_1.change_catalogue(self.bucket, cluster, decide)) is not None:
                     return changed
                 continue  # Another process has just converted the store.
-            findings = self._findings(cluster)
+            findings = self._unrecorded.of(cluster)
             before = _apply_all(findings.values(), before)
             after = decide(before)
             if version is None:
@@ -297,8 +279,7 @@ class BackupStore:
             elif after == before:
                 return after
             if self.save(f"{cluster}.catalogue", after, version):
-                for subject in findings:
-                    self._unrecorded[cluster].pop(subject, None)
+                self._unrecorded.discard(cluster, findings)
                 return after
         raise StoreUnavailable(
             f"the catalogue of {self.url} changed {CHANGES_MAX} times during an update",
@@ -308,19 +289,19 @@ class BackupStore:
     def record_finding(self, cluster: str, subject: Hashable, finding: Decision) -> None:
         """Records whether `subject` could be read back. If the store is full, the finding counts in this
         process anyway, and is stored with the next change."""
-        now_ms, unrecorded = self.now_ms(), self._unrecorded.setdefault(cluster, {})
+        now_ms = self.now_ms()
 
         def dated(before: Catalogue) -> Catalogue:
             after = finding(before)
             return replace(after, damaged_ms=now_ms) if set(after.losses) - set(before.losses) else after
 
-        unrecorded.pop(subject, None)
+        self._unrecorded.discard(cluster, [subject])
         try:
             self.change(cluster, dated)
         except StoreUnavailable as error:
             if not is_full(error):
                 raise
-            unrecorded[subject] = dated
+            self._unrecorded.add(cluster, subject, dated)
 
     def _register_cluster(self, cluster: str) -> None:
         """Adds the cluster to the record before its catalogue exists, so that a lost catalogue is noticed."""
@@ -328,7 +309,7 @@ class BackupStore:
         if not has_record:
             raise StoreUnavailable(f"there is no store at {self.url}", reason="other_store")
 
-    def forget(self, cluster: str, names: Iterable[str]) -> None:
+    def remove_cluster(self, cluster: str, names: Iterable[str]) -> None:
         """Deletes the cluster and `names`, its objects and registers. If this is interrupted, the cluster is
         still listed, and the next call deletes the rest."""
         catalogue = f"{cluster}.catalogue"
@@ -352,17 +333,14 @@ class BackupStore:
         raise StoreUnavailable(f"the record of {self.url} keeps changing", reason="contended")
 
     def has_format_1(self) -> bool:
-        self._has_record = self._has_record or self.bucket.load(RECORD) is not None
+        """Whether the store has an index in place of a record. Once it has a record, this does no I/O."""
+        if not self._has_record:
+            self._has_record = self.bucket.load(RECORD) is not None
         return not self._has_record and format_1.is_in_use(self.bucket.index_of_format_1())
 
     def is_new(self) -> bool:
         """Whether nothing is here yet, in any format."""
         return not self.has_format_1() and not self._has_record and not self.clusters()
-
-    def create_format_1(self, cluster: str) -> None:
-        """Creates a store in format 1, unless the first release cannot use this kind of store."""
-        self.bucket.prepare()
-        self.bucket.swap_format_1(format_1.with_catalogue({}, Catalogue(cluster=cluster)), {})
 
 
 def _apply_all(decisions: Iterable[Decision], catalogue: Catalogue) -> Catalogue:

@@ -118,7 +118,7 @@ class Stores:
             raise StoreUnavailable(
                 f"the cluster has not recorded the store {store.url} yet", reason="not_ready"
             )
-        store.check(membership.cluster, listed.primary)
+        store.ensure_identity(membership.cluster, listed.primary)
         return listed
 
     def source(self, cluster: str, identity: StoreIdentity) -> BackupStore:
@@ -131,9 +131,9 @@ class Stores:
         errors = []
         for route in routes:  # An unencrypted store adds routes to this list.
             try:
-                # `check` gives this id to a store that has lost its record, so it must not get a guess.
+                # A store that has lost its record is given this id. Only the best route is trusted with that.
                 if route is routes[0] or route.id() == identity.id:
-                    route.check(cluster, identity)
+                    route.ensure_identity(cluster, identity)
                     self._ids[route] = identity.id
                     return route
             except StoreUnavailable as error:

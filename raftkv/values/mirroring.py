@@ -17,6 +17,7 @@ from typing import Final
 
 from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.failures import is_full
+from raftkv.backup.markers import clear_superseded
 from raftkv.backup.mirror import Point, has_expired, identify_mirror
 from raftkv.backup.retention import Retention
 from raftkv.backup.status import MirrorStatus
@@ -119,7 +120,7 @@ class Mirroring:
         began = time.monotonic()
         unmirrored_bytes = values.mirror.unmirrored_bytes
 
-        await job.call(partial(store.check, cluster, listed.primary))
+        await job.call(partial(store.ensure_identity, cluster, listed.primary))
         if not values.may_delete():  # A round prunes, which is safe only if the store has this history.
             return False
         known = await self._identify(cluster, listed, store)
@@ -130,7 +131,7 @@ class Mirroring:
 
         await self._catch_up(known, point, [store, *await values.reach_all(listed.leaving)])
         if known is not self._state:  # The mirror may be a former store, which a move marked as superseded.
-            await job.call(partial(self._mirror.set_successor, cluster, ""))
+            await job.call(partial(clear_superseded, self._mirror, cluster))
         known.index = max(point.mirrored_index, known.replica.backups.copied_index)
         values.mirror.on_caught_up(unmirrored_bytes)
         self._state, self._mirrored_at = known, began

@@ -25,6 +25,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
+from raftkv.backup.markers import successor_of
 from raftkv.backup.status import MoveStatus
 from raftkv.backup.store import BackupStore
 from raftkv.errors import StoreUnavailable
@@ -132,7 +133,7 @@ class Move:
         def own_has_recorded_id() -> bool:
             with suppress(StoreUnavailable):
                 own_id = stores.look_at_own(cluster, recorded)
-                return own_id == recorded.id and not stores.own.successor(cluster)
+                return own_id == recorded.id and not successor_of(stores.own, cluster)
             return False
 
         # `is_own` is asked twice, because looking at the store can change the answer.

@@ -16,6 +16,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from raftkv.backup.markers import mark_superseded
 from raftkv.backup.move_record import Loss, MoveRecord, load_move, save_move
 from raftkv.backup.store import BackupStore
 from raftkv.errors import StoreUnavailable
@@ -57,7 +58,7 @@ class Finisher:
     async def advance(self, membership: Membership, recorded: StoreIdentity) -> None:
         """Finishes the move to `recorded`, or returns early if it has to wait. Raises StoreUnavailable."""
         store = self._values.stores.of(recorded)
-        await self._job.call(partial(store.check, membership.cluster, recorded))
+        await self._job.call(partial(store.ensure_identity, membership.cluster, recorded))
         record = await self._load_record(membership, recorded, store)
         self.needed = record.needed
         if record.needed:
@@ -122,5 +123,5 @@ class Finisher:
         for old in reached:
             if record.continues_history and old is not self._values.stores.mirror:
                 with suppress(StoreUnavailable):  # It may be full, which is a good reason to leave it.
-                    old.set_successor(cluster, store.url)
+                    mark_superseded(old, cluster, store.url)
         save_move(store, cluster, replace(record, is_finished=True, loss=Loss(), accepted=()), version)

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.backup.backup import Backup
+from raftkv.backup.markers import check_has_values, successor_of
 from raftkv.backup.move_record import MoveRecord, record_start, record_switch
 from raftkv.backup.store import BackupStore
 from raftkv.errors import StoreUnavailable
@@ -99,7 +100,7 @@ class Switch:
         if not self.member.machine.objects.live_bytes:
             return
         if not can_copy:
-            await self.job.call(partial(self._target.check_has_values, self._cluster, self.recorded))
+            await self.job.call(partial(check_has_values, self._target, self._cluster, self.recorded))
         if self.membership.level < NominateStore.since:  # Nobody voted, so this node's flags may be outdated.
             await self.job.call(partial(_refuse_superseded, self._target, self._cluster))
 
@@ -179,7 +180,7 @@ async def _poll(condition: Callable[[], bool], polls_max: int) -> bool:
 
 
 def _refuse_superseded(target: BackupStore, cluster: str) -> None:
-    if successor := target.successor(cluster):
+    if successor := successor_of(target, cluster):
         raise StoreUnavailable(
             f"the cluster has left {target.url} for {successor}. To go back, use it as the --mirror first",
             reason="other_store",

@@ -104,7 +104,7 @@ class Scrubbing:
         store, scrub = values.stores.of(identity), self._scrub_for(membership)
         previous, self._listing = self._listing, None  # After an error, the store may be another.
 
-        await job.call(partial(store.check, cluster, identity))
+        await job.call(partial(store.ensure_identity, cluster, identity))
         values.check_history()
         await self._report_suspects(scrub)
         if job.term is None or not values.may_delete() or self._move.is_finishing:

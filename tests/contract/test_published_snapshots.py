@@ -627,12 +627,12 @@ def test_a_lost_record_is_rebuilt_and_another_store_is_rejected(
     assert manifests(remote) == [manifest]
     unmounted = BackupStore(DirectoryBucket(tmp_path / "not mounted"))
     with pytest.raises(StoreUnavailable, match="is the right file system mounted") as caught:
-        unmounted.check(CLUSTER, identity)
+        unmounted.ensure_identity(CLUSTER, identity)
     assert caught.value.reason == "other_store"
     assert not (tmp_path / "not mounted").exists()
     unmounted.create("0" * 32)
     with pytest.raises(StoreUnavailable, match="another store"):
-        unmounted.check(CLUSTER, identity)
+        unmounted.ensure_identity(CLUSTER, identity)
 
 
 def test_an_upload_lists_its_manifest_before_its_chunks() -> None:

@@ -44,6 +44,12 @@ class Chain(msgspec.Struct, frozen=True):
     marks: tuple[int, ...]
 
 
+def create(bucket: Bucket, cluster: str) -> None:
+    """Creates a store in format 1, unless the first release cannot use this kind of bucket."""
+    bucket.prepare()
+    bucket.swap_format_1(with_catalogue({}, Catalogue(cluster=cluster)), {})
+
+
 def convert(bucket: Bucket) -> Index | None:
     """Stores each cluster's entries as a catalogue. Returns the index that had them, or None if
     none has any."""

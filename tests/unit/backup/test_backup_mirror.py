@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from raftkv.backup import stored_log
 from raftkv.backup.directory import DirectoryBucket
+from raftkv.backup.markers import check_has_values, mark_superseded
 from raftkv.backup.mirror import BackupMirror, copy_mirror_identity, has_expired, identify_mirror
 from raftkv.backup.ranges import object_name
 from raftkv.backup.recovery import History, Target, recover
@@ -242,14 +243,14 @@ def test_a_store_may_have_the_values_only_if_it_has_backups_of_the_cluster(sourc
     identity = source.store.identify(CLUSTER, None)
     target.identify(CLUSTER, None)
     with pytest.raises(StoreUnavailable, match="does not have this cluster's values"):
-        target.check_has_values(CLUSTER, identity)
+        check_has_values(target, CLUSTER, identity)
     mirror_once(source, target)
-    target.check_has_values(CLUSTER, identity)
+    check_has_values(target, CLUSTER, identity)
 
 
 def test_a_restore_from_a_superseded_store_warns(source: Source) -> None:
     source.archive(10)
-    source.store.set_successor(CLUSTER, "memory://new")
+    mark_superseded(source.store, CLUSTER, "memory://new")
     reports: list[str] = []
     recover(source.store, Target(), reports.append)
     assert "WARNING: the cluster has moved to memory://new" in reports[0]

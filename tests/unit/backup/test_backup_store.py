@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from raftkv.backup import catalogue, publishing, retention, store, stored_log
 from raftkv.backup.catalogue import Catalogue, Stretch
 from raftkv.backup.changes import Changed, Changes
+from raftkv.backup.markers import check_has_values, mark_copied_values
 from raftkv.backup.moments import Block, Moment, NotRestorable, Span, text_of
 from raftkv.backup.publishing import ABANDONED_MS, GRACE_MS
 from raftkv.backup.ranges import Clock
@@ -268,11 +269,11 @@ def test_a_store_without_the_values_says_where_they_are(source: Source) -> None:
         (StoreIdentity("file:///old", ""), "file:///old"),
     ):
         with pytest.raises(StoreUnavailable, match=f"{place}: set --snapshots") as raised:
-            source.store.check_has_values(CLUSTER, recorded)
+            check_has_values(source.store, CLUSTER, recorded)
         assert raised.value.reason == "other_store"
 
-    source.store.mark_copied_values(CLUSTER)
-    source.store.check_has_values(CLUSTER, None)
+    mark_copied_values(source.store, CLUSTER)
+    check_has_values(source.store, CLUSTER, None)
 
 
 @pytest.mark.parametrize(

@@ -80,7 +80,7 @@ def test_a_new_cluster_whose_level_rises_immediately_never_writes_format_1(membe
 
 
 def test_snapshots_are_transferred_without_conversion(member: Member) -> None:
-    member.store.create_format_1(CLUSTER)
+    format_1.create(member.store.bucket, CLUSTER)
     snapshots = PublishedSnapshots(member.store, CLUSTER)
     first, second = (publish(member.local, random_machine(1, keys)).id for keys in (5, 9))
     for manifest in (first, second):
@@ -95,7 +95,7 @@ def test_snapshots_are_transferred_without_conversion(member: Member) -> None:
 
 @pytest.mark.parametrize("ranges_sent", [1, MARK_RANGES, MARK_RANGES + 3])
 def test_a_new_leader_finds_the_end_of_the_log_and_continues_it(member: Member, ranges_sent: int) -> None:
-    member.store.create_format_1(CLUSTER)
+    format_1.create(member.store.bucket, CLUSTER)
 
     def extended(log: CompatibleLog, newest: Newest, count: int) -> Newest:
         for _ in range(count):

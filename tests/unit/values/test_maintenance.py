@@ -287,11 +287,11 @@ def test_no_node_uses_a_replacement_before_the_leader_has_found_it(leader: Leade
     leader.buckets[OLD].intact.objects.clear()
     store.create(identity.id, awaits_leader=True)
 
-    for use in (lambda: store.check(CLUSTER, identity), lambda: store.probe(leads=False)):
+    for use in (lambda: store.ensure_identity(CLUSTER, identity), lambda: store.probe(leads=False)):
         with pytest.raises(StoreUnavailable, match="mount its file system here"):
             use()
     assert store.probe(leads=True)
-    store.check(CLUSTER, identity)
+    store.ensure_identity(CLUSTER, identity)
 
 
 async def test_what_is_damaged_in_the_store_is_reported_and_holds_up_nothing_else(mirrored: Leader) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raftkv.backup.markers import successor_of
 from raftkv.backup.move_record import Loss, MoveRecord, load_move, save_move
 from raftkv.backup.recovery import Target, recover
 from raftkv.backup.snapshots import PublishedSnapshots
@@ -57,11 +58,11 @@ async def test_a_move_copies_values_and_backups_and_marks_the_old_store(leader: 
     assert record_in(leader, NEW) == MoveRecord(
         previous=(old,), took_backups=True, inherited_below=number + 1
     )
-    assert leader.store(OLD).successor(CLUSTER) == ""
+    assert successor_of(leader.store(OLD), CLUSTER) is None
     assert await status_after_round(leader) is None
 
     assert record_in(leader, NEW).finished_ms
-    assert (leader.store(OLD).successor(CLUSTER), record_in(leader, NEW).needed) == (NEW, ())
+    assert (successor_of(leader.store(OLD), CLUSTER), record_in(leader, NEW).needed) == (NEW, ())
     assert leader.objects(NEW).read(number, 0, len(value)) == value
     restored = recover(leader.store(NEW), Target())
     assert (restored.snapshot.id, restored.machine.state_hash) == (snapshot, leader.machine.state_hash)
@@ -97,7 +98,7 @@ async def test_a_cluster_can_move_back(leader: Leader) -> None:
         assert await status_after_round(leader) is None
 
     assert leader.numbers_in(OLD) == numbers
-    assert [leader.store(url).successor(CLUSTER) for url in (OLD, NEW)] == ["", OLD]
+    assert [successor_of(leader.store(url), CLUSTER) for url in (OLD, NEW)] == [None, OLD]
 
 
 async def test_at_the_switch_the_new_store_has_what_was_backed_up_during_the_copy(leader: Leader) -> None:
@@ -217,7 +218,7 @@ async def test_a_second_move_remembers_the_store_that_the_first_still_needed(lea
 
     assert await status_after_round(leader) == MoveStatus(MIRROR, MIRROR, (NEW, OLD), "")
     assert (leader.numbers_in(MIRROR), await status_after_round(leader)) == ([early], None)
-    assert [leader.store(url).successor(CLUSTER) for url in (OLD, NEW)] == [MIRROR, MIRROR]
+    assert [successor_of(leader.store(url), CLUSTER) for url in (OLD, NEW)] == [MIRROR, MIRROR]
 
 
 @pytest.mark.parametrize("flags", [(NEW, MIRROR), (MIRROR, None)], ids=["from the mirror", "to the mirror"])
@@ -230,7 +231,7 @@ async def test_the_mirror_stands_in_for_a_lost_store(tmp_path: Path, flags: tupl
 
     assert await status_after_round(leader) == MoveStatus(target, target, (OLD,), "")
     assert (await status_after_round(leader), leader.numbers_in(target)) == (None, [number])
-    assert leader.store(MIRROR).successor(CLUSTER) == ""
+    assert successor_of(leader.store(MIRROR), CLUSTER) is None
 
 
 @pytest.mark.parametrize("copy", ["move", "mirror"])
@@ -330,7 +331,7 @@ async def test_a_store_with_the_same_id_is_superseded_only_if_it_is_a_copy(leade
 
     leader.buckets[OLD].heal()
     assert (status, leader.membership.store.url, leader.membership.store.id) == (None, NEW, store_id)
-    assert leader.store(OLD).successor(CLUSTER) == (NEW if kind == "a copy" else "")
+    assert successor_of(leader.store(OLD), CLUSTER) == (NEW if kind == "a copy" else None)
     assert record_in(leader, NEW).former_url == (OLD if kind == "a second path" else "")
 
 
