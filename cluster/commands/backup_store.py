@@ -56,7 +56,7 @@ def pin(snapshot_id: str, reason: str, url: str, cluster: str) -> None:
 def unpin(snapshot_id: str, url: str, cluster: str) -> None:
     """Unpin a snapshot, so that it expires like any other."""
     with opened_snapshots(url, cluster) as snapshots:
-        snapshots.pin(snapshot_id, "")  # A snapshot is pinned for as long as it has a reason.
+        snapshots.unpin(snapshot_id)
 
 
 @click.command(

@@ -18,6 +18,7 @@ from cluster.commands.long_work import showing_progress
 from cluster.commands.output import escaped
 from cluster.commands.store import backup_key_option, cluster_option, opened_store
 from raftkv.backup.download import Download, records_of
+from raftkv.backup.pruning import prune
 from raftkv.backup.recovery import History, choose_cluster
 from raftkv.backup.retention import Newest
 from raftkv.backup.snapshots import PublishedSnapshots
@@ -199,7 +200,7 @@ class _StoreSnapshots:
         return self._snapshots, self._find(name)
 
     def prune(self, keep: int) -> Pruned:
-        pruned = self._snapshots.prune(Newest(keep))
+        pruned = prune(self._snapshots, Newest(keep))
         return Pruned(list(pruned.snapshots), len(pruned.unfinished))
 
     def _find(self, name: str) -> Manifest:

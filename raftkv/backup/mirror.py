@@ -27,6 +27,7 @@ from raftkv.backup.bucket import Step
 from raftkv.backup.catalogue import Catalogue, Extent, names_of
 from raftkv.backup.failures import unless_full
 from raftkv.backup.log_reader import LogReader, Newest
+from raftkv.backup.pruning import prune, release_values
 from raftkv.backup.ranges import Range, clocks_from
 from raftkv.backup.restorable import raise_floor
 from raftkv.backup.retention import Retention, horizon_ms
@@ -185,7 +186,9 @@ class BackupMirror:
         is_outdated = copied.pin is not Pin.OWN and not has_same_reason
         # Earlier releases did not mark the pins that they copied, so those are known by their reason.
         is_unmarked_copy = copied.pin is Pin.OWN and has_same_reason
-        if is_outdated or is_unmarked_copy:
+        if is_outdated and upload.pin is Pin.REMOVED:
+            self.snapshots.unpin(upload.snapshot)
+        elif is_outdated or is_unmarked_copy:
             self.snapshots.pin(upload.snapshot, upload.pinned, Pin.COPIED)
 
     def _copy_log(self, point: Point) -> None:
@@ -222,12 +225,12 @@ class BackupMirror:
     def prune(self, point: Point, keep: Retention, now_log_ms: int, *, has_values: bool) -> Catalogue:
         """Returns what is left. Snapshots that the store still has stay, or they would be copied again."""
         spared = {upload.snapshot for upload in point.catalogue.intact}
-        pruned = self.snapshots.prune(keep, now_log_ms=now_log_ms, spared=spared, step=self._step)
+        pruned = prune(self.snapshots, keep, now_log_ms=now_log_ms, spared=spared, step=self._step)
         with unless_full():
             self._mirror_log.enter_sections()
         if not has_values:
             return self.snapshots.catalogue()
-        self.snapshots.release_values(pruned.log_index)
+        release_values(self.snapshots, pruned.log_index)
         # A full mirror has not recorded the new floor.
         return raise_floor(self.snapshots.catalogue(), pruned.log_index)
 

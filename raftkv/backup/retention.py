@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.uploads import Upload
@@ -73,15 +73,18 @@ class Superseded:
     successor: Upload
 
 
-def prunable(
-    catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int = 0
-) -> tuple[list[Superseded], int]:
-    """Returns the snapshots that may be removed, and the index up to which the log may be removed. Damaged
-    snapshots don't count as backups, and are removed together with older ones.
+class Prunable(NamedTuple):
+    snapshots: list[Superseded]
+    log_index: int  # The entries up to this one may be removed.
+
+
+def prunable(catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int = 0) -> Prunable:
+    """Returns what may be removed at this log time and Unix time. Damaged snapshots don't count as backups,
+    and are removed together with older ones.
     """
     intact = catalogue.intact
     if not intact:
-        return [], 0
+        return Prunable([], log_index=0)
     thinned: list[Superseded] = []
     match keep:
         case Newest():
@@ -93,11 +96,11 @@ def prunable(
             candidates = intact[: max(len(intact) - keep.count, 0) + 1]
             before_window = _count_until(candidates, horizon_ms(keep, now_log_ms))
             if before_window == 0:  # Only the log leads to the first moments of the window.
-                return _thinned(catalogue, candidates, now_log_ms), 0
+                return Prunable(_thinned(catalogue, candidates, now_log_ms), log_index=0)
             base = candidates[before_window - 1]
             thinned = _thinned(catalogue, candidates[before_window - 1 :], now_log_ms)
     old = [Superseded(snapshot, base) for snapshot in catalogue.snapshots if _replaces(base, snapshot)]
-    return [*old, *thinned], base.index
+    return Prunable([*old, *thinned], base.index)
 
 
 def _replaces(base: Upload, snapshot: Upload) -> bool:

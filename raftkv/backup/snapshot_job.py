@@ -13,10 +13,11 @@ from functools import partial
 from raftkv.backup.bucket import Step
 from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.failures import is_full
+from raftkv.backup.pruning import Pruned, prune, release_values
 from raftkv.backup.publishing import OLD_MS
 from raftkv.backup.restorable import Restorable, raise_floor
 from raftkv.backup.retention import Retention, horizon_ms
-from raftkv.backup.snapshots import Pruned, PublishedSnapshots
+from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.stored_log import StoredLog
 from raftkv.backup.uploads import Upload
 from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
@@ -142,8 +143,8 @@ class SnapshotJob:
         """Applies retention. If a step fails, the outcome still has the results of those before it."""
         expiry = self.expiry()
         try:
-            pruned = self.snapshots.prune(
-                expiry.keep, term=self.term, now_log_ms=expiry.log_time_ms, step=self.on_chunk
+            pruned = prune(
+                self.snapshots, expiry.keep, term=self.term, now_log_ms=expiry.log_time_ms, step=self.on_chunk
             )
             outcome = replace(outcome, pruned=pruned)
             outcome = replace(outcome, restorable=self._release_values(pruned))
@@ -162,4 +163,4 @@ class SnapshotJob:
         expiry = self.expiry()
         if not expiry.retired_index:
             return self.restorable
-        return self.snapshots.release_values(max(pruned.log_index, expiry.released_index))
+        return release_values(self.snapshots, max(pruned.log_index, expiry.released_index))

@@ -42,7 +42,7 @@ class SnapshotReader:
     advice = "Restore without it: the previous snapshot and the log after it lead to the same state."
 
     def __init__(self, store: BackupStore, cluster: str) -> None:
-        self._store = store
+        self.store = store
         self._bucket = store.bucket
         self.cluster = cluster
         # The snapshots whose manifests were read, by id, so that reading a chunk doesn't load the catalogue.
@@ -50,7 +50,7 @@ class SnapshotReader:
 
     @property
     def url(self) -> str:
-        return self._store.url
+        return self.store.url
 
     def location(self, name: str) -> str:
         """Describes where an object or a snapshot's file is stored, for error messages."""
@@ -61,7 +61,7 @@ class SnapshotReader:
         return f"{name} in {self.url}"
 
     def catalogue(self) -> Catalogue:
-        return self._store.catalogue(self.cluster)
+        return self.store.catalogue(self.cluster)
 
     def list(self) -> list[Listed]:
         """Lists the snapshots, oldest first."""
@@ -115,7 +115,7 @@ class SnapshotReader:
         except SnapshotDamaged as error:
             damage = str(error)
         record = partial(with_damage, upload=upload, damage=damage, chunks=bad)
-        self._store.record_finding(self.cluster, upload.name, record)
+        self.store.record_finding(self.cluster, upload.name, record)
         return record(catalogue)
 
     def sound_chunk(self, upload: Upload, number: int, chunk: Chunk) -> bytes | None:
@@ -144,6 +144,10 @@ class SnapshotReader:
             raise damaged(self, name, f"it is the manifest of {manifest.id}")
         self._known[manifest.id] = upload
         return manifest
+
+    def _forget_unlisted(self, catalogue: Catalogue) -> None:
+        listed = {snapshot.name for snapshot in catalogue.snapshots}
+        self._known = {snapshot: upload for snapshot, upload in self._known.items() if upload.name in listed}
 
     def _upload_of(self, snapshot: str) -> Upload:
         try:

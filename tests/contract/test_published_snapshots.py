@@ -16,6 +16,7 @@ import pytest
 from raftkv.backup import snapshots as snapshots_module
 from raftkv.backup.bucket import Bucket, Register
 from raftkv.backup.directory import DirectoryBucket
+from raftkv.backup.pruning import prune
 from raftkv.backup.publishing import ABANDONED_MS, GRACE_MS
 from raftkv.backup.retention import Newest, Window
 from raftkv.backup.snapshots import PublishedSnapshots
@@ -199,7 +200,7 @@ def test_retention_keeps_the_newest_snapshots(
     published = [publish(local, random_machine(1, keys)) for keys in range(3, 10)]
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
-    deleted = remote.prune(Newest(5), term=3)
+    deleted = prune(remote, Newest(5), term=3)
     assert deleted.snapshots == tuple(manifest.id for manifest in published[:2])
     assert manifests(remote) == published[2:]
     assert backend.names() == expected_objects(backend)
@@ -213,9 +214,9 @@ def test_retention_uses_log_time_not_wall_clocks(
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
     clock.now_s += 366 * 86_400
-    remote.prune(Window(1_000), term=3, now_log_ms=95_000)
+    prune(remote, Window(1_000), term=3, now_log_ms=95_000)
     assert manifests(remote) == published
-    remote.prune(Window(20), term=3, now_log_ms=95_000)
+    prune(remote, Window(20), term=3, now_log_ms=95_000)
     assert manifests(remote) == published[-3:]  # the first is the state at the start of the window
     assert backend.names() == expected_objects(backend)
 
@@ -227,12 +228,12 @@ def test_a_pinned_snapshot_is_not_pruned(
     for manifest in published:
         remote.publish(local, manifest.id, term=3, publisher="n1")
     remote.pin(published[0].id, "before the move")
-    remote.prune(Newest(1))
+    prune(remote, Newest(1))
     with pytest.raises(BadRequest, match="before the move"):  # as when pruning through a node
         remote.delete(published[0].id)
     assert [upload.pinned for upload in remote.catalogue().snapshots] == ["before the move", ""]
-    remote.pin(published[0].id, "")
-    remote.prune(Newest(1))
+    remote.unpin(published[0].id)
+    prune(remote, Newest(1))
     assert manifests(remote) == published[-1:]
     assert backend.names() == expected_objects(backend)
 
@@ -245,7 +246,7 @@ def test_a_damaged_snapshot_does_not_justify_pruning_others(
         remote.publish(local, manifest.id, term=3, publisher="n1")
     for upload in remote.catalogue().snapshots[2:]:
         backend.overwrite(upload.chunk_objects(1)[0], b"rot")
-    remote.prune(Newest(1))
+    prune(remote, Newest(1))
     listed = remote.list()
     assert [entry.manifest.id for entry in listed] == [manifest.id for manifest in published[1:]]
     assert [bool(entry.damage) for entry in listed] == [False, True, True]
@@ -253,7 +254,7 @@ def test_a_damaged_snapshot_does_not_justify_pruning_others(
     # The next intact snapshot allows all of them to be pruned.
     newest = publish(local, random_machine(1, 60))
     remote.publish(local, newest.id, term=3, publisher="n1")
-    remote.prune(Newest(1))
+    prune(remote, Newest(1))
     assert manifests(remote) == [newest]
 
 
@@ -265,8 +266,8 @@ def test_clusters_in_one_store_are_isolated(
     other = PublishedSnapshots(BackupStore(remote._bucket, clock), "ab" * 16)
     assert other.list() == []
     clock.now_s += 1e6
-    other.prune(Newest(1), term=99)
-    other.prune(Window(1), term=99, now_log_ms=1 << 60)
+    prune(other, Newest(1), term=99)
+    prune(other, Window(1), term=99, now_log_ms=1 << 60)
     assert manifests(remote) == [manifest]
     with pytest.raises(SnapshotMissing):
         other.delete(manifest.id)
@@ -310,9 +311,9 @@ def test_a_deposed_leader_cannot_publish_or_prune(
     with pytest.raises(StoreFenced, match="n2 publishes in term 4"):
         remote.publish(local, old.id, term=3, publisher="n1")
     with pytest.raises(StoreFenced, match="n2 publishes in term 4"):
-        remote.prune(Newest(1), term=3)
+        prune(remote, Newest(1), term=3)
     assert manifests(remote) == [new]
-    successor.prune(term=4)
+    prune(successor, term=4)
     assert backend.names() == expected_objects(backend)
 
 
@@ -407,7 +408,7 @@ def workload(bucket: Bucket, local: DirectoryStore, snapshots: list[Manifest], c
     store = open_snapshots(bucket, clock)
     for manifest in snapshots:
         store.publish(local, manifest.id, term=3, publisher="n1")
-        store.prune(Newest(2), term=3)
+        prune(store, Newest(2), term=3)
     store.delete(snapshots[-1].id)
 
 
@@ -468,13 +469,13 @@ def _check_failure_at(
     for entry in listed:
         assert verify(successor, entry.id) == entry
         assert entry in snapshots
-    successor.prune(Newest(2), term=4)
+    prune(successor, Newest(2), term=4)
     assert backend.names() == expected_objects(backend), f"operation {position}"
     successor.publish(local, snapshots[-1].id, term=4, publisher="n2")
     assert manifests(successor)[-1] == snapshots[-1]
     # A timed-out write may still take effect within the hour. After that it is forgotten too.
     clock.now_s += GRACE_MS / 1000 + 1
-    successor.prune(Newest(2), term=4)
+    prune(successor, Newest(2), term=4)
     unfinished = [
         upload for upload in successor.catalogue().uploads if upload.state != "whole" and not upload.lent
     ]
@@ -489,13 +490,13 @@ def test_a_late_write_of_an_abandoned_attempt_is_swept(
     late = FaultyBucket(backend.bucket(), 4, False, unavailable)
     with pytest.raises(StoreUnavailable):
         open_snapshots(late, clock).publish(local, manifest.id, term=3, publisher="n1")
-    remote.prune(term=3)
+    prune(remote, term=3)
     assert backend.names() == expected_objects(backend)
     (attempt,) = remote.catalogue().uploads
     backend.overwrite(attempt.chunk_objects(2)[0], b"what a paused OSD still had")
-    remote.prune(term=3)
+    prune(remote, term=3)
     clock.now_s += GRACE_MS / 1000 + 1
-    remote.prune(term=3)
+    prune(remote, term=3)
     assert backend.names() == expected_objects(backend)
 
 
@@ -504,16 +505,16 @@ def test_a_manual_prune_keeps_a_possibly_live_attempt(
 ) -> None:
     manifest = publish(local, random_machine(1))
     bystander = open_snapshots(backend.bucket(), clock)
-    source = HookedStore(local, 3, lambda: bystander.prune(Newest(1)))
+    source = HookedStore(local, 3, lambda: prune(bystander, Newest(1)))
     remote.publish(source, manifest.id, term=3, publisher="n1")
     assert manifests(remote) == [manifest]
     killed = FaultyBucket(backend.bucket(), 4, False, Killed)
     other = publish(local, random_machine(1, 50))
     with pytest.raises(Killed):
         open_snapshots(killed, clock).publish(local, other.id, term=3, publisher="n1")
-    assert bystander.prune().unfinished == ()
+    assert prune(bystander).unfinished == ()
     clock.now_s += ABANDONED_MS / 1000 + 1
-    assert len(bystander.prune().unfinished) == 1
+    assert len(prune(bystander).unfinished) == 1
     assert backend.names() == expected_objects(backend)
 
 
@@ -607,7 +608,7 @@ def test_a_lost_or_damaged_catalogue_is_rebuilt(
         assert [upload.pinned for upload in remote.catalogue().snapshots] == ["a reason", ""]
         verify(remote, published[1].id)
         clock.now_s += ABANDONED_MS / 1000 + 1
-        remote.prune(term=4)
+        prune(remote, term=4)
         assert [upload.state for upload in remote.catalogue().uploads][:2] == ["whole", "whole"]
         expected = {remote.catalogue().snapshots[0].pin_object, *expected_objects(backend)}
         assert backend.names() == expected

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 from raftkv.backup.bucket_url import open_bucket
+from raftkv.backup.pruning import prune
 from raftkv.backup.retention import Newest
 from raftkv.errors import StoreFenced
 from raftkv.snapshot.directory import DirectoryStore
@@ -24,7 +25,7 @@ def main(url: str, directory: str, term: int) -> None:
             try:
                 store.publish(local, snapshot, term=term, publisher=f"p{term}")
                 print(snapshot, flush=True)
-                store.prune(Newest(2), term=term)
+                prune(store, Newest(2), term=term)
             except StoreFenced:
                 return
 

@@ -24,6 +24,7 @@ from click.testing import CliRunner
 from cluster.cli import cli
 from raftkv.backup import rados_connection
 from raftkv.backup.bucket_url import open_bucket
+from raftkv.backup.pruning import prune
 from raftkv.backup.rados import INDEX_OBJECT_OF_FORMAT_1, RadosBucket
 from raftkv.backup.rados_location import Location
 from raftkv.backup.retention import Newest
@@ -102,7 +103,7 @@ def assert_intact(ceph: Ceph, location: Location, listed: list[Manifest]) -> Non
     assert manifests(successor) == listed
     for manifest in listed:
         verify(successor, manifest.id)
-    successor.prune(term=99)
+    prune(successor, term=99)
     uploads = successor.catalogue().snapshots
     expected = {name for upload in uploads for name in upload.objects() if name != upload.pin_object}
     assert ceph.object_names(location) - {"store", f"{CLUSTER}.catalogue"} == expected
@@ -419,7 +420,7 @@ print(manifest.bytes >> 20, (peak_kb() - before) >> 10)
     size_mib, grown_mib = map(int, result.stdout.split())
     assert size_mib > 290
     assert grown_mib < 80, result.stdout
-    open_snapshots(RadosBucket(location)).prune(Newest(1))
+    prune(open_snapshots(RadosBucket(location)), Newest(1))
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -458,7 +459,7 @@ def test_a_killed_publisher_leaves_no_partial_snapshot(
             verify(store, manifest.id)
         if output:
             assert output[-1].decode() in {manifest.id for manifest in listed} | {local.list()[0].id}
-    store.prune(Newest(2), term=9)
+    prune(store, Newest(2), term=9)
     assert_intact(ceph, location, manifests(store))
     store.publish(local, local.list()[-1].id, term=10, publisher="n9")
     assert manifests(store)[-1] == local.list()[-1]

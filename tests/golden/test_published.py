@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 
 from raftkv.backup.directory import DirectoryBucket
+from raftkv.backup.pruning import prune
 from raftkv.backup.recovery import Target, recover
 from raftkv.backup.retention import Newest
 from raftkv.backup.snapshots import PublishedSnapshots
@@ -42,7 +43,7 @@ def test_a_store_of_format_1_is_read_and_extended(tmp_path: Path) -> None:
         manifest.log_time_ms,
     )
     assert json.loads((tmp_path / "store" / "index").read_bytes())["entries"] == {"format": "2"}
-    assert len(snapshots.prune(Newest(1)).unfinished) == 1
+    assert len(prune(snapshots, Newest(1)).unfinished) == 1
     assert len([name for name in bucket.names("") if manifest.id in name]) == 2
     snapshots.delete(manifest.id)
     assert snapshots.list() == []

@@ -112,7 +112,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "backup-shares-lost-chunks",
         "a new snapshot shares chunks without confirming that the store still has them",
-        (Edit(snapshots.PublishedSnapshots, "_claim", "other is not None and not", "False and not"),),
+        (Edit(snapshots.PublishedSnapshots, "_claim", "overlap is not None and not", "False and not"),),
         episode="back_up_after_a_loss",
         seed=20,
     ),

@@ -445,7 +445,7 @@ def test_failed_prune_is_retried_and_does_not_fail_the_request(
 
     outcomes: list[object] = []
     with monkeypatch.context() as patch:
-        patch.setattr(node.archiver._snapshots, "prune", fail)
+        patch.setattr("raftkv.backup.snapshot_job.prune", fail)
         snapshot = node.snapshot(5)
         node.archiver.request(snapshot, outcomes.append)
         node.step()

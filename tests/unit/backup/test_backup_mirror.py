@@ -11,6 +11,7 @@ from raftkv.backup import stored_log
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.markers import check_has_values, mark_superseded
 from raftkv.backup.mirror import BackupMirror, copy_mirror_identity, has_expired, identify_mirror
+from raftkv.backup.pruning import prune, release_values
 from raftkv.backup.ranges import object_name
 from raftkv.backup.recovery import History, Target, recover
 from raftkv.backup.restorable import raise_floor
@@ -77,7 +78,7 @@ def test_only_the_mirrors_own_retention_deletes(source: Source, target: BackupSt
         source.publish(index)
     mirror_once(source, target)
     source.archived.enter_sections()
-    source.snapshots.prune(Newest(1))
+    prune(source.snapshots, Newest(1))
 
     mirror_once(source, target)
     check_restores(source, target, range(2, LAST + 1))
@@ -137,9 +138,9 @@ def test_a_copied_pin_follows_the_store_and_the_mirrors_own_pin_stays(
     mirror_once(source, target)
     assert pins(target) == {10: "audit", 20: "mine", 30: ""}
 
-    source.snapshots.pin(first, "")
+    source.snapshots.unpin(first)
     mirror_once(source, target)
-    source.snapshots.prune(Newest(1))
+    prune(source.snapshots, Newest(1))
     mirror_once(source, target, Newest(1))
     assert pins(target) == {20: "mine", 30: ""}
 
@@ -162,7 +163,7 @@ def test_moments_whose_values_the_store_has_released_are_not_offered(
 ) -> None:
     source.archive(15, 31)
     source.publish(20)
-    source.snapshots.release_values(20)
+    release_values(source.snapshots, 20)
     mirror_once(source, target)
     assert target.catalogue(CLUSTER).values_floor == 20
 

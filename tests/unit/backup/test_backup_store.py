@@ -14,6 +14,7 @@ from raftkv.backup.catalogue import Catalogue, Stretch
 from raftkv.backup.changes import Changed, Changes
 from raftkv.backup.markers import check_has_values, mark_copied_values
 from raftkv.backup.moments import Block, Moment, NotRestorable, Span, text_of
+from raftkv.backup.pruning import prune
 from raftkv.backup.publishing import ABANDONED_MS, GRACE_MS
 from raftkv.backup.ranges import Clock
 from raftkv.backup.recovery import READS_MAX, History, Target, choose_cluster, read_history, recover
@@ -359,7 +360,7 @@ def test_a_damaged_snapshot_is_replaced_by_publishing_it_again(source: Source) -
     assert source.snapshots.verify(manifest.id)
 
     source.snapshots.publish(source.local, manifest.id, term=TERM, publisher="n1")
-    source.snapshots.prune()
+    prune(source.snapshots)
 
     assert (source.snapshots.verify(manifest.id), len(source.snapshots.catalogue().uploads)) == ("", 1)
     assert source.bucket.names(damaged.name) == []

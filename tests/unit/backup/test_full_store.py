@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftkv.backup.pruning import prune
 from raftkv.backup.retention import Newest
 from raftkv.errors import StoreUnavailable
 from tests.sim.bucket import MemoryBucket
@@ -48,7 +49,7 @@ def source(tmp_path):
 
 def test_prune_frees_a_completely_full_store(source):
     source.bucket.capacity = source.bucket.used()
-    assert len(source.snapshots.prune(Newest(1)).snapshots) == 2
+    assert len(prune(source.snapshots, Newest(1)).snapshots) == 2
     assert [snapshot.index for snapshot in manifests(source.snapshots)] == [20]
     assert source.bucket.used() < source.bucket.capacity
     assert same_state(source.recover().machine, source.machine(25))
@@ -58,7 +59,7 @@ def test_full_store_keeps_the_predecessor_of_a_damaged_snapshot(source):
     (chunk,) = source.snapshots.catalogue().snapshots[-1].chunk_objects(0)
     source.bucket.objects[chunk] = b"damaged"
     source.bucket.capacity = source.bucket.used()
-    source.snapshots.prune(Newest(1))
+    prune(source.snapshots, Newest(1))
     assert [snapshot.index for snapshot in source.snapshots.catalogue().snapshots] == [14, 20]
     assert same_state(source.recover().machine, source.machine(25))
 

@@ -15,6 +15,7 @@ from raftkv.backup import stored_log
 from raftkv.backup.catalogue import Catalogue, Extent
 from raftkv.backup.mirror import BackupMirror
 from raftkv.backup.moments import NotRestorable
+from raftkv.backup.pruning import prune
 from raftkv.backup.ranges import object_name
 from raftkv.backup.recovery import History, Target
 from raftkv.backup.repair import Repair
@@ -154,7 +155,7 @@ def test_nothing_is_pruned_for_a_snapshot_that_was_sound_only_earlier(tmp_path: 
     assert not source.snapshots.verify(source.publish(20).id)
     spoil(source.memory.objects, source.snapshots.catalogue().snapshots[0].chunk_objects(0)[0], "removed")
 
-    source.snapshots.prune(Newest(1))
+    prune(source.snapshots, Newest(1))
 
     assert same_state(source.recover().machine, source.machine(31))
 
@@ -174,7 +175,7 @@ def test_a_lost_range_hinders_neither_later_restores_nor_pruning(
     Repair(source.store, CLUSTER).verify_state(24)
     assert len(source.snapshots.catalogue().lost) == 1
 
-    source.snapshots.prune(Newest(1))
+    prune(source.snapshots, Newest(1))
 
     assert sum(int(name.split(".")[1]) <= 26 for name in names if name in source.memory.objects) == 1
     assert (source.snapshots.catalogue().lost, offered(source.store)) == ((), set(range(25, 32)))
@@ -245,7 +246,7 @@ def test_a_range_that_was_not_copied_is_named_until_it_is_repaired_or_expires(
         Repair(target.store, CLUSTER).restore_log([source.store])
         assert same_state(target.recover(to_index=20).machine, source.machine(20))
     else:
-        target.snapshots.prune(Newest(1))
+        prune(target.snapshots, Newest(1))
     assert target.snapshots.catalogue().lost == ()
 
 
@@ -258,7 +259,7 @@ def test_a_head_with_a_wrong_end_hides_no_later_range(tmp_path: Path, last: byte
     assert source.archived.read(10) is None
 
     assert same_state(source.recover().machine, source.machine(31))
-    source.snapshots.prune(Newest(1))
+    prune(source.snapshots, Newest(1))
     assert [name for name in source.memory.objects if name.endswith(".range")] == [object_name(CLUSTER, 24)]
 
 
@@ -302,7 +303,7 @@ async def test_a_pinned_snapshot_keeps_its_values_while_it_is_unreadable(tmp_pat
         [number],
     )
 
-    snapshots.pin(pinned, "")
+    snapshots.unpin(pinned)
     await pass_a_window()
     assert leader.numbers_in(MIRROR) == []
 
@@ -328,7 +329,7 @@ def test_a_time_in_the_pruned_part_of_a_section_is_refused(tmp_path: Path, base:
     source.archive(*range(3, 32))
     source.publish(base)
     source.archived.enter_sections()
-    source.snapshots.prune(Newest(1))
+    prune(source.snapshots, Newest(1))
 
     with pytest.raises(NotRestorable):
         source.recover(to_time_ms=TIME_MS + 1000 * base - 1)
@@ -346,7 +347,7 @@ def test_a_store_that_stays_full_still_frees_its_log(tmp_path: Path, monkeypatch
     monkeypatch.setattr(source.memory, "swap", full)
 
     with pytest.raises(StoreUnavailable, match="it is full"):
-        source.snapshots.prune(Newest(1))
+        prune(source.snapshots, Newest(1))
 
     assert not [name for name in source.memory.objects if name.endswith(".range")]
     assert same_state(source.recover().machine, source.machine(31))
@@ -418,7 +419,7 @@ def test_a_window_and_a_count_keep_what_either_keeps(tmp_path: Path) -> None:
         source.publish(index)
 
     for seconds, left in ((12, 4), (1, 3)):
-        source.snapshots.prune(longest([Window(seconds), Newest(3)]))
+        prune(source.snapshots, longest([Window(seconds), Newest(3)]))
         assert len(source.snapshots.catalogue().snapshots) == left
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from raftkv.backup.pruning import prune, release_values
 from raftkv.backup.recovery import History
 from raftkv.backup.restorable import Restorable
 from raftkv.backup.retention import Window
@@ -24,8 +25,8 @@ def test_a_pinned_snapshot_keeps_only_its_own_objects(tmp_path: Path) -> None:
     for index in (12, 20, 30):
         source.publish(index)
     source.snapshots.pin(pinned.id, "audit")
-    pruned = source.snapshots.prune(Window(10), now_log_ms=log_time_ms(31))
-    restorable = source.snapshots.release_values(pruned.log_index)
+    pruned = prune(source.snapshots, Window(10), now_log_ms=log_time_ms(31))
+    restorable = release_values(source.snapshots, pruned.log_index)
 
     intervals = [(2, 8), (2, 9), (8, 9), (9, 20), (9, 21), (25, 26)]
     assert [interval for interval in intervals if restorable.needs(*interval)] == [
@@ -42,8 +43,8 @@ def test_a_pinned_snapshot_keeps_only_its_own_objects(tmp_path: Path) -> None:
 def test_a_longer_window_does_not_bring_back_released_restore_points(tmp_path: Path) -> None:
     source = Source(tmp_path)
     source.publish(20)
-    source.snapshots.release_values(20)
-    assert source.snapshots.release_values(0).floor == 20
+    release_values(source.snapshots, 20)
+    assert release_values(source.snapshots, 0).floor == 20
 
 
 def test_an_idle_cluster_releases_garbage_after_the_window(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ import pytest
 from cluster.backups.restore import NewCluster, restore_from
 from cluster.backups.values import Destination
 from raftkv.backup.directory import DirectoryBucket
+from raftkv.backup.pruning import prune
 from raftkv.backup.recovery import Target
 from raftkv.backup.retention import Newest
 from raftkv.errors import BadRequest, MemberExists, StoreUnavailable
@@ -140,7 +141,7 @@ def test_a_restored_cluster_never_gets_the_id_of_an_old_one(source: Source, tmp_
 def test_prune_keeps_plans_and_claims(source: Source, tmp_path: Path) -> None:
     restore_one(source, "n1", tmp_path / "n1")
     source.publish(14)
-    source.snapshots.prune(Newest(1))
+    prune(source.snapshots, Newest(1))
     with pytest.raises(MemberExists):
         restore_one(source, "n1", tmp_path / "again")
 

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from raftkv.backup import publishing
 from raftkv.backup.bucket import Register
 from raftkv.backup.catalogue import Catalogue
+from raftkv.backup.pruning import prune
 from raftkv.backup.publishing import GRACE_MS, claim, to_share_with
 from raftkv.backup.retention import Newest
 from raftkv.backup.snapshots import PublishedSnapshots
@@ -76,7 +77,7 @@ def check_all(bucket: MemoryBucket) -> None:
         verify(store, upload.snapshot)
     later = open_snapshots(bucket, lambda: NOW_S + GRACE_MS / 1000 + 1)
     for _ in range(2):
-        later.prune(term=99)
+        prune(later, term=99)
     needed = {
         name
         for upload in store.catalogue().snapshots
@@ -149,7 +150,7 @@ def test_deleting_a_snapshot_keeps_only_its_shared_chunks(
 
 def test_a_rebuilt_catalogue_includes_shared_chunks(local: DirectoryStore, published: list[Manifest]) -> None:
     bucket, store = make_store(local, published)
-    store.prune(Newest(3), term=3)
+    prune(store, Newest(3), term=3)
     before = store.catalogue().snapshots
     del bucket.objects[f"{CLUSTER}.catalogue"]
     assert [upload.locations() for upload in store.catalogue().snapshots] == [
@@ -280,7 +281,7 @@ def simulate(
         for manifest in published[term + 1 : term + 3]:
             store.publish(local, manifest.id, term=term, publisher=f"n{term}")
             if rng.random() < 0.5:
-                store.prune(Newest(rng.choice((1, 2, 9))), term=term)
+                prune(store, Newest(rng.choice((1, 2, 9))), term=term)
 
     def operator() -> None:
         store = open_snapshots(ProcessBucket(bucket, interleaver, full), lambda: NOW_S)
@@ -337,7 +338,11 @@ BUGS = (
     mutants.Mutant(
         "share-what-a-full-store-deletes",
         "an upload does not check whether another process has begun to delete what it shares",
-        (mutants.Edit(PublishedSnapshots, "_claim", "other is not None and shared", "not shared and other"),),
+        (
+            mutants.Edit(
+                PublishedSnapshots, "_claim", "overlap is not None and shared", "not shared and overlap"
+            ),
+        ),
         seed=168,
     ),
     mutants.Mutant(

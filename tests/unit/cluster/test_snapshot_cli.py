@@ -486,7 +486,7 @@ def test_backups_of_a_retired_cluster_can_be_removed(tmp_path: Path, monkeypatch
     source.snapshots.pin(snapshot, "before the move")
     code, output = remove()
     assert (code, f"raftkv backup unpin {snapshot}" in output) == (2, True)
-    source.snapshots.pin(snapshot, "")
+    source.snapshots.unpin(snapshot)
     assert bucket.names("") == names_before
 
     with monkeypatch.context() as patch:

@@ -271,7 +271,7 @@ async def test_the_mirror_drops_a_pin_only_if_it_was_removed(mirrored: Leader, f
     await mirrored.run("mirror")
 
     if fate == "unpinned":
-        snapshots.pin(snapshot, "")
+        snapshots.unpin(snapshot)
     else:
         mirrored.buckets[OLD].intact.objects.clear()
         mirrored.store(OLD).create(mirrored.membership.store.id)
