@@ -47,9 +47,9 @@ class Failures:
     def clear(self) -> None:
         self.in_row, self.error = 0, None
 
-    def describe(self, stalled_s: float) -> str:
-        """Returns the error for the status, or "". `stalled_s` is 0 unless the store is unresponsive."""
-        return f"{self._url} has not responded for {stalled_s:.0f} s" if stalled_s else str(self.error or "")
+    def describe(self) -> str:
+        """Returns the error for the status, which is empty after a success."""
+        return "" if self.error is None else str(self.error)
 
 
 def is_full(error: BaseException | None) -> bool:

@@ -112,7 +112,7 @@ class LogReader:
             return decode_range(register.data), register.version
         return None, register.version
 
-    def begins(self) -> int:
+    def contiguous_from(self) -> int:
         """Returns the first index of the log's last contiguous stretch, or 0 if there never was a log."""
         log = self._store.catalogue(self.cluster).log
         return log[-1].first if log else 0

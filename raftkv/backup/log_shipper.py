@@ -21,33 +21,32 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from raftkv.backup.failures import CONFLICTS_MAX, LONG_AGO, Failures
 from raftkv.backup.history_check import HistoryCheck
 from raftkv.backup.log_additions import Additions
 from raftkv.backup.log_reader import Newest
 from raftkv.backup.position import Position
-from raftkv.backup.ranges import COMMANDS
 from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.backup.status import LogArchiveStatus
-from raftkv.backup.stored_log import StoredLog
+from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.backup.uploads import Upload
+from raftkv.backup.worker import Run, Worker
 from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
-from raftkv.kv.command import log_time_of
 
 log = logging.getLogger("raftkv.backup")
 
-WAITING_BYTES_MAX: Final = 1 << 20  # A small node retains only about ten times this for the store.
+# More unsent bytes than this are sent at once, since a small node retains only about ten times as many.
+WAITING_BYTES_MAX: Final = 1 << 20
 RETRY_S: Final = (0.5, 10.0)  # the initial and the maximum backoff
 FOLLOWER_POLL_S: Final = 10.0  # how often a follower reads the end of the stored log
 LAGGING_INTERVALS: Final = 5  # the archive counts as lagging once it is this many intervals behind
+LAGGING_S_MIN: Final = 5.0  # but no sooner than this, however short the interval
 STALL_TIMEOUT_S: Final = 30.0  # longer than any store's own timeout
-
-# Runs a job on the store's thread, and passes its result or its exception to the callback on this thread.
-Run = Callable[[Callable[[], Any], Callable[[Any], None]], None]
 
 
 class _Stage(Enum):
@@ -65,6 +64,37 @@ class _Poll(NamedTuple):
     started_at: float
 
 
+@dataclass(slots=True)
+class _Follower:
+    """A node that doesn't lead only learns how far its journal may be compacted."""
+
+    term: None = None
+    poll: _Poll | None = None  # kept until the node has applied that far, and can compare it
+
+
+@dataclass(slots=True)
+class _Leader:
+    """A node during one term of its leadership."""
+
+    term: int
+    stage: _Stage = _Stage.UNREAD
+    newest: Newest | None = None  # the end of the stored log when it was last seen, if there was one
+
+
+class _StoredEnd(NamedTuple):
+    newest: Newest | None  # None if the store has no log
+    contiguous_from: int  # the index from which the log has no gap
+
+
+@dataclass(slots=True)
+class _Totals:
+    """What this shipper has sent, and how many gaps it had to leave."""
+
+    ranges: int = 0
+    bytes: int = 0
+    gaps: int = 0
+
+
 class LogShipper:
     """Follows the end of the log in one store, and on the leader, extends it.
 
@@ -73,7 +103,7 @@ class LogShipper:
 
     def __init__(
         self,
-        archived: StoredLog,
+        stored_log: StoredLog,
         *,
         node: str,
         interval_s: float,
@@ -82,26 +112,20 @@ class LogShipper:
         clock: Callable[[], float] = time.monotonic,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
-        self._log = archived
+        self._stored_log = stored_log
         self._node = node
         self._interval_s = interval_s
-        self._run = run
+        self._worker = Worker(run, clock, stall_timeout_s=STALL_TIMEOUT_S)
         self._clock = clock
         self._additions = Additions(lease_s=lease_s, clock=clock, wall_clock=wall_clock)
-        self._history = HistoryCheck(archived.url)
+        self._history = HistoryCheck(stored_log.url)
 
-        # The node as of the previous tick. `_term` is None on a follower.
-        self._term: int | None = None
-        self._applied = 0
-
-        # The end of the stored log. A leader has it in `_newest`, which is outdated in stage UNREAD, and is
-        # None if the store has no log. A follower keeps it in `_poll` until it has applied that far.
-        self._stage = _Stage.UNREAD
-        self._newest: Newest | None = None
-        self._poll: _Poll | None = None
+        # Each change of term replaces the role. A job reports to the role that started it, so what it has
+        # read in one term is never relied on in another.
+        self._role: _Follower | _Leader = _Follower()
+        self._applied = 0  # as of the previous tick
 
         self._due_at = LONG_AGO  # No job starts earlier, unless it is urgent.
-        self._job_started_at: float | None = None  # None while no job runs.
         # Since when the store has lacked an applied entry. A follower may be elected during an outage, so it
         # tracks this too.
         self._behind_since: float | None = None
@@ -109,13 +133,10 @@ class LogShipper:
         self._stopped = False
 
         self.archived = 0  # The store was seen to have the log up to this index. It never decreases.
-        self.gap = 0  # A snapshot at or after this index is needed to cover a gap. It is 0 without a gap.
+        self.gap = 0  # The stored log is contiguous after this index. A snapshot must cover the rest.
         self.setbacks = 0  # How often the stored log was found to end before `archived`.
-        self.failures = Failures(archived.url, RETRY_S, self._log_failure)
-        # Totals since this node started, for `status`.
-        self.gaps = 0
-        self.ranges = 0
-        self.bytes = 0
+        self.failures = Failures(stored_log.url, RETRY_S, self._log_failure)
+        self._totals = _Totals()
 
     @property
     def is_confirmed(self) -> bool:
@@ -128,8 +149,13 @@ class LogShipper:
         return self._history.divergence
 
     @property
+    def awaits_comparison(self) -> bool:
+        """Whether it will soon be known whose history the store has. While jobs fail, it won't."""
+        return not self.is_confirmed and not self.failures.in_row
+
+    @property
     def running(self) -> bool:
-        return self._job_started_at is not None
+        return self._worker.is_busy
 
     def restate(self) -> None:
         """Writes the newest range even in an idle cluster, which reveals whether the store still has it."""
@@ -141,208 +167,193 @@ class LogShipper:
     def advance(self, now: Position, *, may_send: bool = True, snapshot: Upload | None = None) -> None:
         """Starts any job that is due, if `may_send`. Call this on every tick. `snapshot` is the newest one
         in the store."""
-        self._note(now)
-        if not may_send or self._job_started_at is not None or self._stopped:
+        self._observe(now)
+        if not may_send or self._worker.is_busy or self._stopped:
             return
-        if now.term is None:
-            self._advance_as_follower(now)
+        if isinstance(self._role, _Leader):
+            self._advance_leader(self._role, now, snapshot)
         else:
-            self._advance_as_leader(now, snapshot)
+            self._advance_follower(self._role, now)
 
-    def _note(self, now: Position) -> None:
+    def _observe(self, now: Position) -> None:
         """Records what has changed since the previous tick. This also runs while no job may start."""
         if now.applied > self._applied:
             self._additions.on_applied(now)
-        if now.term != self._term:
+        if now.term != self._role.term:
             self._change_term(now)
         elif now.term is not None:
             self._history.on_applied(now.applied)
             self._additions.observe_clock(now, in_flight=range(self._applied + 1, now.last_index + 1))
-        stored = self.archived if self._newest is None else self._newest.last
-        if now.applied <= stored:
+        if now.applied <= self._stored_index:
             self._behind_since = None
         elif self._behind_since is None:
             self._behind_since = self._clock()
         self._applied = now.applied
 
+    @property
+    def _stored_index(self) -> int:
+        """Where the stored log ends. Unlike `archived`, this goes back if the store loses entries."""
+        if isinstance(self._role, _Leader) and self._role.newest is not None:
+            return self._role.newest.last
+        return self.archived
+
     def _change_term(self, now: Position) -> None:
-        self._stage = _Stage.UNREAD
         self._history.on_new_term()
         if now.term is None:
+            self._role = _Follower()
             self.failures.clear()  # The next leader sends now.
             self._history.on_deposed()
-            self._newest = None
+            return
+        if isinstance(self._role, _Leader):
+            self._role = _Leader(now.term, newest=self._role.newest)
         else:
-            if self._term is None:
-                self._due_at = LONG_AGO  # A new leader doesn't wait for its next poll.
-                self._poll = None
-            self._additions.on_elected(now.term, now)
-        self._term = now.term
+            self._role = _Leader(now.term)
+            self._due_at = LONG_AGO  # A new leader doesn't wait for its next poll.
+        self._additions.on_elected(now.term, now)
 
-    def _advance_as_follower(self, now: Position) -> None:
+    def _advance_follower(self, follower: _Follower, now: Position) -> None:
         """Compares the last poll with the journal as soon as that is possible, and starts the next one."""
-        if self._poll is not None:
-            newest, started_at = self._poll
+        if follower.poll is not None:
+            newest, started_at = follower.poll
             if newest is not None and newest.last > now.applied:
                 return  # An entry that is not yet committed here might rightly differ from the store's.
-            self._poll = None
+            follower.poll = None
             self._history.compare(newest, now)
             if self.is_confirmed and newest is not None and newest.last > self.archived:
                 self.archived, self._behind_since = newest.last, started_at
         if self._clock() >= self._due_at and now.applied > self.archived:
             self._due_at = self._clock() + FOLLOWER_POLL_S
-            self._start(self._log.newest, partial(self._on_polled, self._clock()))
+            on_polled = partial(self._on_polled, follower, self._clock())
+            self._worker.start(self._stored_log.newest, on_polled, self._on_error)
 
-    def _on_polled(self, started_at: float, newest: Newest | None) -> None:
+    def _on_polled(self, follower: _Follower, started_at: float, newest: Newest | None) -> None:
         self.failures.clear()
-        self._poll = _Poll(newest, started_at)
+        follower.poll = _Poll(newest, started_at)
 
-    def _advance_as_leader(self, now: Position, snapshot: Upload | None) -> None:
-        if self._stage is _Stage.READ:
-            self._history.compare(self._newest, now)
+    def _advance_leader(self, leader: _Leader, now: Position, snapshot: Upload | None) -> None:
+        """Takes the next step: reads the end of the stored log, compares it, and then keeps adding to it."""
+        if leader.stage is _Stage.READ:
+            self._history.compare(leader.newest, now)
             if self.divergence is not None:
-                self._failed(self.divergence)
+                self._on_error(self.divergence)
                 return
-            self._on_matched()
-        if self._clock() < self._due_at and not self._is_urgent(now):
+            self._on_matched(leader)
+        if self._clock() < self._due_at and not self._is_urgent(leader, now):
             return
-        if self._stage is _Stage.UNREAD:
-            self._read_end(now.term)
-        elif self._newest is None or self._newest.last < now.first_index:
-            self._begin(self._newest, now)
-        elif self._additions.is_needed(self._newest, now, snapshot):
-            self._send(self._newest, now, snapshot)
+        if leader.stage is _Stage.UNREAD:
+            self._worker.start(self._read_end, partial(self._on_read, leader), self._on_error)
+        elif leader.newest is None or leader.newest.last < now.first_index:
+            self._begin_stretch(leader, now)
+        elif self._additions.is_needed(leader.newest, now, snapshot):
+            self._send(leader, leader.newest, self._additions.cut(leader.newest, now, snapshot))
 
-    def _is_urgent(self, now: Position) -> bool:
+    def _is_urgent(self, leader: _Leader, now: Position) -> bool:
         """Whether so much is waiting that compaction might drop it before the interval ends. This never
         shortens the backoff after a failure, which resets the stage."""
-        is_sending = self._stage is _Stage.MATCHED and self._newest is not None
+        is_sending = leader.stage is _Stage.MATCHED and leader.newest is not None
         return is_sending and self.archived < min(now.urgent_index, now.applied)
 
-    def _read_end(self, term: int | None) -> None:
-        self._start(
-            job=lambda: (self._log.newest(), self._log.begins()),
-            on_done=lambda found: self._on_read(term, *found),
-        )
+    def _read_end(self) -> _StoredEnd:
+        """Runs on the worker's thread."""
+        return _StoredEnd(self._stored_log.newest(), self._stored_log.contiguous_from())
 
-    def _on_read(self, term: int | None, newest: Newest | None, begins: int) -> None:
-        """`begins` is the index from which the stored log has no gap, and `term` is when the job started."""
-        if self._term != term:
+    def _on_read(self, leader: _Leader, end: _StoredEnd) -> None:
+        if leader is not self._role:
             return  # Another leader may have written since.
-        # A complete log begins right after the entry that founded the cluster.
-        self.gap = begins - 1 if begins > FOUNDED_INDEX + 1 else 0
-        self._stage, self._newest = _Stage.READ, newest
-        if newest is not None:
-            self._additions.on_read(newest)
+        is_complete = end.contiguous_from <= FOUNDED_INDEX + 1  # The founding entry is never stored.
+        self.gap = 0 if is_complete else end.contiguous_from - 1
+        leader.stage, leader.newest = _Stage.READ, end.newest
+        if end.newest is not None:
+            self._additions.on_read(end.newest)
 
-    def _on_matched(self) -> None:
+    def _on_matched(self, leader: _Leader) -> None:
         """The stored log is this cluster's. It may still have lost its end, like an older copy of itself."""
-        self._stage = _Stage.MATCHED
-        last = 0 if self._newest is None else self._newest.last
+        leader.stage = _Stage.MATCHED
+        last = 0 if leader.newest is None else leader.newest.last
         if last < self.archived:
             self.setbacks += 1
         self.archived = max(self.archived, last)
 
-    def _begin(self, newest: Newest | None, now: Position) -> None:
-        """Starts the stored log after the journal's first entry, even if the store lost an earlier log."""
-        index = now.first_index
-        archived = self.archived if newest is None else newest.last
+    def _begin_stretch(self, leader: _Leader, now: Position) -> None:
+        """Starts the stored log after the journal's first entry, because the store has nothing that the
+        journal connects to."""
+        index, archived = now.first_index, self._stored_index
 
-        def on_started(first_range: Newest) -> None:
-            if archived:  # There was a log before, which the new one does not connect to.
-                self.gaps += 1
-                log.error(
-                    "log_archive_gap node=%s archived_index=%d journal_begins=%d: the entries in between "
-                    "can only be restored from a later snapshot, which is being taken now. The store was "
-                    "down, or slower than the writes, for longer than the journal retains entries: see "
-                    "--archive-backlog-bytes-max",
-                    self._node,
-                    archived,
-                    index,
-                )
+        def on_begun(first_range: Newest) -> None:
+            if archived > 0:
+                self._report_gap(archived, index)
             log.info("log_archive_begins node=%s after_index=%d", self._node, index)
             self.failures.clear()
-            self._on_read(now.term, first_range, begins=index + 1)
+            self._on_read(leader, _StoredEnd(first_range, contiguous_from=index + 1))
 
-        begin = partial(self._log.begin, newest, index, now.entry(index).term, _log_time_at_start(now))
-        self._start(begin, on_started)
+        term, log_time_ms = now.entry(index).term, now.log_time_at_start()
+        begin = partial(self._stored_log.begin, leader.newest, index, term, log_time_ms)
+        self._worker.start(begin, on_begun, self._on_error)
 
-    def _send(self, newest: Newest, now: Position, snapshot: Upload | None) -> None:
-        addition = self._additions.cut(newest, now, snapshot)
+    def _report_gap(self, archived: int, journal_begins: int) -> None:
+        self._totals.gaps += 1
+        log.error(
+            "log_archive_gap node=%s archived_index=%d journal_begins=%d: the entries in between "
+            "can only be restored from a later snapshot, which is being taken now. The store was "
+            "down, or slower than the writes, for longer than the journal retains entries: see "
+            "--archive-backlog-bytes-max",
+            self._node,
+            archived,
+            journal_begins,
+        )
+
+    def _send(self, leader: _Leader, newest: Newest, addition: Addition) -> None:
         cut_at = self._clock()
-        has_backlog = newest.last + len(addition.entries) < now.applied
+        has_backlog = newest.last + len(addition.entries) < self._applied
         self._due_at = cut_at if has_backlog else cut_at + self._interval_s
-        self._start(lambda: self._log.add(newest, addition), lambda sent: self._sent(sent, cut_at))
+        add = partial(self._stored_log.add, newest, addition)
+        self._worker.start(add, partial(self._on_sent, leader, cut_at), self._on_error)
 
-    def _sent(self, sent: Newest, cut_at: float) -> None:
+    def _on_sent(self, leader: _Leader, cut_at: float, sent: Newest) -> None:
         self.failures.clear()
         self._conflicts = 0
-        self.ranges += 1
-        self.bytes += sent.range.bytes + sent.sealed_bytes
+        self._totals.ranges += 1
+        self._totals.bytes += sent.range.bytes + sent.sealed_bytes
         self.archived = max(self.archived, sent.last)
         self._additions.on_sent(sent)
-        if self._stage is _Stage.MATCHED:  # Otherwise the term has ended during the job.
-            self._newest = sent
+        if leader is self._role:
+            leader.newest = sent
             self._behind_since = cut_at if self._applied > sent.last else None
 
-    def _start(self, job: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
-        self._job_started_at = self._clock()
-
-        def done(result: Any) -> None:
-            self._job_started_at = None
-            if isinstance(result, BaseException):
-                self._failed(result)
-            else:
-                on_done(result)
-
-        self._run(job, done)
-
-    def _failed(self, error: BaseException) -> None:
-        """Counts the failure, and logs it if it is new. The store's state is then read again, because a write
-        that timed out may have succeeded. A full store is still readable, so only a write clears the error.
-        """
-        self._stage = _Stage.UNREAD
-        self.restate()
-        if isinstance(error, StoreFenced) and self._conflicts < CONFLICTS_MAX:  # We may be deposed.
-            self._conflicts += 1
+    def _on_error(self, error: BaseException) -> None:
+        """Backs off. A leader then reads the end again, because a write that timed out may have succeeded."""
+        if isinstance(self._role, _Leader):
+            self._role.stage = _Stage.UNREAD
+        self.restate()  # A full store is still readable, so only a write shows that the failure is over.
+        if isinstance(error, StoreFenced) and self._conflicts < CONFLICTS_MAX:
+            self._conflicts += 1  # Two leaders may overlap for a moment, which is no failure.
             self._due_at = self._clock() + self._interval_s
-            return
-        self._due_at = self._clock() + self.failures.add(error)
+        else:
+            self._due_at = self._clock() + self.failures.add(error)
 
     def _log_failure(self, delay_s: float, error: RaftkvError) -> None:
         log.error("log_archive_failed node=%s retry_s=%g error=%s", self._node, delay_s, error)
 
     def status(self) -> LogArchiveStatus:
-        leads = self._term is not None
-        now = self._clock()
-        behind_s = 0.0 if self._behind_since is None else now - self._behind_since
-        stalled_s = 0.0 if self._job_started_at is None else now - self._job_started_at
-        is_stalled = stalled_s > STALL_TIMEOUT_S
-        state: Literal["standby", "current", "lagging", "failing"]
-        if is_stalled or (leads and self.failures.in_row):
-            state = "failing"
-        elif not leads:
-            state = "standby"
-        else:
-            state = "lagging" if behind_s > LAGGING_INTERVALS * max(self._interval_s, 1.0) else "current"
+        leads = isinstance(self._role, _Leader)
+        lag_s = 0.0 if self._behind_since is None else self._clock() - self._behind_since
+        stall = self._worker.describe_stall(self._stored_log.url)
         return LogArchiveStatus(
-            state=state,
+            state="failing" if stall else self._state(lag_s),
             index=self.archived,
             lag_entries=max(0, self._applied - self.archived) if leads else 0,
-            lag_s=round(behind_s, 3) if leads else 0.0,
-            ranges=self.ranges,
-            bytes=self.bytes,
-            gaps=self.gaps,
+            lag_s=round(lag_s, 3) if leads else 0.0,
+            ranges=self._totals.ranges,
+            bytes=self._totals.bytes,
+            gaps=self._totals.gaps,
             failures=self.failures.total,
             failures_in_row=self.failures.in_row,
-            error=self.failures.describe(stalled_s if is_stalled else 0),
+            error=stall or self.failures.describe(),
         )
 
-
-def _log_time_at_start(now: Position) -> int:
-    """Returns a log time by which the journal's first entry was written. It dates the entries before the
-    first command. If it were too early, a restore to a time before the journal would end with one of them."""
-    if now.first_index <= FOUNDED_INDEX:
-        return 0
-    payloads = (now.entry(index).payload for index in range(now.first_index + 1, now.last_index + 1))
-    return next((log_time_of(each[1:]) for each in payloads if each[:1] == COMMANDS), now.log_time_ms)
+    def _state(self, lag_s: float) -> Literal["standby", "current", "lagging", "failing"]:
+        if isinstance(self._role, _Follower):
+            return "standby"
+        if self.failures.in_row:
+            return "failing"
+        return "lagging" if lag_s > max(LAGGING_INTERVALS * self._interval_s, LAGGING_S_MIN) else "current"

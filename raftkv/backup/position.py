@@ -5,6 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
+from raftkv.backup.ranges import COMMANDS
+from raftkv.backup.replay import FOUNDED_INDEX
+from raftkv.kv.command import log_time_of
+
 
 class Journal(Protocol):
     """The in-memory log: consecutive tuples with the fields of `JournalEntry`, by position and not by index.
@@ -41,3 +45,11 @@ class Position:
 
     def entry(self, index: int) -> JournalEntry:
         return JournalEntry(*self.journal[index - self.first_index])
+
+    def log_time_at_start(self) -> int:
+        """Returns a log time by which the journal's first entry was written: that of the first command. If it
+        were too early, a restore to a time before the journal would end with an entry from after it."""
+        if self.first_index <= FOUNDED_INDEX:
+            return 0
+        payloads = (self.entry(index).payload for index in range(self.first_index + 1, self.last_index + 1))
+        return next((log_time_of(each[1:]) for each in payloads if each[:1] == COMMANDS), self.log_time_ms)

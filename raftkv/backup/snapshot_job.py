@@ -60,6 +60,10 @@ class Outcome:
     prune_error: RaftkvError | None = None
 
     @property
+    def sent_bytes(self) -> int:
+        return 0 if self.published is None else self.published.sent_bytes
+
+    @property
     def error(self) -> RaftkvError | None:
         return self.publish_error or self.prune_error
 

@@ -17,10 +17,11 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from raftkv.backup.catalogue import restorable_since_s
 from raftkv.backup.failures import LONG_AGO, Failures
+from raftkv.backup.pruning import Pruned
 from raftkv.backup.restorable import Restorable
 from raftkv.backup.retention import Retention
 from raftkv.backup.snapshot_job import Expiry, Outcome, SnapshotJob, Uploaded
@@ -28,6 +29,7 @@ from raftkv.backup.snapshot_schedule import ArchivePolicy, ShipperInput, Snapsho
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus
 from raftkv.backup.stored_log import StoredLog
+from raftkv.backup.worker import Run, Worker
 from raftkv.errors import RaftkvError, SnapshotMissing, StoreFenced
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
@@ -40,7 +42,10 @@ SUPERSEDED_S: Final = 1.0  # the pause after a job whose local snapshot was dele
 STALL_TIMEOUT_S: Final = 60.0  # without progress; longer than any store's own timeout
 
 Done = Callable[[Manifest | BaseException], None]
-Run = Callable[[Callable[[], Any], Callable[[Any], None]], None]
+
+
+class _NotReady(Exception):
+    """Ends a job before it has begun, because `prepare` has not cleared the store yet. It is no failure."""
 
 
 class _Request(NamedTuple):
@@ -56,6 +61,7 @@ class _Totals:
 
     uploads: int = 0
     bytes: int = 0
+    earlier_failures: int = 0  # of uploads to the stores that the cluster has left
 
 
 class SnapshotShipper:
@@ -69,7 +75,7 @@ class SnapshotShipper:
     def __init__(
         self,
         snapshots: PublishedSnapshots,
-        archived: StoredLog,
+        stored_log: StoredLog,
         local: DirectoryStore,
         *,
         node: str,
@@ -80,10 +86,10 @@ class SnapshotShipper:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._snapshots = snapshots
-        self._log = archived
+        self._stored_log = stored_log
         self._local = local
         self._node = node
-        self._run = run
+        self.worker = Worker(run, clock, stall_timeout_s=STALL_TIMEOUT_S)
         self._prepare = prepare
         self._keep = keep or (lambda: policy.keep)
         self._clock = clock
@@ -94,20 +100,10 @@ class SnapshotShipper:
 
         self._check_due = False  # whether to run a job although the schedule has none due
         self._not_before = LONG_AGO  # the end of the backoff
-        self._progress_at: float | None = None  # when the running job last made progress; None if none runs
-        self.chunks_done = 0  # those that the last or running job has sent or confirmed
 
         self._totals = _Totals()
         self._upload_seconds_last: float | None = None
         self.failures = Failures(snapshots.url, RETRY_S, self._log_failure)
-
-    @property
-    def url(self) -> str:
-        return self._snapshots.url
-
-    @property
-    def running(self) -> bool:
-        return self._progress_at is not None
 
     def request(self, manifest: Manifest, done: Done) -> None:
         """Publishes `manifest` or a newer snapshot once the running job has ended. `done` receives the
@@ -118,10 +114,16 @@ class SnapshotShipper:
 
     def hand_over(self, successor: SnapshotShipper) -> None:
         """Stops, and leaves the open requests and the counters to the next store's shipper."""
-        successor._waiting, self._waiting = self._waiting, []
-        successor._totals = replace(self._totals)
-        successor.failures.total = self.failures.total
+        waiting, self._waiting = self._waiting, []
+        successor.take_over(waiting, replace(self._totals, earlier_failures=self._total_failures))
         self.stop()
+
+    def take_over(self, waiting: list[_Request], totals: _Totals) -> None:
+        self._waiting, self._totals = waiting, totals
+
+    @property
+    def _total_failures(self) -> int:
+        return self._totals.earlier_failures + self.failures.total
 
     def recheck_store(self) -> None:
         """Reads the store as soon as the running job has ended, as a new leader does."""
@@ -135,7 +137,7 @@ class SnapshotShipper:
         """Starts any job that is due. Returns True if a new local snapshot is needed."""
         schedule = self.schedule
         schedule.observe(now)
-        if self._stopped or self.running:
+        if self._stopped or self.worker.is_busy:
             return False
         if now.term is None:
             schedule.on_not_leading()
@@ -143,6 +145,7 @@ class SnapshotShipper:
                 error = StoreFenced("this node is no longer the leader; send the request to the leader")
                 self._fail_waiters(error)
             return False
+        # A snapshot whose values may be gone must not become a backup.
         needs_replacement = schedule.newest_may_lack_values()
         newest = None if needs_replacement else now.newest
         is_retrying = self.failures.in_row > 0
@@ -158,7 +161,7 @@ class SnapshotShipper:
             candidates.append(newest)
         job = SnapshotJob(
             snapshots=self._snapshots,
-            log=self._log,
+            log=self._stored_log,
             local=self._local,
             node=self._node,
             term=term,
@@ -166,73 +169,71 @@ class SnapshotShipper:
             is_requested=bool(self._waiting),
             restorable=self.restorable,
             expiry=self._expiry,
-            on_chunk=self._on_chunk,
+            on_chunk=self.worker.note_progress,
             is_interrupted=partial(self._is_interrupted, term),
             clock=self._clock,
         )
-        self._progress_at = self._clock()
         self._check_due = False
-        self.chunks_done = 0
-        self._run(lambda: job.run() if self._prepare() else None, lambda result: self._ended(term, result))
+        self.worker.start(
+            partial(self._run_if_ready, job),
+            on_done=partial(self._on_outcome, term),
+            on_error=partial(self._on_error, term),
+        )
+
+    def _run_if_ready(self, job: SnapshotJob) -> Outcome:
+        """Runs on the job's thread."""
+        if not self._prepare():
+            raise _NotReady
+        return job.run()
 
     def _expiry(self) -> Expiry:
         """Runs on the job's thread."""
         now = self.schedule.now
         return Expiry(self._keep(), now.log_time_ms, now.retired_index, now.released_index)
 
-    def _on_chunk(self) -> None:
-        """Runs on the job's thread before each chunk, which also shows that the store responds."""
-        self._progress_at = self._clock()
-        self.chunks_done += 1
-
     def _is_interrupted(self, term: int) -> bool:
         return self.schedule.now.term != term or self._stopped
 
-    def _ended(self, term: int, result: Outcome | BaseException | None) -> None:
-        """Takes the result of the job that began in `term`. Only some errors are the store's failures."""
-        self._progress_at = None
-        if result is None:  # The store is not ready.
-            self._check_due = True
-            self._not_before = self._clock() + NOT_READY_S
-            return
-        if isinstance(result, Outcome):
-            self._succeeded(term, result)
-            return
-        if isinstance(result, SnapshotMissing) and self.schedule.now.term == term:
-            # Local retention deleted the snapshot before `hold`. A newer one is next.
-            self._not_before = self._clock() + SUPERSEDED_S
-            return
-        was_interrupted = self.schedule.now.term != term or self._stopped
-        if isinstance(result, StoreFenced) and was_interrupted:
-            log.info("snapshot_publish_broken_off node=%s reason=%s", self._node, result)
-            self._fail_waiters(result)
-            return
-        self._not_before = self._clock() + self.failures.add(result)
-        assert self.failures.error is not None
-        self._fail_waiters(self.failures.error)
+    def _on_error(self, term: int, error: BaseException) -> None:
+        """Takes the error that ended a job of `term`. Only the last case counts as a failure."""
+        match error:
+            case _NotReady():
+                self._check_due = True
+                self._pause(NOT_READY_S)
+            case SnapshotMissing() if self.schedule.now.term == term:
+                # A newer local snapshot has replaced this one before the upload began. That one is next.
+                self._pause(SUPERSEDED_S)
+            case StoreFenced() if self._is_interrupted(term):
+                log.info("snapshot_publish_broken_off node=%s reason=%s", self._node, error)
+                self._fail_waiters(error)
+            case _:
+                self._pause(self.failures.add(error))
+                assert self.failures.error is not None
+                self._fail_waiters(self.failures.error)
 
-    def _succeeded(self, term: int, outcome: Outcome) -> None:
+    def _on_outcome(self, term: int, outcome: Outcome) -> None:
+        """Takes the outcome of a job that ran to its end, although either half of it may have failed.
+
+        Both failures are retried. Those who wait for a snapshot get only the error of publishing, since a
+        failure to prune doesn't affect what they asked for.
+        """
         self.schedule.on_checked(term, outcome)
         self.restorable = outcome.restorable
         if outcome.uploaded is not None:
-            self._record_upload(
-                outcome.uploaded, 0 if outcome.published is None else outcome.published.sent_bytes
-            )
-        if outcome.pruned is not None and (outcome.pruned.snapshots or outcome.pruned.unfinished):
-            log.info(
-                "snapshots_pruned node=%s snapshots=%d unfinished=%d",
-                self._node,
-                len(outcome.pruned.snapshots),
-                len(outcome.pruned.unfinished),
-            )
+            self._record_upload(outcome.uploaded, outcome.sent_bytes)
+        if outcome.pruned is not None:
+            self._log_pruned(outcome.pruned)
         if outcome.publish_error is not None:
             self._fail_waiters(outcome.publish_error)
-        if outcome.error is not None:
-            self._not_before = self._clock() + self.failures.add(outcome.error)
-        else:
+        if outcome.error is None:
             self.failures.clear()
+        else:
+            self._pause(self.failures.add(outcome.error))
         if outcome.result is not None:
             self._answer_waiters(outcome.result)
+
+    def _pause(self, seconds: float) -> None:
+        self._not_before = self._clock() + seconds
 
     def _record_upload(self, uploaded: Uploaded, sent_bytes: int) -> None:
         self._totals.uploads += 1
@@ -245,8 +246,16 @@ class SnapshotShipper:
             uploaded.manifest.bytes,
             sent_bytes,
             uploaded.seconds,
-            self.url,
+            self._snapshots.url,
         )
+
+    def _log_pruned(self, pruned: Pruned) -> None:
+        snapshots, unfinished = len(pruned.snapshots), len(pruned.unfinished)
+        if snapshots or unfinished:
+            log.info("snapshots_pruned node=%s snapshots=%d unfinished=%d", self._node, snapshots, unfinished)
+
+    def _log_failure(self, delay_s: float, error: RaftkvError) -> None:
+        log.error("snapshot_publish_failed node=%s retry_s=%g error=%s", self._node, delay_s, error)
 
     def _answer_waiters(self, published: Manifest) -> None:
         waiting, self._waiting = self._waiting, []
@@ -256,43 +265,48 @@ class SnapshotShipper:
             else:  # requested while the job was running
                 self._waiting.append(_Request(manifest, done))
 
-    def _log_failure(self, delay_s: float, error: RaftkvError) -> None:
-        log.error("snapshot_publish_failed node=%s retry_s=%g error=%s", self._node, delay_s, error)
-
     def _fail_waiters(self, error: RaftkvError) -> None:
         waiting, self._waiting = self._waiting, []
         for _, done in waiting:
             done(error)
 
     def status(self) -> ArchiveStatus:
-        leads = self.schedule.now.term is not None
-        published = self.schedule.published if leads else None
-        since_s = restorable_since_s(self.schedule.catalogue) if leads else None
-        stalled_s = 0.0 if self._progress_at is None else self._clock() - self._progress_at
-        is_stalled = stalled_s > STALL_TIMEOUT_S
-        state: Literal["standby", "idle", "publishing", "failing"]
-        if is_stalled or (leads and self.failures.in_row):
-            state = "failing"
-        elif not leads:
-            state = "standby"
-        else:
-            state = "publishing" if self.running else "idle"
-        return ArchiveStatus(
-            store=self.url,
-            state=state,
-            id=None if published is None else published.snapshot,
-            index=0 if published is None else published.index,
-            age_s=self.schedule.age_s if leads else None,
-            restorable_since=since_s,
+        """A follower reports only its own uploads, because it does not follow what the store has."""
+        schedule, url = self.schedule, self._snapshots.url
+        stall = self.worker.describe_stall(url)
+        status = ArchiveStatus(
+            store=url,
+            state="failing" if stall else self._state,
+            id=None,
+            index=0,
+            age_s=None,
+            restorable_since=None,
             uploads=self._totals.uploads,
             bytes=self._totals.bytes,
             seconds_last=self._upload_seconds_last,
-            failures=self.failures.total,
+            failures=self._total_failures,
             failures_in_row=self.failures.in_row,
-            error=self.failures.describe(stalled_s if is_stalled else 0),
-            lost=self.schedule.catalogue.losses if leads else (),
-            damage=self.schedule.describe_damage(self.url) if leads and self.schedule.has_checked else "",
+            error=stall or self.failures.describe(),
         )
+        if schedule.now.term is None:
+            return status
+        if schedule.published is not None:
+            status = replace(status, id=schedule.published.snapshot, index=schedule.published.index)
+        return replace(
+            status,
+            age_s=schedule.age_s,
+            restorable_since=restorable_since_s(schedule.catalogue),
+            lost=schedule.catalogue.losses,
+            damage=schedule.describe_damage(url) if schedule.has_checked else "",
+        )
+
+    @property
+    def _state(self) -> Literal["standby", "idle", "publishing", "failing"]:
+        if self.schedule.now.term is None:
+            return "standby"
+        if self.failures.in_row:
+            return "failing"
+        return "publishing" if self.worker.is_busy else "idle"
 
 
 def _recency(manifest: Manifest) -> tuple[int, int, int]:

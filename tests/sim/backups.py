@@ -236,11 +236,15 @@ class BackupProcess(NodeProcess):
             engine.compaction.request(lambda _: None)
         log = self.backup._log_shipper
         assert log is not None
-        if leading and log._stage is not log_shipper._Stage.UNREAD:
+        if leading and log._role.stage is not log_shipper._Stage.UNREAD:
             self._world.had_gap |= self.backup._snapshot_schedule.open_gap
             if not self.backup._snapshot_schedule.open_gap:
                 self._world.claimed = max(self._world.claimed, log.archived)
-        if leading and log._newest is not None and dict(log._newest.range.head.leaders).get(engine.core.term):
+        if (
+            leading
+            and log._role.newest is not None
+            and dict(log._role.newest.range.head.leaders).get(engine.core.term)
+        ):
             self._world.terms_with_clock.add(engine.core.term)
 
     def _begin_job(self, lane: str) -> None:

@@ -430,7 +430,7 @@ def test_hung_store_is_reported_but_slow_store_is_not(node: Node, monkeypatch: p
     node.advance()
     for _ in range(5):
         node.now_s += STALL_TIMEOUT_S - 1
-        node.archiver._on_chunk()  # a chunk was uploaded
+        node.archiver.worker.note_progress()  # a chunk was uploaded
         assert node.archiver.status().state == "publishing"
     node.now_s += STALL_TIMEOUT_S + 1
     status = node.archiver.status()

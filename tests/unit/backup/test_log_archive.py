@@ -274,7 +274,7 @@ def test_entries_compacted_before_upload_cause_a_gap_and_an_alarm(
     node.bucket.unavailable = False
     with caplog.at_level(logging.ERROR, "raftkv.backup"):
         node.pass_time(12)
-    assert (node.archive.gaps, node.archive.gap) == (1, 15)
+    assert (node.archive.status().gaps, node.archive.gap) == (1, 15)
     assert any("log_archive_gap" in record.message for record in caplog.records)
     first, second = node.store.catalogue(CLUSTER).log
     assert (first.last, second.first) == (6, 16)
@@ -562,10 +562,10 @@ def test_an_idle_leader_writes_ever_more_rarely_but_never_stops(node: Node) -> N
     node.write(1)
     written_at = []
     for second in range(0, 5000, 10):
-        before = node.archive.ranges
+        before = node.archive.status().ranges
         node.now += 10
         node.advance()
-        written_at += [second] * (node.archive.ranges - before)
+        written_at += [second] * (node.archive.status().ranges - before)
 
     pauses = [after - before for before, after in pairwise(written_at)]
     assert (pauses[0], pauses[-1]) == (log_additions.STATEMENT_S, log_additions.STATEMENT_S_MAX)
