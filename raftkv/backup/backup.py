@@ -1,11 +1,13 @@
 """Coordinates a node's uploads of snapshots and the log. Sans-IO.
 
-Nothing is uploaded until the cluster has recorded the store. The leader finds or creates it, and its
-`identity` becomes part of the membership. Each job then verifies that identity, so nothing is written to the
-mount point of an unmounted file system.
+Snapshots and the log have a shipper and a thread each, so that a long upload doesn't delay the log. Each
+needs to know something from the other:
 
-Protocol level 1 is the exception. The first release has no identities and only store format 1, so a cluster
-at that level keeps using format 1.
+- After a gap in the stored log, a snapshot is due at once.
+- The log is sealed where the newest stored snapshot ends, so that retention can cut it there.
+- No snapshot is sent to a store whose log has another history, because a restore would mix the two.
+
+Both wait until the cluster has recorded the store (`enrolment.py`), and pause when it is about to leave it.
 """
 
 from __future__ import annotations
@@ -13,11 +15,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any
 
+from raftkv.backup.enrolment import Committed, Enrolment, Standing
 from raftkv.backup.log_shipper import LogShipper
-from raftkv.backup.markers import check_has_values
-from raftkv.backup.older import format_1
 from raftkv.backup.older.format_1_log import CompatibleLog
 from raftkv.backup.position import Position
 from raftkv.backup.restorable import Restorable
@@ -27,16 +28,11 @@ from raftkv.backup.snapshot_shipper import SnapshotShipper
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import other_history
+from raftkv.backup.without_log import WithoutLog
 from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity, StoreList
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
-
-EVERYTHING: Final = 1 << 62  # above every log index
-# A new cluster is at level 1 until its leader has reached every member. It waits this long for a higher level
-# before it creates a store in format 1, which it would have to convert a moment later.
-LEVEL_WAIT_S: Final = 5.0
 
 Job = Callable[[], Any]
 Done = Callable[[Any], None]
@@ -44,12 +40,11 @@ Run = Callable[[str, Job, Done], None]  # (thread name, blocking job, callback f
 
 
 @dataclass(frozen=True, slots=True)
-class _Committed:
-    """What `Backup.advance` was last told about the cluster. Jobs read it from their threads."""
+class _Pause:
+    """The leader of `term` has stopped the backups, in order to switch stores."""
 
-    store: StoreIdentity | None = None
-    level_1: bool = False
-    has_values: bool = False
+    term: int
+    successor: StoreList | None = None  # what the cluster is to record, once the new store is ready
 
 
 class Backup:
@@ -79,16 +74,9 @@ class Backup:
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
         self.store = store
-        self._cluster = cluster
-        self._clock = clock
-        self._committed = _Committed()
-        self._level_due_at = clock() + LEVEL_WAIT_S
-        self._uses_format_1 = False  # as the last job found at level 1
-        self._behind_snapshots: StoreUnavailable | None = None  # `divergence`, if there is no log shipper
-        self._paused_term: int | None = None  # None while running
-        self.successor: StoreList | None = None  # what the cluster is to record next; set only while paused
-        self.released_index = 0  # See `release_before`. It never decreases.
-        self.identity: StoreIdentity | None = None  # as the last job found it, for the cluster to record
+        self._enrolment = Enrolment(store, cluster, clock)
+        self._pause: _Pause | None = None
+        self.released_index = 0  # The moments before it have lost a value. It never decreases.
         stored_log = CompatibleLog(store, cluster)
         self._snapshot_shipper = SnapshotShipper(
             PublishedSnapshots(store, cluster),
@@ -102,21 +90,21 @@ class Backup:
             clock=clock,
         )
         self._snapshot_schedule = self._snapshot_shipper.schedule
-        self._log_shipper: LogShipper | None = None
+        self._log_shipper: LogShipper | WithoutLog = WithoutLog(store.url, self._snapshot_shipper)
         if interval_s:
             self._log_shipper = LogShipper(
                 stored_log,
                 node=node,
                 interval_s=interval_s,
                 lease_s=lease_s,
-                run=lambda job, done: run("log-archive", self._with_identity_check(job), done),
+                run=lambda job, done: run("log-archive", self._enrolment.guarded(job), done),
                 clock=clock,
                 wall_clock=wall_clock,
             )
 
     def archived(self) -> int:
         """Returns the index up to which the store has the log, so that the journal may drop it."""
-        return EVERYTHING if self._log_shipper is None else self._log_shipper.archived
+        return self._log_shipper.archived
 
     @property
     def restorable(self) -> Restorable:
@@ -126,40 +114,48 @@ class Backup:
     @property
     def divergence(self) -> StoreUnavailable | None:
         """The error to report while the store is known to have another history than this node."""
-        return self._behind_snapshots if self._log_shipper is None else self._log_shipper.divergence
+        return self._log_shipper.divergence
 
     @property
     def is_confirmed(self) -> bool:
         """Whether the store was found to have this node's history. Until then, nothing is deleted there."""
-        if self._log_shipper is None:
-            return self._snapshot_schedule.has_checked and self._behind_snapshots is None
         return self._log_shipper.is_confirmed
 
     @property
     def setbacks(self) -> int:
         """How often the store was found to lack entries that it once had, like an older copy of itself."""
-        return 0 if self._log_shipper is None else self._log_shipper.setbacks
+        return self._log_shipper.setbacks
 
     @property
     def chunks_done(self) -> int:
-        return self._snapshot_shipper.chunks_done
+        """How many chunks the latest snapshot job has sent or read back."""
+        return self._snapshot_shipper.worker.steps
 
     @property
     def is_idle(self) -> bool:
-        is_shipping_log = self._log_shipper is not None and self._log_shipper.running
-        return not (is_shipping_log or self._snapshot_shipper.running)
+        return not (self._log_shipper.running or self._snapshot_shipper.worker.is_busy)
+
+    @property
+    def identity(self) -> StoreIdentity | None:
+        """The store's identity, once a job has found it. A cluster without a store records this one."""
+        return self._enrolment.found
+
+    @property
+    def successor(self) -> StoreList | None:
+        """The stores that the cluster is to record in place of this one, after `switch_to`."""
+        return None if self._pause is None else self._pause.successor
 
     def pause(self, term: int) -> None:
         """Starts no more jobs in this term, because the cluster is about to switch stores."""
-        self._paused_term = term
+        self._pause = _Pause(term)
 
     def resume(self) -> None:
-        self._paused_term = self.successor = None
+        self._pause = None
 
     def switch_to(self, stores: StoreList) -> None:
         """Has the cluster record `stores`, unless another leader may have written here since the `pause`."""
-        if self._paused_term is not None:
-            self.successor = stores
+        if self._pause is not None:
+            self._pause = replace(self._pause, successor=stores)
 
     def hand_over(self, successor: Backup) -> None:
         """Stops, because the cluster has recorded the store of `successor`."""
@@ -167,28 +163,26 @@ class Backup:
         self.stop()
 
     def request(self, manifest: Manifest, done: Done) -> None:
-        """See `SnapshotShipper.request`."""
+        """Publishes this snapshot or a newer one. `done` gets its manifest, or the error."""
         self._snapshot_shipper.request(manifest, done)
         self.check_log()
 
     def check_log(self) -> None:
         """Finds out soon whether the store still has the end of the log, even in an idle cluster."""
-        if self._log_shipper is not None:
-            self._log_shipper.restate()
+        self._log_shipper.restate()
 
     def release_before(self, index: int) -> None:
         """Gives up restores to the moments before this log index, because one of their values is deleted."""
         self.released_index = max(self.released_index, index)
 
     def note_losses(self, losses: tuple[str, ...]) -> None:
-        """Takes `Catalogue.losses`, which other processes may have changed."""
+        """Reads the store again if its known losses differ from these, which the scrub has found."""
         if losses != self._snapshot_schedule.catalogue.losses:
             self._snapshot_shipper.recheck_store()
 
     def stop(self) -> None:
         self._snapshot_shipper.stop()
-        if self._log_shipper is not None:
-            self._log_shipper.stop()
+        self._log_shipper.stop()
 
     def advance(
         self,
@@ -200,99 +194,46 @@ class Backup:
         retired_index: int = 0,
         has_values: bool = False,
     ) -> bool:
-        """Call this on every tick. Returns True if a new local snapshot is needed. `recorded` and `level_1`
-        describe the committed membership: its store, and whether its protocol level is 1. See `ShipperInput`
-        for `retired_index`. A restored cluster that `has_values` records only the store that they are in."""
-        if self._uses_format_1 and not level_1:
-            self._uses_format_1 = False
+        """Call this on every tick. Returns True if the node must take a snapshot after its `newest`.
+
+        `recorded`, `level_1` and `has_values` are the fields of `Committed`. `retired_index` is the entry
+        that last retired an object of values, which only a later snapshot can free.
+        """
+        must_convert = self._enrolment.observe(Committed(recorded, level_1, has_values))
+        if must_convert:
             self._snapshot_shipper.recheck_store()
-        self._committed = _Committed(recorded, level_1, has_values)
-        if now.term != self._paused_term:
+        if self._pause is not None and now.term != self._pause.term:
             self.resume()
-        gap = 0
-        if self._log_shipper is not None:
-            self._log_shipper.advance(
-                now, may_send=self._may_ship_log(now), snapshot=self._snapshot_schedule.published
-            )
-            gap = self._log_shipper.gap
-        elif now.term is None:  # A deposed leader is behind the store without having diverged.
-            self._behind_snapshots = None
-        else:
-            self._compare_snapshots(now.applied)
-        if self._paused_term is not None:
+        may_send = self._pause is None and self._enrolment.admits_log(leads=now.term is not None)
+        self._log_shipper.advance(now, may_send=may_send, snapshot=self._snapshot_schedule.published)
+        if self._pause is not None:
             return False
         shipper_input = ShipperInput(
             term=now.term,
             newest=newest,
             revision=now.revision,
             log_time_ms=now.log_time_ms,
-            gap=gap,
+            gap=self._log_shipper.gap,
             retired_index=retired_index,
             released_index=self.released_index,
         )
         return self._snapshot_shipper.advance(shipper_input)
 
-    def _may_ship_log(self, now: Position) -> bool:
-        if self._paused_term is not None:
-            return False
-        if self._committed.store is not None:
-            return True
-        # Level 1 records no store. Followers only read there, to learn what their journals may drop.
-        return self._committed.level_1 and (self._uses_format_1 or now.term is None)
-
-    def _compare_snapshots(self, applied: int) -> None:
-        """Without an archived log, a rolled-back leader is recognized only by a snapshot from its future."""
-        published = self._snapshot_schedule.published
-        if self._behind_snapshots is None and published is not None and published.index > applied:
-            detail = f"has entries up to {published.index}, and this cluster's log ends at {applied}"
-            self._behind_snapshots = other_history(self.store.url, detail)
-            self._snapshot_shipper.recheck_store()
-
     def _prepare(self) -> bool:
-        """Returns False until the cluster has recorded the store. Runs on an executor thread.
-
-        Raises StoreUnavailable if the store's log has diverged: a restore would mix it with our snapshots.
-        """
+        """Runs before each snapshot job, on its thread, and returns whether the job may go on. Raises
+        StoreUnavailable if this is another store than the cluster's, or if it has another history."""
         if (error := self.divergence) is not None:
             raise error
-        recorded = self._committed.store
-        if self._committed.level_1 and recorded is None:
-            if self.store.is_new():
-                if self._clock() < self._level_due_at:
-                    return False
-                format_1.create(self.store.bucket, self._cluster)
-            self._uses_format_1 = self.store.has_format_1()
-            if self._uses_format_1:
-                return True
-        if self._committed.has_values and recorded is None:
-            check_has_values(self.store, self._cluster, recorded)
-        self.identity = self.store.identify(self._cluster, recorded)
-        return self.identity == recorded and not self._awaits_comparison
-
-    @property
-    def _awaits_comparison(self) -> bool:
-        """Whether the log shipper is about to find out if the store has this node's history. Snapshots wait
-        for that, but not for a shipper that fails."""
-        shipper = self._log_shipper
-        return shipper is not None and not shipper.is_confirmed and not shipper.failures.in_row
-
-    def _with_identity_check(self, job: Job) -> Job:
-        """Returns a job that first verifies the store's identity, if the cluster has recorded one."""
-        recorded = self._committed.store
-        if recorded is None:
-            return job
-
-        def checked() -> Any:
-            self.store.ensure_identity(self._cluster, recorded)
-            return job()
-
-        return checked
+        standing = self._enrolment.enrol()
+        if standing is Standing.RECORDED:
+            return not self._log_shipper.awaits_comparison
+        return standing is Standing.FORMAT_1
 
     def status(self) -> ArchiveStatus:
         return self._snapshot_shipper.status()
 
     def log_status(self) -> LogArchiveStatus | None:
-        if self._log_shipper is None:
+        if isinstance(self._log_shipper, WithoutLog):
             return None
         return replace(
             self._log_shipper.status(),

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.backup import ranges
-from raftkv.backup.backup import LEVEL_WAIT_S
 from raftkv.backup.catalogue import Catalogue, Stretch
+from raftkv.backup.enrolment import LEVEL_WAIT_S
 from raftkv.backup.log_reader import Newest
 from raftkv.backup.mirror import BackupMirror
 from raftkv.backup.moments import NotRestorable

@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup.backup import EVERYTHING, Backup
+from raftkv.backup.backup import Backup
 from raftkv.backup.encrypted import EncryptedBucket, UnencryptedBucket
 from raftkv.backup.position import Position
 from raftkv.backup.snapshot_schedule import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stores import Stores
+from raftkv.backup.without_log import EVERYTHING
 from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity
 from raftkv.values.scrub import Scrub
