@@ -10,7 +10,7 @@ requested point, or it fails and names the points that it can restore.** Absence
     bucket.py        the storage interface, implemented by `directory.py`, `rados.py` and `s3.py`
     encrypted.py     encryption for an untrusted store; `wrappers.py` has the other wrappers of a bucket
     stores.py        the stores that a node can reach, and which is the cluster's; also `enrolment.py`
-    store.py         the store's identity, and a catalogue for each cluster in it; also `rebuild.py`, `markers.py`
+    store.py         the store's identity, and each cluster's catalogue; also `rebuild.py`, `markers.py`
     catalogue.py     what a store has of a cluster; `publishing.py`, `retention.py` and `stretches.py` decide
     snapshots.py     writes `uploads.py`, which `snapshot_reader.py` reads; `pruning.py`, `sweeper.py` remove
     stored_log.py    the log between snapshots, made of `ranges.py`; also `log_reader.py`, `log_pruning.py`

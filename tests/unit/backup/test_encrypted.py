@@ -138,7 +138,7 @@ def test_the_command_for_a_new_store_names_the_key() -> None:
     """Without it, the new store would be unencrypted, and the nodes could not upload to it."""
     for bucket, key in ((encrypted(MemoryBucket()), True), (UnencryptedBucket(MemoryBucket()), False)):
         with pytest.raises(StoreUnavailable) as refused:
-            BackupStore(bucket).check("c" * 32, StoreIdentity(bucket.url, "5" * 32))
+            BackupStore(bucket).ensure_identity("c" * 32, StoreIdentity(bucket.url, "5" * 32))
         assert str(refused.value).endswith(" --backup-key-file FILE") == key
 
 

@@ -254,9 +254,9 @@ def test_the_backoff_doubles_and_each_kind_of_failure_is_reported_once() -> None
     full = StoreUnavailable("it is full", reason="full")
 
     assert [failures.add(error) for error in (full, full, KeyError("bug"), KeyError("bug"))] == [1, 2, 4, 5]
-    assert failures.describe(0) == "file:///store: KeyError: 'bug'"
+    assert failures.describe() == "file:///store: KeyError: 'bug'"
     failures.clear()
-    assert (failures.describe(0), failures.add(full), failures.total, failures.in_row) == ("", 1, 5, 1)
+    assert (failures.describe(), failures.add(full), failures.total, failures.in_row) == ("", 1, 5, 1)
     assert reports == [(1, "full"), (4, "error"), (1, "full")]
 
 
