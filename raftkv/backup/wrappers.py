@@ -62,8 +62,16 @@ class WrappedBucket:
         self._bucket.close()
 
 
+class ObjectUnreadable(SnapshotDamaged):
+    """A working store can't deliver one object. `reason` is that of the store's own error."""
+
+    def __init__(self, message: str, *, reason: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
 class ObjectErrors(WrappedBucket):
-    """Raises SnapshotDamaged, not StoreUnavailable, for an object that a working store can't deliver.
+    """Raises ObjectUnreadable, not StoreUnavailable, for an object that a working store can't deliver.
 
     The reader can then go on with another copy, or with the other objects. Don't use this to decide what to
     delete: the object may be intact, and only this process may lack its key.
@@ -80,7 +88,7 @@ class ObjectErrors(WrappedBucket):
         except StoreUnavailable as error:
             if error.reason not in _OBJECT_FAILURES:
                 raise
-            raise SnapshotDamaged(f"{name} can't be read: {error}") from error
+            raise ObjectUnreadable(f"{name} can't be read: {error}", reason=error.reason) from error
 
 
 class LazyBucket(WrappedBucket):

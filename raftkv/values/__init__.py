@@ -9,6 +9,7 @@ business. The state machine never reads the store, so a slow store cannot stall 
 its value or a reference to it, and the node that responds to a client resolves the reference.
 
     objects.py    the format of an object, and blocking reads and writes that verify it
+    copies.py     falls back to the other stores; `inventory.py` says which objects a store must have
     store.py      runs those calls in bounded thread pools (`pool.py`), for the event loop
     cache.py      this node's cache of cold values
     resolver.py   replaces references with values in records, changes and results, for every read path

@@ -23,7 +23,7 @@ from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.uploads import Upload
 from raftkv.errors import SnapshotDamaged, StoreUnavailable
-from raftkv.values.objects import Inventory
+from raftkv.values.inventory import Inventory
 
 
 @dataclass(frozen=True, slots=True)

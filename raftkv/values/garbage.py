@@ -41,7 +41,8 @@ from raftkv.kv.operations import Command
 from raftkv.kv.operations.values import CondemnObjects, ForgetObjects, HoldObjects, RetireObjects, TrimHistory
 from raftkv.model import Result
 from raftkv.values.backed_up import BackedUp
-from raftkv.values.objects import FIRST_NUMBER, PART_BYTES, Objects
+from raftkv.values.inventory import FIRST_NUMBER
+from raftkv.values.objects import PART_BYTES, Objects
 from raftkv.values.pool import CALL_S
 from raftkv.values.resolver import cold_items
 from raftkv.values.store import ValueStore

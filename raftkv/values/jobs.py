@@ -25,7 +25,7 @@ from raftkv.model import Membership
 from raftkv.system.futures import callback_for
 from raftkv.values.digests import referring
 from raftkv.values.garbage import scan_objects
-from raftkv.values.objects import Inventory
+from raftkv.values.inventory import Inventory
 from raftkv.values.pool import Run
 
 log = logging.getLogger("raftkv.values")
@@ -127,7 +127,7 @@ async def take_inventory(member: Member, catalogue: Catalogue) -> Inventory:
     journal counts as a backup, because a store that was replaced is about to get all of it.
     """
     restorable, oldest = Restorable.of(catalogue), min(oldest_index(catalogue), member.first_index())
-    inventory = Inventory({}, set(), member.machine.objects.next_number)
+    inventory = Inventory(sizes={}, optional=set(), next_number=member.machine.objects.next_number)
     async for found in scan_objects(lambda: member.machine):
         for each in found:
             first, end = each.first_index, each.retired_index
@@ -135,7 +135,7 @@ async def take_inventory(member: Member, catalogue: Catalogue) -> Inventory:
             if each.state == "live" or is_backed_up:
                 inventory.sizes[each.number] = each.size
             else:
-                inventory.others.add(each.number)
+                inventory.optional.add(each.number)
     return inventory
 
 

@@ -26,8 +26,8 @@ from raftkv.backup.stored_log import OTHER_HISTORY
 from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity, StoreList
 from raftkv.values.backed_up import BackedUp
+from raftkv.values.inventory import Inventory
 from raftkv.values.jobs import Job, Member, take_inventory
-from raftkv.values.objects import Inventory
 from raftkv.values.replica import Replica
 from raftkv.values.store import ValueStore
 

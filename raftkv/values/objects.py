@@ -24,21 +24,16 @@ import math
 import re
 import struct
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
-from typing import Final, NamedTuple, NoReturn, TypeVar
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 from raftkv.backup.bucket import Bucket
-from raftkv.backup.wrappers import ObjectErrors
-from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable, ValueLost
+from raftkv.backup.wrappers import ObjectErrors, ObjectUnreadable
+from raftkv.errors import SnapshotDamaged, SnapshotMissing, ValueLost
 from raftkv.model import Reference
-
-T = TypeVar("T")
 
 BLOCK_BYTES: Final = 64 << 10
 PART_BYTES: Final = 4 << 20
-FIRST_NUMBER: Final = 1  # `ObjectTable.next_number` until an object is reserved
 
 # The header also keeps a value from looking like an encrypted object.
 _HEADER: Final = b"rkv-val\x01"
@@ -162,18 +157,13 @@ class Objects:
         except SnapshotMissing as error:
             raise self._lost(number, part, "missing", "is missing") from error
         except SnapshotDamaged as error:
-            cause = error.__cause__
-            lacks_key = isinstance(cause, StoreUnavailable) and cause.reason == "other_key"
+            lacks_key = isinstance(error, ObjectUnreadable) and error.reason == "other_key"
             reason = "other_key" if lacks_key else "damaged"
             raise self._lost(number, part, reason, f"is unreadable ({error})") from error
 
     def mismatch(self, number: int) -> ValueLost:
         """Returns the error for an object whose checksums are right, but that is not its keys' value."""
         return self._lost(number, 0, "damaged", "has other bytes than its keys' SHA-256 says")
-
-    def reject(self, number: int) -> NoReturn:
-        """Raises `mismatch`, for a caller that has verified the digest itself. `Copies` also reports it."""
-        raise self.mismatch(number)
 
     def _lost(self, number: int, part: int, reason: str, problem: str) -> ValueLost:
         return ValueLost(
@@ -182,73 +172,6 @@ class Objects:
             reason=reason,
             number=number,
         )
-
-
-class Copies(Objects):
-    """Writes to one store, and reads from the `others` whatever that one can't deliver.
-
-    `on_lost` is told about each part that is missing or damaged in the first store. If no store has a good
-    copy, the first one's error is raised."""
-
-    def __init__(
-        self,
-        bucket: Bucket,
-        cluster: str,
-        others: Callable[[], Iterable[Bucket]],
-        on_lost: Callable[[ValueLost], None],
-    ) -> None:
-        super().__init__(bucket, cluster)
-        self._others = others
-        self._on_lost = on_lost
-
-    def read(self, number: int, offset: int, length: int) -> bytes:
-        return self._from_any(lambda objects: Objects.read(objects, number, offset, length))
-
-    def read_values(self, references: Sequence[Reference]) -> list[bytes]:
-        return self._from_any(lambda objects: Objects.read_values(objects, references))
-
-    def reject(self, number: int) -> NoReturn:
-        error = self.mismatch(number)
-        self._on_lost(error)
-        raise error
-
-    def _from_any(self, read: Callable[[Objects], T]) -> T:
-        try:
-            return self._from_first(read)
-        except (ValueLost, StoreUnavailable):
-            for bucket in self._others():
-                with suppress(ValueLost, StoreUnavailable):
-                    return read(Objects(bucket, self.cluster))
-            raise
-
-    def _from_first(self, read: Callable[[Objects], T]) -> T:
-        try:
-            return read(self)
-        except ValueLost as error:
-            self._on_lost(error)
-            raise
-
-
-@dataclass(frozen=True, slots=True)
-class Inventory:
-    """The table of objects at one moment. `sizes` has those that must exist, by number. `others` are the rest
-    of the table, and no object from `next_number` on had been reserved."""
-
-    sizes: dict[int, int]
-    others: set[int]
-    next_number: int
-
-    @property
-    def ever_had_objects(self) -> bool:
-        return self.next_number > FIRST_NUMBER
-
-    def has_forgotten(self, number: int) -> bool:
-        return number < self.next_number and number not in self.sizes and number not in self.others
-
-    def absent_from(self, store: Objects) -> list[int]:
-        """Returns the objects that must exist, but have a part that the store does not list. Blocks."""
-        listed = store.list_parts()
-        return [number for number, size in self.sizes.items() if len(listed.get(number, ())) < parts_in(size)]
 
 
 def parts_in(size: int) -> int:

@@ -14,14 +14,14 @@ from typing import Any, Final, TypeVar
 
 from raftkv.errors import StoreUnavailable
 from raftkv.system.futures import callback_for
-from raftkv.values.objects import Objects
+from raftkv.values.copies import Copies
 
 T = TypeVar("T")
 
 # Runs a job in the daemon thread with the given name, and passes its result or exception to the callback.
 Run = Callable[[str, Callable[[], Any], Callable[[Any], None]], None]
 # Gives a job its argument. It is called on the event loop, when the job is submitted.
-Bind = Callable[[Callable[[Objects], Any]], Callable[[], Any]]
+Bind = Callable[[Callable[[Copies], Any]], Callable[[], Any]]
 
 CALL_S: Final = 20.0  # longer than any store's own timeout
 
@@ -37,7 +37,7 @@ class Pool:
         self._run = run
         self._bind = bind
 
-    def submit(self, job: Callable[[Objects], T], *, timeout_s: float = CALL_S) -> asyncio.Future[T]:
+    def submit(self, job: Callable[[Copies], T], *, timeout_s: float = CALL_S) -> asyncio.Future[T]:
         """Returns the future result of `job`, which fails with StoreUnavailable after `timeout_s`. A job that
         times out or is cancelled never starts, but if it has started, it runs to its end."""
         loop = asyncio.get_running_loop()

@@ -28,8 +28,9 @@ from raftkv.errors import ValueLost
 from raftkv.levels import WITH_STORE_LIST
 from raftkv.values.backed_up import BackedUp
 from raftkv.values.copying import supply_part
+from raftkv.values.inventory import Inventory
 from raftkv.values.jobs import RELIST_S, Job, Member
-from raftkv.values.objects import Inventory, Objects, parts_in
+from raftkv.values.objects import Objects, parts_in
 
 log = logging.getLogger("raftkv.values")
 

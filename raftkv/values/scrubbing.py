@@ -21,10 +21,11 @@ from raftkv.backup.store import BackupStore
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.record import Record
 from raftkv.model import Membership, StoreIdentity
+from raftkv.values.inventory import Inventory
 from raftkv.values.jobs import Job, Member, find_users, take_inventory, used_by_keys
 from raftkv.values.mirroring import Mirroring
 from raftkv.values.move import Move
-from raftkv.values.objects import Inventory, Objects
+from raftkv.values.objects import Objects
 from raftkv.values.replica import Replica
 from raftkv.values.scrub import Round, Scrub
 from raftkv.values.store import ValueStore

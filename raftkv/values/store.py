@@ -28,8 +28,9 @@ from raftkv.kv.operations.values import NONCE_BITS, ReserveObject, ReserveUnique
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Membership, StoreIdentity
 from raftkv.values.cache import Cache
+from raftkv.values.copies import Copies
 from raftkv.values.mirror_writer import MirrorWriter
-from raftkv.values.objects import Copies, Objects
+from raftkv.values.objects import Objects
 from raftkv.values.pool import Pool, Run
 from raftkv.values.retention import AgreedRetention
 
@@ -160,7 +161,7 @@ class ValueStore:
     async def reach_all(self, identities: Iterable[StoreIdentity]) -> list[BackupStore]:
         return [store for each in identities if (store := await self.reach(each)) is not None]
 
-    def objects(self, membership: Membership) -> Objects:
+    def objects(self, membership: Membership) -> Copies:
         """Returns the cluster's objects, for use in a thread."""
 
         def on_lost(error: ValueLost) -> None:
@@ -193,12 +194,12 @@ class ValueStore:
             raise NotReady("the cluster has not formed yet")
         return self._known
 
-    def _bind(self, job: Callable[[Objects], T]) -> Callable[[], T]:
+    def _bind(self, job: Callable[[Copies], T]) -> Callable[[], T]:
         """Runs on the event loop, whenever a job is submitted to a pool."""
         self._known = self._membership()
         return partial(self._call, job)
 
-    def _call(self, job: Callable[[Objects], T]) -> T:
+    def _call(self, job: Callable[[Copies], T]) -> T:
         """Runs in a pool's thread."""
         try:
             return job(self.objects(self._known_membership()))
