@@ -84,7 +84,7 @@ def copy_to_cluster(
         if not shared:
             with suppress(RaftkvError):
                 parts = (name for number, size in sizes.items() for name in new.part_names(number, size))
-                target.forget(cluster, parts)
+                target.remove_cluster(cluster, parts)
         raise
     bar.report(f"values: copied and verified in {time.monotonic() - started_at:.1f} s")
 

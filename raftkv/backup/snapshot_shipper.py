@@ -44,8 +44,8 @@ STALL_TIMEOUT_S: Final = 60.0  # without progress; longer than any store's own t
 Done = Callable[[Manifest | BaseException], None]
 
 
-class _NotReady(Exception):
-    """Ends a job before it has begun, because `prepare` has not cleared the store yet. It is no failure."""
+class _NotReady:
+    """The result of a job that did not begin, because `prepare` returned False. It is no failure."""
 
 
 class _Request(NamedTuple):
@@ -176,15 +176,13 @@ class SnapshotShipper:
         self._check_due = False
         self.worker.start(
             partial(self._run_if_ready, job),
-            on_done=partial(self._on_outcome, term),
+            on_done=partial(self._on_done, term),
             on_error=partial(self._on_error, term),
         )
 
-    def _run_if_ready(self, job: SnapshotJob) -> Outcome:
+    def _run_if_ready(self, job: SnapshotJob) -> Outcome | _NotReady:
         """Runs on the job's thread."""
-        if not self._prepare():
-            raise _NotReady
-        return job.run()
+        return job.run() if self._prepare() else _NotReady()
 
     def _expiry(self) -> Expiry:
         """Runs on the job's thread."""
@@ -197,9 +195,6 @@ class SnapshotShipper:
     def _on_error(self, term: int, error: BaseException) -> None:
         """Takes the error that ended a job of `term`. Only the last case counts as a failure."""
         match error:
-            case _NotReady():
-                self._check_due = True
-                self._pause(NOT_READY_S)
             case SnapshotMissing() if self.schedule.now.term == term:
                 # A newer local snapshot has replaced this one before the upload began. That one is next.
                 self._pause(SUPERSEDED_S)
@@ -210,6 +205,13 @@ class SnapshotShipper:
                 self._pause(self.failures.add(error))
                 assert self.failures.error is not None
                 self._fail_waiters(self.failures.error)
+
+    def _on_done(self, term: int, result: Outcome | _NotReady) -> None:
+        if isinstance(result, _NotReady):
+            self._check_due = True
+            self._pause(NOT_READY_S)
+        else:
+            self._on_outcome(term, result)
 
     def _on_outcome(self, term: int, outcome: Outcome) -> None:
         """Takes the outcome of a job that ran to its end, although either half of it may have failed.

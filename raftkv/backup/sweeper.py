@@ -20,7 +20,7 @@ from functools import partial
 
 from raftkv.backup import publishing
 from raftkv.backup.catalogue import Catalogue
-from raftkv.backup.failures import is_full, unless_full
+from raftkv.backup.failures import is_full
 from raftkv.backup.store import BackupStore, Decision
 from raftkv.backup.uploads import Upload
 from raftkv.errors import RaftkvError, SnapshotDamaged, StoreFenced, StoreUnavailable
@@ -61,8 +61,11 @@ class Sweeper:
 
     def _mark_gone(self, decide: Decision) -> Catalogue:
         """Stores a decision that marks uploads as gone. If the store is full, their objects make room."""
-        with unless_full():
+        try:
             return self._change(decide)
+        except StoreUnavailable as error:
+            if not is_full(error):
+                raise
         decided = decide(self._catalogue())
         gone = [upload for upload in decided.uploads if upload.state == "gone"]
         self._bucket.remove([upload.manifest_object for upload in gone])
