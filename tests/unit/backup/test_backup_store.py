@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from raftkv.backup import catalogue, publishing, retention, store, stored_log
+from raftkv.backup import catalogue, documents, publishing, retention, store, stored_log
 from raftkv.backup.catalogue import Catalogue, Stretch
 from raftkv.backup.changes import Changed, Changes
 from raftkv.backup.markers import check_has_values, mark_copied_values
@@ -286,10 +286,12 @@ def test_a_store_without_the_values_says_where_they_are(source: Source) -> None:
 )
 def test_a_catalogue_with_an_impossible_upload_is_damaged(fields: dict) -> None:
     upload = make_snapshot(1, shared={"other": (Run(0, 1, 0),)})
-    assert catalogue.decode(encode(Catalogue(cluster=CLUSTER, uploads=(upload,)))).uploads == (upload,)
+    assert catalogue.decode(documents.encode(Catalogue(cluster=CLUSTER, uploads=(upload,)))).uploads == (
+        upload,
+    )
 
     with pytest.raises(SnapshotDamaged):
-        catalogue.decode(encode(Catalogue(cluster=CLUSTER, uploads=(replace(upload, **fields),))))
+        catalogue.decode(documents.encode(Catalogue(cluster=CLUSTER, uploads=(replace(upload, **fields),))))
 
 
 def test_an_abandoned_upload_is_swept_again_when_no_late_write_can_arrive() -> None:
