@@ -154,7 +154,7 @@ class StoredValues:
                     await self._turning_on.attempt(lambda: self.turn_on(deadline_in(PROPOSE_S), initial=True))
                 return POLL_S if store.enabled else RETRY_S
             supervisor.repeat("hold_objects", self.holds.renew)
-            supervisor.repeat("share_marks", partial(self._share_marks, store, mover, announcements))
+            supervisor.repeat("share_marks", partial(self._share_marks, mover, announcements))
             supervisor.repeat("move_values", partial(self._move, mover))
             supervisor.repeat("collect_garbage", partial(self._collect, collector, mover))
             return None
@@ -162,12 +162,9 @@ class StoredValues:
         supervisor.repeat("turn_on_values", start_once_configured)
         supervisor.repeat("nominate_store", announcements.announce_stores)
 
-    async def _share_marks(self, store: ValueStore, mover: Mover, announcements: Announcements) -> float:
+    async def _share_marks(self, mover: Mover, announcements: Announcements) -> float:
         """Publishes this member's marks, and adopts the lowest ones of all members."""
-        objects = self._consensus.machine.objects
-        own = (self._marks.move, self._marks.stall)
-        published = [marks for member in store.members if (marks := objects.marks(member))]
-        mover.marks = Marks(*min([own, *published]))
+        mover.adopt_lowest_marks()
         self._writes.throttle.stall_at(mover.marks.stall)
         await announcements.announce_marks(self._marks)
         return RETRY_S

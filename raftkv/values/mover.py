@@ -27,7 +27,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -42,9 +42,10 @@ from raftkv.kv.operations.values import (
     SetValueMode,
     TrimHistory,
 )
-from raftkv.kv.record import Key, Record
+from raftkv.kv.record import Record
 from raftkv.model import Reference
 from raftkv.values.cache import read_by_digest
+from raftkv.values.cursor import ENTRY_BYTES, Batch, Cursor
 from raftkv.values.garbage import Propose, scan_objects
 from raftkv.values.packs import Pairs, write_and_commit
 from raftkv.values.resolver import filled
@@ -54,15 +55,12 @@ log = logging.getLogger("raftkv.values")
 
 VALUE_BYTES_MIN: Final = 1 << 10  # A reference would save too little on a smaller value.
 PACK_BYTES: Final = 8 << 20
-PACK_VALUES_MAX: Final = 2_000  # Applying that many moves blocks the loop for about 10 ms.
-ENTRY_BYTES: Final = 1 << 20  # of the keys in a move, and of the values in a recall
 RESERVATION_MS: Final = 120_000  # longer than the timeouts of the store and of two proposals
-KEYS_AT_ONCE: Final = 1_000
 REST_S_MIN: Final = 0.1
 REST_S_PER_KEY: Final = 20e-6  # After a round that found little, this keeps the search below 3% of a core.
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, order=True)
 class Marks:
     """Sizes of the data in memory (`Machine.bytes`), from which values move out and writes slow down."""
 
@@ -80,38 +78,6 @@ class Marks:
 
 
 NO_MARKS: Final = Marks.of(1 << 62)  # never reached
-
-
-@dataclass(slots=True)
-class _Batch:
-    """The records for one pack or one recall."""
-
-    pairs: Pairs = field(default_factory=list)
-    key_bytes: int = 0
-    value_bytes: int = 0
-
-    def add(self, key: Key, found: Record) -> None:
-        self.pairs.append((key, found))
-        self.key_bytes += len(key)
-        self.value_bytes += record.value_length(found)
-
-    @property
-    def has_cold_values(self) -> bool:
-        return any(record.is_reference(found) for _, found in self.pairs)
-
-    def is_full(self, bytes_max: int) -> bool:
-        fills_an_entry = len(self.pairs) >= PACK_VALUES_MAX or self.key_bytes >= ENTRY_BYTES
-        return fills_an_entry or self.value_bytes >= bytes_max
-
-
-@dataclass(slots=True)
-class _Round:
-    """What the cursor has seen since it started at the first key."""
-
-    cursor: Key | None = b""  # the next key to look at; None once the round has ended
-    moved_bytes: int = 0
-    # The highest revision of a value that could not move only because the history still has it, or 0.
-    blocked_revision: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,13 +106,19 @@ class Mover:
         self._store = store
         self._machine = machine
         self._propose = propose
-        self.marks = marks  # The owner replaces them with the lowest that any member has announced.
+        self._own_marks = marks
+        self.marks = marks  # those in force, which may be another member's
         self._memory_is_low = memory_is_low
-        self._round = _Round()
+        self._cursor = Cursor(self._machine)
         self._found_nothing = False  # whether the last round found no value that could move, now or later
         self._rest = _Rest()
         self._sparse: frozenset[int] = frozenset()  # the packs that this round rewrites
         self._lost: set[int] = set()  # objects that could not be read, and are left to the scrub
+
+    def adopt_lowest_marks(self) -> None:
+        """Call this now and then, since members announce their marks through the log."""
+        announced = map(self._machine().objects.marks, self._store.members)
+        self.marks = min([self._own_marks, *(Marks(*each) for each in announced if each is not None)])
 
     @property
     def is_pressed(self) -> bool:
@@ -197,12 +169,12 @@ class Mover:
         """Moves one batch. Call this while `is_due`. Raises the errors of the store and of the log."""
         mode = self._machine().objects.mode
         if mode == "draining":
-            await self._recall(await self._gather(self._is_cold, ENTRY_BYTES))
+            await self._recall(await self._cursor.gather(self._is_cold, ENTRY_BYTES))
         else:
             await self._pack_next_batch()
-        if self._round.cursor is not None:
+        if not self._cursor.has_ended:
             return
-        ended, self._round = self._round, _Round()
+        ended, self._cursor = self._cursor, Cursor(self._machine)
         self._sparse = frozenset()
         end_round = self._end_draining if mode == "draining" else self._end_packing
         has_more_work = await end_round(ended)
@@ -212,15 +184,14 @@ class Mover:
     async def _pack_next_batch(self) -> None:
         if self._mirror_is_out_of_reach:  # The mirror has the old packs, and would lack the new one.
             self._sparse = frozenset()
-        cursor = self._round.cursor
-        batch = await self._gather(partial(self._should_move, self.is_pressed), PACK_BYTES)
+        batch = await self._cursor.gather(partial(self._should_move, self.is_pressed), PACK_BYTES)
         try:
             await self._pack(batch)
         except StoreUnavailable as error:
             # A full store gets the same batch again. The rest of the round may have nothing to write, and its
             # success would look like a recovery.
             if is_full(error):
-                self._round.cursor = cursor
+                self._cursor.repeat_batch()
             raise
 
     def _begin_rest(self) -> None:
@@ -242,31 +213,7 @@ class Mover:
         reference = record.reference(found)
         return reference is not None and not reference.large and reference.object not in self._lost
 
-    async def _gather(self, wanted: Callable[[Record], bool], bytes_max: int) -> _Batch:
-        """Advances the cursor until the batch is full or the round ends.
-
-        A value whose write is still in the history can't move. The round notes its revision, so that the
-        history can be trimmed for it. Merely rewriting a sparse pack is not worth that.
-        """
-        batch, current = _Batch(), self._round
-        while current.cursor is not None:
-            machine = self._machine()
-            floor, draining = machine.history.floor, machine.objects.mode == "draining"
-            keys, records, current.cursor = machine.items.read(current.cursor, None, KEYS_AT_ONCE)
-            for key, found in zip(keys, records, strict=True):
-                if not wanted(found):
-                    continue
-                if (revision := record.mod_revision(found)) <= floor:
-                    batch.add(key, found)
-                elif draining or not record.is_reference(found):
-                    current.blocked_revision = max(current.blocked_revision, revision)
-                if batch.is_full(bytes_max):
-                    current.cursor = key + b"\0"  # the smallest key after this one
-                    return batch
-            await asyncio.sleep(0)
-        return batch
-
-    async def _pack(self, batch: _Batch) -> None:
+    async def _pack(self, batch: Batch) -> None:
         """Moves the batch's values into a new pack, if the stores are in a state to take it."""
         pairs = await self._with_values(batch.pairs)
         if not pairs:
@@ -286,12 +233,12 @@ class Mover:
         await write_and_commit(
             self._store, self._propose, reserved.object, size, pairs, is_mirrored=is_mirrored
         )
-        self._round.moved_bytes += size
+        self._cursor.on_moved(size)
         self._found_nothing = False
         if skips_mirror:
             self._store.mirror.on_skipped(size)
 
-    async def _end_packing(self, ended: _Round) -> bool:
+    async def _end_packing(self, ended: Cursor) -> bool:
         """Returns whether the next round should start at once."""
         self._found_nothing = not (ended.moved_bytes or ended.blocked_revision)
         if ended.moved_bytes >= PACK_BYTES:
@@ -325,16 +272,16 @@ class Mover:
         resolved = ((key, filled(found, values)) for key, found in pairs)
         return [(key, found) for key, found in resolved if not record.is_reference(found)]
 
-    async def _recall(self, batch: _Batch) -> None:
+    async def _recall(self, batch: Batch) -> None:
         """Moves cold values back into memory. They travel through the log, as the state machine reads no
         store."""
         pairs = await self._with_values(batch.pairs)
         if pairs:
             values = tuple((key, record.mod_revision(found), record.value(found)) for key, found in pairs)
             await self._propose(RecallValues(values))
-            self._round.moved_bytes += batch.value_bytes
+            self._cursor.on_moved(batch.value_bytes)
 
-    async def _end_draining(self, ended: _Round) -> bool:
+    async def _end_draining(self, ended: Cursor) -> bool:
         """Turns the mode off once neither a key nor the history refers to the store. Returns whether the next
         round should start at once."""
         objects = self._machine().objects

@@ -25,7 +25,7 @@ from raftkv.kv.changes import is_gone
 from raftkv.kv.machine import Machine
 from raftkv.model import Reference
 from raftkv.service import cold_writes, reservations, stored_values
-from raftkv.values import garbage, maintenance, mover
+from raftkv.values import cursor, garbage, maintenance, mover
 from raftkv.values import objects as object_format
 from raftkv.values.objects import Objects, parse_part_name
 from raftkv.values.resolver import cold_items
@@ -86,7 +86,8 @@ class ValueShape:
                 (mover, "VALUE_BYTES_MIN", self.value_bytes_min),
                 (mover, "PACK_BYTES", self.pack_bytes),
                 (mover, "ENTRY_BYTES", self.pack_bytes),
-                (mover, "KEYS_AT_ONCE", self.at_once),
+                (cursor, "ENTRY_BYTES", self.pack_bytes),
+                (cursor, "KEYS_AT_ONCE", self.at_once),
                 (mover, "RESERVATION_MS", 2_000),
                 (reservations, "RESERVATION_S", 3),
                 (garbage, "OBJECTS_AT_ONCE", self.at_once),

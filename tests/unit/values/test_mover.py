@@ -20,7 +20,7 @@ from raftkv.kv.operations.values import (
     SetValueMode,
     TrimHistory,
 )
-from raftkv.values import garbage, mover
+from raftkv.values import cursor, garbage, mover
 from raftkv.values.garbage import GRACE_MS, Collector
 from raftkv.values.mover import VALUE_BYTES_MIN, Marks, Mover
 from raftkv.values.objects import PART_BYTES
@@ -104,7 +104,7 @@ async def test_values_move_above_the_mark_or_when_memory_is_low(node: Node) -> N
 async def test_a_pack_ends_at_each_limit_and_the_next_one_goes_on(
     node: Node, monkeypatch, limit, value
 ) -> None:
-    monkeypatch.setattr(mover, limit, value)
+    monkeypatch.setattr(mover if limit == "PACK_BYTES" else cursor, limit, value)
     node.forget_history()
 
     assert (await node.move())[2:] == [None, None]
@@ -160,7 +160,7 @@ async def test_a_pack_is_rewritten_once_less_than_half_of_it_is_alive(node: Node
 async def test_draining_leaves_a_lost_pack_alone_and_ends_once_it_is_back(
     node: Node, monkeypatch, caplog
 ) -> None:
-    monkeypatch.setattr(mover, "PACK_VALUES_MAX", 3)
+    monkeypatch.setattr(cursor, "PACK_VALUES_MAX", 3)
     node.forget_history()
     await node.move()
     lost, *_ = await node.move()
