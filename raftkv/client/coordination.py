@@ -50,6 +50,7 @@ WAIT_S: Final = 2.0  # the wait per lock request; shorter than the timeout after
 KEEPALIVES_PER_TTL: Final = 3
 RETRY_S: Final = 0.1  # between two attempts to renew a lock's lease
 CANCELLED_S: Final = 2.0  # to revoke a lease after a cancellation; longer than an election takes
+OVERDUE_S: Final = 0.1  # to revoke a lease after the caller's time has run out
 
 
 class Coordination(Mixin):
@@ -132,8 +133,9 @@ class Coordination(Mixin):
         Unavailable if no node responds within the client's timeout. If this process dies, the next client
         gets the lock after `ttl_s` seconds. `lock_holder` reports `value`.
 
-        A lock can't be held while a write takes longer than `ttl_s`. That is logged, and raises Unavailable
-        once `wait_s` has passed and it has lasted for the client's timeout.
+        If the cluster needs longer than `ttl_s` for a write, each grant has expired when it arrives. The
+        client logs a warning and asks again. It raises Unavailable once `wait_s` has passed and grants have
+        been late for the client's timeout.
 
         If the lock is lost during the block, `Client` cancels the block and raises LockLost. `SyncClient`
         can't cancel a block: check `lock.held`. It raises LockLost at the end of the block.
@@ -175,7 +177,7 @@ async def release_lease(client: Coordination, lease: str, ttl_s: float, *, is_la
     """Revokes a lease, so that others need not wait for it to expire.
 
     The wait for the response is limited to CANCELLED_S if this task is or gets cancelled. `is_late`
-    means that the caller has already run out of time, and limits it to RETRY_S.
+    means that the caller has already run out of time, and limits it to OVERDUE_S.
     """
 
     async def end() -> None:
@@ -186,7 +188,7 @@ async def release_lease(client: Coordination, lease: str, ttl_s: float, *, is_la
     task = asyncio.current_task()
     assert task is not None
     if is_late:
-        wait_s = RETRY_S
+        wait_s = OVERDUE_S
     elif task.cancelling():
         wait_s = CANCELLED_S
     else:
@@ -232,6 +234,15 @@ class _State(Enum):
     RELEASING = auto()
 
 
+@dataclass(frozen=True, slots=True)
+class _Block:
+    """An `async with` block that has been granted its lock."""
+
+    task: asyncio.Task[Any]  # runs the block
+    cancellations_before: int  # that task's `cancelling()` count on entry
+    keepalive_task: asyncio.Task[None]
+
+
 class Lock:
     """A lock that is held inside its `async with` block. `token` is its fencing token. If the lock is lost,
     the block is cancelled and raises LockLost."""
@@ -255,12 +266,10 @@ class Lock:
         self.name = name
         self.token = 0  # 0 until the lock is granted
         self.lease = ""  # its id; each block gets a new lease
-        self.lost = False  # `_keep_alive` has given up, and has cancelled the holder
+        self.lost = False  # the lease could not be renewed, so the block has been cancelled
         self._state = _State.IDLE
         self._held_until = 0.0  # the lock is certainly held until then, by `now_s`
-        self._keepalive_task: asyncio.Task[None] | None = None
-        self._holder: asyncio.Task[Any] | None = None  # the task that runs the block
-        self._cancellations_before = 0  # the holder's `cancelling()` count on entry
+        self._block: _Block | None = None  # the latest one
 
     @property
     def held(self) -> bool:
@@ -279,45 +288,44 @@ class Lock:
         except BaseException as error:
             await self._release(is_late=isinstance(error, Unavailable))
             raise
-        self._holder = asyncio.current_task()
-        assert self._holder is not None
-        self._cancellations_before = self._holder.cancelling()
-        self._keepalive_task = asyncio.create_task(self._keep_alive())
+        self._state = _State.GRANTED
+        task = asyncio.current_task()
+        assert task is not None
+        self._block = _Block(task, task.cancelling(), asyncio.create_task(self._cancel_when_lost(task)))
         return self
 
     async def _acquire(self) -> None:
         """Asks for the lock until a grant arrives that has not expired yet."""
         deadline = math.inf if self._wait_s is None else now_s() + self._wait_s
         # The lease's TTL counts from the request, so a late response leaves less of it.
-        attempt_timeout_s = min(WAIT_S, self._ttl_s / KEEPALIVES_PER_TTL)
+        wait_s_max = min(WAIT_S, self._ttl_s / KEEPALIVES_PER_TTL)
         late_since: float | None = None  # when a grant first arrived after its TTL
-        while not self.held:
+        while True:
             sent_at = now_s()
             try:
-                response = await self._try_acquire(max(0.0, min(attempt_timeout_s, deadline - sent_at)))
+                response = await self._try_acquire(max(0.0, min(wait_s_max, deadline - sent_at)))
             except (LockHeld, NotFound):  # NotFound: the lease expired while this process was paused
                 if now_s() >= deadline:
                     raise
                 continue
             self.token = int(response["token"])
-            self._state = _State.GRANTED
             self._held_until = sent_at + self._ttl_s
-            if not self.held:
-                if late_since is None:
-                    late_since = now_s()
-                give_up_at = max(deadline, late_since + self._requests.timeout_s)
-                self._report_late_grant(now_s() - sent_at, give_up_at)
+            granted_at = now_s()
+            if granted_at < self._held_until:
+                return
+            # One late grant may be due to a pause or an election, but on a slow cluster every one is late.
+            if late_since is None:
+                late_since = granted_at
+            detail = self._describe_late_grant(granted_at - sent_at)
+            if granted_at >= max(deadline, late_since + self._requests.timeout_s):
+                raise Unavailable(transient("deadline", detail))
+            log.warning("lock_granted_after_ttl name=%r reason=%s", self.name, detail)
 
-    def _report_late_grant(self, took_s: float, give_up_at: float) -> None:
-        """Logs a grant that arrived after its TTL, or raises Unavailable after `give_up_at`. One late grant
-        may be due to a pause or an election, but on a slow cluster every one is late."""
-        detail = (
+    def _describe_late_grant(self, took_s: float) -> str:
+        return (
             f"acquiring the lock takes {took_s:.1f} s, by when its TTL of {self._ttl_s:g} s has passed: "
             f"choose a TTL of at least {KEEPALIVES_PER_TTL} times what a write takes"
         )
-        if now_s() >= give_up_at:
-            raise Unavailable(transient("deadline", detail))
-        log.warning("lock_granted_after_ttl name=%r reason=%s", self.name, detail)
 
     async def _try_acquire(self, wait_s: float) -> Json:
         """Joins the lock's queue, or resumes this lease's place in it. Raises LockHeld after `wait_s`."""
@@ -335,17 +343,19 @@ class Lock:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._keepalive_task is not None
-        assert self._holder is not None
+        block = self._block
+        assert block is not None
         was_held = self.held
-        self._keepalive_task.cancel()
+        block.keepalive_task.cancel()
         if was_held:
             await self._release()
             return
         self._state = _State.IDLE
         # As in `asyncio.timeout`, the lock takes back its own cancellation. Any that remains is another's.
-        cancelled_by_loss = self.lost and self._holder.uncancel() <= self._cancellations_before
-        is_own_cancellation = cancelled_by_loss and isinstance(error, asyncio.CancelledError)
+        is_own_cancellation = False
+        if self.lost:
+            cancelled_by_others = block.task.uncancel() > block.cancellations_before
+            is_own_cancellation = isinstance(error, asyncio.CancelledError) and not cancelled_by_others
         if error is None or isinstance(error, Exception) or is_own_cancellation:
             detail = f"the lock {self.name} was lost while it was in use"
             raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "unknown", retryable=False)) from error
@@ -359,9 +369,14 @@ class Lock:
         finally:
             self._state = _State.IDLE
 
-    async def _keep_alive(self) -> None:
-        """Renews the lease until it is lost, and then cancels the holder. The interval counts from when the
-        last renewal was sent, because a slow response has used up part of the TTL."""
+    async def _cancel_when_lost(self, task: asyncio.Task[Any]) -> None:
+        await self._renew_until_lost()
+        self.lost = True
+        task.cancel()
+
+    async def _renew_until_lost(self) -> None:
+        """Returns once the lease is gone or may have expired. The interval counts from when the last renewal
+        was sent, because a slow response has used up part of the TTL."""
         pause_s = 0.0  # RETRY_S after a renewal that failed
         while (remaining_s := self._held_until - now_s()) > 0:
             due_in_s = remaining_s - self._ttl_s * (1 - 1 / KEEPALIVES_PER_TTL)
@@ -375,9 +390,6 @@ class Lock:
                 self._held_until = sent_at + self._ttl_s
                 pause_s = 0.0
             except NotFound:
-                break
-            except Exception as error:  # noqa: BLE001 (after any error, the holder must be cancelled in time)
+                return
+            except Exception as error:  # noqa: BLE001 (after any error, the block must be cancelled in time)
                 log.debug("lock_not_kept name=%s reason=%s", self.name, error)
-        self.lost = True
-        if self._holder is not None:
-            self._holder.cancel()
