@@ -32,14 +32,7 @@ from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination,
 from raftkv.client.encoding import bytes_of, fields_of_key
 from raftkv.client.job_claims import Claim, Claimer, list_folder
 from raftkv.client.job_outcomes import Outcomes, RetryPolicy
-from raftkv.client.jobs import (
-    JobKeys,
-    JobState,
-    folders_of,
-    number_of,
-    put_job,
-    state_of,
-)
+from raftkv.client.jobs import JobKeys, JobState, folders_of, number_of, put_job, state_of
 from raftkv.client.reads import Reads
 from raftkv.client.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, requests_of
 from raftkv.client.responses import (
@@ -57,8 +50,9 @@ from raftkv.client.transactions import Compare, Delete, Transactions
 from raftkv.client.watching import Watching
 from raftkv.client.writes import Writes
 
-CLAIM_S: Final = 2 * ANSWER_SECONDS  # the silence that ends a `take` whose timeout has passed
-PROBES_PER_CLAIM: Final = 4  # Reads check for that silence this many times per CLAIM_S.
+# After its timeout, `take` may still be claiming a job. It gives up once the cluster is silent for this long.
+CLAIM_S: Final = 2 * ANSWER_SECONDS
+PROBES_PER_CLAIM: Final = 4  # how many reads test for that silence within CLAIM_S
 ATTEMPTS_MAX: Final = 10
 BACKOFF_S: Final = 1.0
 BACKOFF_S_MAX: Final = 300.0
@@ -197,26 +191,12 @@ class Queue:
         if timeout_s is not None and (timeout_s < 0 or math.isnan(timeout_s)):
             raise ValueError(f"timeout_s must be at least 0, or None, not {timeout_s}")
         until = math.inf if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
-        while True:
-            async with self._silence_timeout(until):
-                lease = await self._client.grant_lease(self._ttl_s)
-            keepalive_task = asyncio.create_task(self._keep_alive(lease))
-            is_late = False  # If the cluster is not responding, the release must not wait for it again.
-            try:
-                async with self._silence_timeout(until):
-                    claim = await self._wait_for_job(lease, until)
-            except NotFound:  # this process was paused for so long that its lease expired
-                continue
-            except (OutcomeUnknown, Unavailable):
-                is_late = True
-                raise
-            else:
-                async with self._outcomes.attempt(claim):
-                    yield Job(claim.keys.job, claim.value, claim.attempt, claim.token)
-                return
-            finally:
-                keepalive_task.cancel()
-                await release_lease(self._client, lease, self._ttl_s, is_late=is_late)
+        claim, lease = await self._claim(until)
+        try:
+            async with self._outcomes.attempt(claim):
+                yield Job(claim.keys.job, claim.value, claim.attempt, claim.token)
+        finally:
+            await lease.release()
 
     async def jobs(self, state: JobState | None = None) -> AsyncIterator[JobStatus]:
         """Yields the jobs in order and then the dead letters, or only those in `state`. The listing is not a
@@ -251,6 +231,22 @@ class Queue:
         job, dead, *_ = (await self._client.txn(success=[*map(Delete, job_keys), fences])).responses
         if not job["deleted"] and not dead["deleted"]:
             raise self._not_found(f"job {id}")
+
+    async def _claim(self, until: float) -> tuple[Claim, _RenewedLease]:
+        """Claims a job under a new lease, which the caller must release. Raises like `take`."""
+        while True:
+            async with self._silence_timeout(until):
+                lease_id = await self._client.grant_lease(self._ttl_s)
+            lease = _RenewedLease(self._client, lease_id, self._ttl_s)
+            try:
+                async with self._silence_timeout(until):
+                    return await self._wait_for_job(lease_id, until), lease
+            except NotFound:  # this process was paused for so long that its lease expired
+                await lease.release()
+            except BaseException as error:
+                # If the cluster is not responding, the release must not wait for it again.
+                await lease.release(is_late=isinstance(error, OutcomeUnknown | Unavailable))
+                raise
 
     @asynccontextmanager
     async def _silence_timeout(self, until: float) -> AsyncIterator[None]:
@@ -297,7 +293,12 @@ class Queue:
         while True:
             free, rivals = await self._claimer.free_jobs()
             if not free:
-                await self._wait_for_change(revision, until)
+                remaining_s = until - asyncio.get_running_loop().time()
+                if remaining_s <= 0:
+                    detail = f"the queue {self._name} has no job that is ready"
+                    raise QueueEmpty(transient("queue_empty", detail))
+                if revision is not None:
+                    await self._wait_for_change(revision, min(WAIT_S, remaining_s))
                 revision = await self._client.revision()
                 continue
             claim = await self._claimer.claim_oldest(free, rivals, lease)
@@ -307,18 +308,33 @@ class Queue:
                 return claim
             await self._outcomes.give_up(claim)
 
-    async def _wait_for_change(self, revision: int | None, until: float) -> None:
-        """Waits a while for a change after the revision, if one is known. Raises QueueEmpty after `until`."""
-        remaining_s = until - asyncio.get_running_loop().time()
-        if remaining_s <= 0:
-            raise QueueEmpty(transient("queue_empty", f"the queue {self._name} has no job that is ready"))
-        if revision is not None:
-            with suppress(Compacted, Unavailable):  # If the cluster is down, the next request fails too.
-                await self._client.changed(
-                    f"{self._name}/", after=revision, timeout_s=min(WAIT_S, remaining_s)
-                )
+    async def _wait_for_change(self, revision: int, timeout_s: float) -> None:
+        with suppress(Compacted, Unavailable):  # If the cluster is down, the next request fails too.
+            await self._client.changed(f"{self._name}/", after=revision, timeout_s=timeout_s)
 
-    async def _keep_alive(self, lease: str) -> None:
+    def _keys(self, id: int) -> JobKeys:
+        return JobKeys(self._name, number_of(id))
+
+    def _not_found(self, subject: str) -> NotFound:
+        detail = f"the queue {self._name} has no {subject}"
+        return NotFound(Problem(404, "key_not_found", detail, "not_applied", retryable=False))
+
+
+class _RenewedLease:
+    """A worker's lease, which a task renews until `release`. Unlike the loss of a lock, the loss of this
+    lease does not cancel the worker's block."""
+
+    def __init__(self, client: Coordination, id: str, ttl_s: float) -> None:
+        self._client = client
+        self._id = id
+        self._ttl_s = ttl_s
+        self._keepalive_task = asyncio.create_task(self._keep_alive())
+
+    async def release(self, *, is_late: bool = False) -> None:
+        self._keepalive_task.cancel()
+        await release_lease(self._client, self._id, self._ttl_s, is_late=is_late)
+
+    async def _keep_alive(self) -> None:
         """Renews the lease until cancelled. The interval counts from when the last renewal was sent, because
         a slow response has used up part of the TTL."""
         clock = asyncio.get_running_loop().time
@@ -327,11 +343,4 @@ class Queue:
             await asyncio.sleep(sent_at + self._ttl_s / KEEPALIVES_PER_TTL - clock())
             sent_at = clock()
             with suppress(ClientError):
-                await self._client.keep_lease(lease)
-
-    def _keys(self, id: int) -> JobKeys:
-        return JobKeys(self._name, number_of(id))
-
-    def _not_found(self, subject: str) -> NotFound:
-        detail = f"the queue {self._name} has no {subject}"
-        return NotFound(Problem(404, "key_not_found", detail, "not_applied", retryable=False))
+                await self._client.keep_lease(self._id)
