@@ -12,7 +12,7 @@ import os
 import secrets
 import threading
 from collections.abc import AsyncIterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import IO, Final
 
@@ -20,7 +20,7 @@ from raftkv.client.connections import Connections, NoResponse
 from raftkv.client.failover import back_off
 from raftkv.client.requests import ATTEMPT_SECONDS_FIRST, Request, Requests
 from raftkv.client.responses import NO_STATUS, OutcomeUnknown, Problem, Response
-from raftkv.client.retry import CUT_OFF, Accept, Attempts, Fail, Step
+from raftkv.client.retry import CUT_OFF, Accept, Attempts, Fail
 from raftkv.system.threads import in_thread
 
 STREAMED_BYTES_MIN: Final = (1 << 20) + 1  # A shorter value is sent as an ordinary request.
@@ -63,7 +63,7 @@ class Source:
             else:
                 self._file.seek(self._start + offset)
                 block = self._read(min(READ_BYTES, self.size - offset))
-        if not block and offset < (self.size or 0):
+        if not block and self.size is not None and offset < self.size:
             raise OSError(f"the file shrank from {self.size} to {offset} bytes during the upload")
         digest.update(block)
         return block
@@ -85,7 +85,7 @@ async def upload(
     """Returns the successful response. Raises ClientError, or the error of the file."""
     loop = asyncio.get_running_loop()
     deadline = requests.deadline(timeout_s)
-    stall_s = deadline - loop.time()
+    progress = _Progress(stall_s=deadline - loop.time(), deadline=deadline)
     if idempotency_key is None and requests.idempotent:
         # A numbered key would block this client's later writes until the upload has ended.
         idempotency_key = f"upload-{secrets.token_hex(16)}"
@@ -93,25 +93,23 @@ async def upload(
     attempts = Attempts(write=True, keyed=idempotency_key is not None, random=requests.random)
     origin = requests.nodes.choose(to_leader=True)
     attempt_timeout_s = ATTEMPT_SECONDS_FIRST
-    furthest = 0  # the most bytes that an attempt has sent; only exceeding it extends the deadline
-    while source.is_repeatable and (remaining_s := deadline - loop.time()) > 0:
-        accept_s = min(attempt_timeout_s, remaining_s)
-        attempt = _Attempt(source, attempts, accept_s, stall_s, deadline=deadline, sent_before=furthest)
-        response, step = await attempt.run(requests.connections, request, origin)
-        if isinstance(step, Accept):
-            assert response is not None
-            attempt.check_digest(response)
-            return response
+    while source.is_repeatable and (remaining_s := progress.deadline - loop.time()) > 0:
+        attempt = _Attempt(source, progress, accept_s=min(attempt_timeout_s, remaining_s))
+        result = await attempt.run(requests.connections, request, origin)
+        if isinstance(result, Response):
+            step = attempts.responded(result)
+            if isinstance(step, Accept):
+                attempt.check_digest(result)
+                return result
+        else:
+            step = attempts.lost(result.detail) if result.in_doubt else attempts.not_sent(result.detail)
+            attempt_timeout_s *= 2
         if isinstance(step, Fail):
             raise step.error
-        if attempt.sent > furthest:
-            furthest = attempt.sent
-            deadline = attempt.progressed_at + stall_s
-        if response is None:
-            attempt_timeout_s *= 2
+        progress = attempt.progress()
         requests.nodes.skip_node(origin)
         origin = requests.nodes.current
-        await back_off(step.delay_s, deadline)
+        await back_off(step.delay_s, progress.deadline)
     raise attempts.out_of_time()
 
 
@@ -125,47 +123,50 @@ def _with_upload_headers(request: Request, size: int | None, idempotency_key: st
     return replace(request, headers=headers)
 
 
+@dataclass(frozen=True, slots=True)
+class _Progress:
+    """How far an upload has come. Only bytes that no earlier attempt has sent extend its deadline. Otherwise
+    an upload that never gets a response would go on for ever."""
+
+    stall_s: float  # how long the upload may go without progress
+    deadline: float  # on the event loop's clock
+    sent: int = 0  # the most bytes that one attempt has sent
+
+
+@dataclass(frozen=True, slots=True)
+class _Unanswered:
+    """An attempt that ended without a response."""
+
+    detail: str
+    in_doubt: bool  # whether the node may have applied the write
+
+
 class _Attempt:
     """Sends the file to one node, under a timeout that moves with the progress.
 
     The node has `accept_s` to request the body, and then `stall_s` for each further step. Time spent waiting
     for the file does not count.
 
-    An earlier attempt may have sent the whole file already (`sent_before`). Sending it again is no progress,
-    or an upload that never gets a response would go on for ever. The response is then due by `deadline`, plus
-    the time of the transfer.
+    If an earlier attempt has sent the whole file already, sending it again is no progress. The response is
+    then due by the upload's deadline, plus the time of the transfer.
     """
 
-    def __init__(
-        self,
-        source: Source,
-        attempts: Attempts,
-        accept_s: float,
-        stall_s: float,
-        *,
-        deadline: float,
-        sent_before: int,
-    ) -> None:
-        self._deadline = deadline
-        self._sent_before = sent_before
-        self.sent = 0  # the bytes handed to aiohttp; the node may have received fewer
-        self.progressed_at = 0.0  # when the timeout was last reset, on the event loop's clock
+    def __init__(self, source: Source, before: _Progress, *, accept_s: float) -> None:
         self._source = source
-        self._attempts = attempts
-        self._stall_s = stall_s
+        self._before = before  # what the earlier attempts have achieved
+        self._sent = 0  # the bytes handed to aiohttp; the node may have received fewer
+        self._progressed_at = 0.0  # when the timeout was last reset, on the event loop's clock
         self._timeout = asyncio.timeout(accept_s)
         self._digest = hashlib.sha256()
         self._is_running = True  # aiohttp reads `_body` in its own task, which may outlive `run`
         self._body_ended = False  # Once set, the node may have the whole value, and may apply it.
         self._file_error: Exception | None = None  # from `_body`; `run` raises it instead of retrying
 
-    async def run(
-        self, connections: Connections, request: Request, origin: str
-    ) -> tuple[Response | None, Step]:
-        """Returns the response, if one arrived, and the next step. Raises the error of the file."""
+    async def run(self, connections: Connections, request: Request, origin: str) -> Response | _Unanswered:
+        """Sends the request. If reading the file fails, raises that error."""
         try:
             async with self._timeout:
-                response = await connections.request(
+                return await connections.request(
                     request.method, request.url(origin), self._body(), request.headers, fresh=True
                 )
         except (NoResponse, TimeoutError) as failure:
@@ -173,35 +174,39 @@ class _Attempt:
                 raise self._file_error from None
             detail = str(failure) or f"{request.method} {origin}: {CUT_OFF}"
             # A node applies nothing until it has the whole body.
-            in_doubt = self._body_ended or self.sent == self._source.size
-            return None, self._attempts.lost(detail) if in_doubt else self._attempts.not_sent(detail)
+            return _Unanswered(detail, in_doubt=self._body_ended or self._sent == self._source.size)
         finally:
             self._is_running = False
-        return response, self._attempts.responded(response)
+
+    def progress(self) -> _Progress:
+        """Returns the progress of the upload, including this attempt."""
+        if self._sent <= self._before.sent:
+            return self._before
+        return replace(self._before, sent=self._sent, deadline=self._progressed_at + self._before.stall_s)
 
     async def _body(self) -> AsyncIterator[memoryview]:
         """Yields the file in pieces. The timeout runs while a piece is sent, but not during a read."""
         self._reset_timeout(None)
-        left_s = self._deadline - self.progressed_at
+        left_s = self._before.deadline - self._progressed_at
         try:
             async for block in self._source.blocks(self._digest):
                 for at in range(0, len(block), SEND_BYTES):
                     piece = memoryview(block)[at : at + SEND_BYTES]
-                    self.sent += len(piece)
-                    self._reset_timeout(self._stall_s)
+                    self._sent += len(piece)
+                    self._reset_timeout(self._before.stall_s)
                     yield piece
                 self._reset_timeout(None)
         except Exception as error:  # aiohttp reports it as a failed connection.
             self._file_error = error
             raise
         self._body_ended = True
-        self._reset_timeout(self._stall_s if self.sent > self._sent_before else left_s)
+        self._reset_timeout(self._before.stall_s if self._sent > self._before.sent else left_s)
 
     def _reset_timeout(self, seconds: float | None) -> None:
         """Notes progress, and allows that long for the next step. None suspends the timeout."""
-        self.progressed_at = asyncio.get_running_loop().time()
+        self._progressed_at = asyncio.get_running_loop().time()
         if self._is_running and not self._timeout.expired():
-            self._timeout.reschedule(None if seconds is None else self.progressed_at + seconds)
+            self._timeout.reschedule(None if seconds is None else self._progressed_at + seconds)
 
     def check_digest(self, response: Response) -> None:
         """Raises OutcomeUnknown if the node has stored other bytes than were sent."""
