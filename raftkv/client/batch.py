@@ -5,9 +5,9 @@
 - Two lines for the same key are never in flight together, so they are applied in order despite retries.
 - At most IN_FLIGHT_MAX lines, totalling about IN_FLIGHT_BYTES_MAX bytes, are in memory.
 
-Three tasks share a `Batch`. `_read` turns the caller's operations, the *source*, into lines. aiohttp's task
-takes them from `_body` and sends them. `_send_all` opens the streams and reads the responses, which a node
-sends in the order of the lines.
+Three tasks share the unfinished lines, the `_Window`. `Batch._read` adds a line for each of the caller's
+operations, the *source*. aiohttp's task takes lines out in chunks and sends them. `Batch._send_all` opens the
+streams and reads the responses, which a node sends in the order of the lines.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class LineResult:
 
 @dataclass(slots=True)
 class _Line:
-    """Until it has a result, a line is in one of its batch's `_unsent`, `_sent` and `_to_retry`."""
+    """One operation, encoded as a line of the request's body."""
 
     number: int  # its position in the batch, from 1, and the number in its idempotency key
     key: object  # as the caller gave it; it only keeps two lines for one key apart
@@ -70,18 +70,8 @@ class Batch:
         self._on_result = on_result
         # A batch numbers its own idempotency keys, so it doesn't use up those of the client's other writes.
         self._client_id = secrets.token_hex(8)
-        self._numbers = KeyNumbers()
-
-        self._unsent: deque[_Line] = deque()
-        self._sent: deque[_Line] = deque()  # on the open stream, in order
-        self._to_retry: list[_Line] = []  # on the next stream
-        self._keys: set[object] = set()  # of the lines in these three
-        self._bytes = 0  # of the same lines
-        self._to_send = asyncio.Event()  # wakes `_more_to_send`
-        self._capacity_freed = asyncio.Event()  # wakes `_read`
-
-        self._source_ended = False  # no further line will come
-        self._source_error: Exception | None = None  # why it has ended, if not normally
+        self._window = _Window()
+        self._source_error: Exception | None = None  # what the source has raised
         self._silent_streams = 0  # in a row; each doubles the next wait, since a large line may just be slow
         self._has_responded = False  # a response proves the endpoints right, so longer waits are worthwhile
 
@@ -102,38 +92,25 @@ class Batch:
         """Runs in its own task, so that a broken stream doesn't end the source, which may be a generator."""
         try:
             async for operation in _iterate(operations):
-                while not self._has_capacity(operation):
-                    self._capacity_freed.clear()
-                    await self._capacity_freed.wait()
-                self._unsent.append(self._admit(operation))
-                self._to_send.set()
+                await self._window.wait_for_room(_key_of(operation))
+                self._admit(operation)
         except Exception as error:  # noqa: BLE001 (`run` raises it when the lines before it are finished)
             self._source_error = error
-        self._source_ended = True
-        self._to_send.set()
+        self._window.end_source()
 
-    def _has_capacity(self, operation: Operation) -> bool:
-        return (
-            self._numbers.free()
-            and self._bytes <= IN_FLIGHT_BYTES_MAX
-            and _key_of(operation) not in self._keys
-        )
-
-    def _admit(self, operation: Operation) -> _Line:
-        """Encodes the operation, and counts it against the limits until `_finish`."""
+    def _admit(self, operation: Operation) -> None:
+        """Encodes the operation, and adds it to the window."""
         document = to_json(operation)
-        number = self._numbers.take()
+        number = self._window.take_number()
         writes = operation.get("op") != "get"
         if writes:
             document["idempotency_key"] = f"{self._client_id}/{number}"
         body = msgspec.json.encode(document) + b"\n"
-        self._bytes += len(body)
-        self._keys.add(_key_of(operation))
         attempts = Attempts(write=writes, keyed=writes, random=self._requests.random)
         deadline = asyncio.get_running_loop().time() + LINE_SECONDS_MAX
         if not self._has_responded:
             deadline = min(deadline, self._requests.deadline())
-        return _Line(number, _key_of(operation), body, attempts, deadline)
+        self._window.add(_Line(number, _key_of(operation), body, attempts, deadline))
 
     async def _send_all(self) -> None:
         """Opens one stream after another until every line has its result."""
@@ -143,18 +120,19 @@ class Batch:
         origin = nodes.choose(to_leader=True)
         # A paused node must leave time for the others.
         attempt_timeout_s = ATTEMPT_SECONDS_FIRST if len(nodes.endpoints) > 1 else math.inf
-        while await self._more_to_send():
-            done_before = self._numbers.done_count
+        while await self._window.wait_for_lines():
+            done_before = self._window.finished_count
+            timeout_s = min(attempt_timeout_s, self._patience_s())
             opened = await self._requests.open_once(
-                attempts, request, self._body(), origin, timeout_s=min(attempt_timeout_s, self._patience_s())
+                attempts, request, self._window.chunks(), origin, timeout_s=timeout_s
             )
             if isinstance(opened, Stream):
                 step = await self._receive(opened.response, attempts)
             else:
                 step = opened
                 attempt_timeout_s *= 2
-            self._requeue(refused=attempts.last_outcome == "not_applied")
-            if self._numbers.done_count > done_before:  # Progress resets the backoff.
+            self._window.requeue(refused=attempts.last_outcome == "not_applied")
+            if self._window.finished_count > done_before:  # Progress resets the backoff.
                 attempts = Attempts(write=True, keyed=True, random=self._requests.random)
             match step:
                 case Fail(error):
@@ -165,31 +143,12 @@ class Batch:
                     await asyncio.sleep(delay_s)
                 case Accept():
                     pass
-            self._expire_lines()
+            for line in self._window.pop_expired(asyncio.get_running_loop().time()):
+                self._finish(line, LineResult(line.number, answer={}, error=line.attempts.out_of_time()))
 
     def _patience_s(self) -> float:
         """Returns how long to wait for a stream to open: not beyond the deadline of its first line."""
-        if not self._unsent:
-            return math.inf
-        return max(ANSWER_SECONDS, self._unsent[0].deadline - asyncio.get_running_loop().time())
-
-    async def _more_to_send(self) -> bool:
-        """Waits for the next line. Returns False if the source has ended and there is nothing to retry."""
-        while not self._unsent and not self._source_ended and not self._to_retry:
-            self._to_send.clear()
-            await self._to_send.wait()
-        return bool(self._unsent or self._to_retry)
-
-    async def _body(self) -> AsyncIterator[bytes]:
-        """Yields lines until the source ends. Stops early if a line must be retried, so that the retry can go
-        to another node."""
-        while await self._more_to_send() and not self._to_retry:
-            chunk = bytearray()
-            while self._unsent and len(chunk) < CHUNK_BYTES:
-                line = self._unsent.popleft()
-                self._sent.append(line)
-                chunk += line.body
-            yield bytes(chunk)
+        return max(ANSWER_SECONDS, self._window.next_deadline - asyncio.get_running_loop().time())
 
     async def _receive(self, response: aiohttp.ClientResponse, attempts: Attempts) -> Step:
         """Reads a stream to its end, closes it, and returns the next step."""
@@ -201,28 +160,26 @@ class Batch:
 
     async def _match_responses(self, response: aiohttp.ClientResponse, attempts: Attempts) -> Step:
         """Matches each response to its line. Returns Accept if the stream ended cleanly."""
-        retry: Again | None = None
+        step: Step = Accept()
         silence_s = SILENCE_SECONDS_MAX * 2 ** min(self._silent_streams, SILENCE_DOUBLINGS_MAX)
         try:
-            async for text in read_lines(response, silence_s, is_idle=self._awaits_source):
+            async for text in read_lines(response, silence_s, is_idle=self._window.awaits_source):
                 self._silent_streams = 0
-                if not self._sent:  # the node is aborting the stream, for example after a timeout
+                if not self._window.awaits_response():  # the node is aborting the stream, as after a timeout
                     return attempts.lost(f"batch on {response.url.origin()}: {text[:200]!r}")
-                retry = self._handle_response(self._sent.popleft(), text) or retry
+                line_step = self._handle_response(self._window.pop_sent(), text)
+                if isinstance(line_step, Again):
+                    step = line_step
         except TRANSPORT_ERRORS as error:
             if isinstance(error, TimeoutError):
                 self._silent_streams += 1
             return attempts.lost(f"batch on {response.url.origin()}: {str(error) or 'no response'}")
-        if self._sent:
+        if self._window.awaits_response():
             return attempts.lost(f"batch on {response.url.origin()}: it ended early")
-        return retry or Accept()
+        return step
 
-    def _awaits_source(self) -> bool:
-        """Whether the stream is silent only because the source is, so the node is not to blame."""
-        return not (self._sent or self._to_retry or self._source_ended)
-
-    def _handle_response(self, line: _Line, text: bytes) -> Again | None:
-        """Finishes the line, or marks it for a retry and returns the backoff."""
+    def _handle_response(self, line: _Line, text: bytes) -> Step:
+        """Finishes the line, or keeps it for a retry. Returns the step that was taken."""
         try:
             document = msgspec.json.decode(text)
             status = document["status"]
@@ -238,12 +195,90 @@ class Batch:
             case Fail(error):
                 self._finish(line, LineResult(line.number, document, error))
             case Again():
-                self._to_retry.append(line)
-                self._to_send.set()
-                return step
-        return None
+                self._window.retry_later(line)
+        return step
 
-    def _requeue(self, *, refused: bool) -> None:
+    def _finish(self, line: _Line, result: LineResult) -> None:
+        self._window.release(line)
+        self._on_result(result)
+
+
+class _Window:
+    """The lines that have no result yet. A line counts against the limits from `add` until `release`.
+    Whoever pops a line must pass it to `release` or `retry_later`."""
+
+    def __init__(self) -> None:
+        self._unsent: deque[_Line] = deque()
+        self._sent: deque[_Line] = deque()  # on the open stream, in order
+        self._to_retry: list[_Line] = []  # on the next stream
+        self._keys: set[object] = set()  # of the lines in these three
+        self._bytes = 0  # of the same lines
+        self._numbers = KeyNumbers()
+        self._source_ended = False  # no further line will be added
+        self._to_send = asyncio.Event()  # wakes `wait_for_lines`
+        self._room_freed = asyncio.Event()  # wakes `wait_for_room`
+
+    @property
+    def finished_count(self) -> int:
+        return self._numbers.done_count
+
+    @property
+    def next_deadline(self) -> float:
+        """The deadline of the line that will be sent next."""
+        return self._unsent[0].deadline if self._unsent else math.inf
+
+    async def wait_for_room(self, key: object) -> None:
+        """Waits until the limits allow another line, and every earlier line for this key is finished."""
+        while not self._numbers.free() or self._bytes > IN_FLIGHT_BYTES_MAX or key in self._keys:
+            self._room_freed.clear()
+            await self._room_freed.wait()
+
+    def take_number(self) -> int:
+        return self._numbers.take()
+
+    def add(self, line: _Line) -> None:
+        self._bytes += len(line.body)
+        self._keys.add(line.key)
+        self._unsent.append(line)
+        self._to_send.set()
+
+    def end_source(self) -> None:
+        self._source_ended = True
+        self._to_send.set()
+
+    async def wait_for_lines(self) -> bool:
+        """Waits for the next line. Returns False if the source has ended and there is nothing to retry."""
+        while not self._unsent and not self._source_ended and not self._to_retry:
+            self._to_send.clear()
+            await self._to_send.wait()
+        return bool(self._unsent or self._to_retry)
+
+    async def chunks(self) -> AsyncIterator[bytes]:
+        """Yields lines until the source ends. Stops early if a line must be retried, so that the retry can go
+        to another node."""
+        while await self.wait_for_lines() and not self._to_retry:
+            chunk = bytearray()
+            while self._unsent and len(chunk) < CHUNK_BYTES:
+                line = self._unsent.popleft()
+                self._sent.append(line)
+                chunk += line.body
+            yield bytes(chunk)
+
+    def awaits_source(self) -> bool:
+        """Whether the stream is silent only because the source is, so the node is not to blame."""
+        return not (self._sent or self._to_retry or self._source_ended)
+
+    def awaits_response(self) -> bool:
+        return bool(self._sent)
+
+    def pop_sent(self) -> _Line:
+        return self._sent.popleft()
+
+    def retry_later(self, line: _Line) -> None:
+        self._to_retry.append(line)
+        self._to_send.set()
+
+    def requeue(self, *, refused: bool) -> None:
         """Requeues the unfinished lines of the closed stream at the front, in order. If the node `refused`
         the whole stream, it applied none of them. Otherwise it may have."""
         if not refused:
@@ -254,19 +289,17 @@ class Batch:
         self._sent.clear()
         self._unsent.extendleft(reversed(pending))
 
-    def _expire_lines(self) -> None:
-        now = asyncio.get_running_loop().time()
-        late = [line for line in self._unsent if line.deadline < now]
-        for line in late:
+    def pop_expired(self, now: float) -> list[_Line]:
+        expired = [line for line in self._unsent if line.deadline < now]
+        for line in expired:
             self._unsent.remove(line)
-            self._finish(line, LineResult(line.number, answer={}, error=line.attempts.out_of_time()))
+        return expired
 
-    def _finish(self, line: _Line, result: LineResult) -> None:
+    def release(self, line: _Line) -> None:
         self._numbers.done(line.number)
         self._bytes -= len(line.body)
         self._keys.discard(line.key)
-        self._capacity_freed.set()
-        self._on_result(result)
+        self._room_freed.set()
 
 
 def _key_of(operation: Operation) -> object:
