@@ -100,7 +100,7 @@ class Client(Queues, Mirrors, Bulk, Administration, DeprecatedCalls):
     @property
     def client_id(self) -> str:
         """The prefix of this client's idempotency keys."""
-        return self._requests.client_id
+        return self._requests.idempotency_keys.client_id
 
     @property
     def endpoints(self) -> tuple[str, ...]:

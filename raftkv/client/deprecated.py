@@ -37,12 +37,12 @@ class DeprecatedCalls(Mixin):
     def key_of(self, number: int) -> str:
         """Deprecated. Returns the idempotency key for a number from `numbered`."""
         _warn("key_of", "pass your own idempotency_key")
-        return f"{self._requests.client_id}/{number}"
+        return f"{self._requests.idempotency_keys.client_id}/{number}"
 
     def numbered(self, deadline: float) -> AbstractAsyncContextManager[int]:
         """Deprecated. Reserves a number for an idempotency key until the block ends."""
         _warn("numbered", "pass your own idempotency_key")
-        return self._requests.numbered(deadline)
+        return self._requests.idempotency_keys.reserve_number(deadline)
 
     def session(self, *, fresh: bool = False) -> aiohttp.ClientSession:
         """Deprecated. Returns a session that sends the client's headers and token. The client closes it."""

@@ -95,7 +95,8 @@ def at_key(key: str, query: Query) -> tuple[str, Query]:
 
 
 class Requests:
-    """Sends requests. Each finishes within its `timeout_s`, which is at most TIMEOUT_SECONDS_MAX."""
+    """Sends the requests of one client. A `timeout_s` covers all attempts, and defaults to the client's. A
+    `deadline` is on the event loop's clock. For a stream, it limits only the opening."""
 
     def __init__(
         self,
@@ -116,21 +117,7 @@ class Requests:
         self.idempotent = idempotent  # whether writes get an idempotency key automatically
         self._patient = patient  # whether `read` retries
         self.has_reached_a_node = False  # Until then, silence may mean that the endpoints are wrong.
-
-        # An idempotency key is `<client id>/<number>`. A write waits while no number is free.
-        self._client_id = secrets.token_hex(8)
-        self._pid = os.getpid()  # of the process that has chosen the id
-        self._numbers = KeyNumbers()
-        self._number_freed = asyncio.Condition()
-        self._loop: asyncio.AbstractEventLoop | None = None  # to which that condition belongs
-
-    @property
-    def client_id(self) -> str:
-        """The prefix of the idempotency keys. A forked process gets a new one, or the cluster would mistake
-        its writes for retries of its parent's, and drop them."""
-        if self._pid != os.getpid():
-            self._pid, self._client_id = os.getpid(), secrets.token_hex(8)
-        return self._client_id
+        self.idempotency_keys = IdempotencyKeys(connections)
 
     async def read(
         self,
@@ -172,15 +159,16 @@ class Requests:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Response:
-        """Sends a write of `key`. None stands for several keys."""
+        """Sends a write. Meanwhile the cache does not serve `key`, or any key if none is given."""
         deadline = self.deadline(timeout_s)
         with self.writing(key):
             if idempotency_key is not None:
                 return await self._write_with_key(idempotency_key, request, deadline)
             if not self.idempotent:
                 return await self.write_once(request, deadline)
-            async with self.numbered(deadline) as number:
-                return await self._write_with_key(f"{self.client_id}/{number}", request, deadline)
+            keys = self.idempotency_keys
+            async with keys.reserve_number(deadline) as number:
+                return await self._write_with_key(f"{keys.client_id}/{number}", request, deadline)
 
     async def write_once(self, request: Request, deadline: float) -> Response:
         """Sends a write without an idempotency key. Retries only if it was certainly not applied."""
@@ -222,24 +210,6 @@ class Requests:
         """Keeps the cache from serving the key while the block writes it. None stands for any key."""
         return nullcontext() if self.cache is None else self.cache.writing(key)
 
-    @asynccontextmanager
-    async def numbered(self, deadline: float) -> AsyncIterator[int]:
-        """Reserves a sequence number for an idempotency key until the block ends."""
-        if (loop := self.connections.adopt_loop()) is not self._loop:
-            self._loop, self._number_freed = loop, asyncio.Condition()
-        try:
-            async with asyncio.timeout_at(deadline), self._number_freed:
-                await self._number_freed.wait_for(self._numbers.free)
-                number = self._numbers.take()
-        except TimeoutError:
-            raise deadline_exceeded() from None
-        try:
-            yield number
-        finally:
-            self._numbers.done(number)
-            async with self._number_freed:
-                self._number_freed.notify_all()
-
     def deadline(self, timeout_s: float | None = None) -> float:
         """Returns the deadline on the event loop's clock. `timeout_s` defaults to the client's."""
         allowed_s = self.timeout_s if timeout_s is None else _checked_timeout(timeout_s)
@@ -272,7 +242,8 @@ class Requests:
         pace: Pace = Pace.RELAXED,
         race: Race | None = None,
     ) -> Response:
-        """Returns the complete, successful response. See `fail_over` for `to_leader` and `only`."""
+        """Returns the complete, successful response, or raises ClientError. With `to_leader`, the first
+        attempt goes to the leader if it is known. With `only`, all go to the node with that URL."""
         send = race.request if race else partial(self.connections.request, fresh=not attempts.repeatable)
 
         async def attempt(origin: str, timeout_s: float) -> Response | Again | Fail:
@@ -313,6 +284,44 @@ class Requests:
             self.nodes.note_leader(leader, asyncio.get_running_loop().time())
 
 
+class IdempotencyKeys:
+    """The two parts of a client's automatic idempotency keys, `<client id>/<number>`."""
+
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
+        self._client_id = secrets.token_hex(8)
+        self._pid = os.getpid()  # of the process that has chosen the id
+        self._numbers = KeyNumbers()
+        self._number_freed = asyncio.Condition()
+        self._loop: asyncio.AbstractEventLoop | None = None  # to which that condition belongs
+
+    @property
+    def client_id(self) -> str:
+        """The prefix of the idempotency keys. A forked process gets a new one, or the cluster would mistake
+        its writes for retries of its parent's, and drop them."""
+        if self._pid != os.getpid():
+            self._pid, self._client_id = os.getpid(), secrets.token_hex(8)
+        return self._client_id
+
+    @asynccontextmanager
+    async def reserve_number(self, deadline: float) -> AsyncIterator[int]:
+        """Reserves a number until the block ends. Raises Unavailable if none is free by the deadline."""
+        if (loop := self._connections.adopt_loop()) is not self._loop:
+            self._loop, self._number_freed = loop, asyncio.Condition()
+        try:
+            async with asyncio.timeout_at(deadline), self._number_freed:
+                await self._number_freed.wait_for(self._numbers.free)
+                number = self._numbers.take()
+        except TimeoutError:
+            raise deadline_exceeded() from None
+        try:
+            yield number
+        finally:
+            self._numbers.done(number)
+            async with self._number_freed:
+                self._number_freed.notify_all()
+
+
 class Mixin:
     """The base of the classes from which `Client` inherits its methods."""
 
@@ -320,7 +329,7 @@ class Mixin:
 
 
 def requests_of(client: Mixin) -> Requests:
-    """Returns a client's request path, for what is built on a client: locks, queues, threads and replicas.
+    """Returns a client's `Requests`, for what is built on a client, such as locks, queues and replicas.
     As an attribute, it would be part of the client's public API."""
     return client._requests
 
