@@ -180,7 +180,7 @@ class Mirror:
                     if not await self._expect_update(patience_s):
                         patience_s *= 2
         except TimeoutError:
-            self._watch.note_timeout(now_s(), PATIENCE_S)
+            self._watch.leave_if_stalled(now_s(), PATIENCE_S)
             late = f"has not reached revision {revision}" if self.ready else "has not been loaded"
             raise self._unavailable(f"{late} in time") from self.error
         return self._current

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -63,30 +63,41 @@ class Update:
     is_listing: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """How much of which stream has arrived."""
+
+    response: aiohttp.ClientResponse
+    received_bytes: int
+
+
 class OpenWatch:
     """The stream that `follow` is reading. A frozen node looks like an idle one for SILENCE_S, so a caller
     that expects an update can make the watch move on sooner."""
 
     def __init__(self) -> None:
-        self._response: aiohttp.ClientResponse | None = None
-        self._stalled_at: object = None  # the `progress` at the latest timeout
+        self._response: aiohttp.ClientResponse | None = None  # None until the first stream is open
+        self._stalled_at: Progress | None = None  # the `progress` at the latest timeout
         self._stalled_since = 0.0  # the time of the first timeout with that progress
 
     @property
-    def progress(self) -> object:
+    def progress(self) -> Progress | None:
         """Changes with every byte that arrives, so a long update on a slow link is not silence."""
-        return None if self._response is None else (self._response, self._response.content.total_bytes)
+        if self._response is None:
+            return None
+        return Progress(self._response, self._response.content.total_bytes)
 
     def note_opened(self, response: aiohttp.ClientResponse) -> None:
         self._response = response
 
-    def leave_if_still_at(self, progress: object) -> None:
+    def leave_if_still_at(self, progress: Progress | None) -> None:
         """Closes the stream if nothing has arrived since `progress`. `follow` then tries the next node."""
         if self._response is not None and self.progress == progress:
             self._response.close()
 
-    def note_timeout(self, now: float, patience_s: float) -> None:
-        """Leaves a node that stays silent through several waits, each too short to judge it."""
+    def leave_if_stalled(self, now: float, patience_s: float) -> None:
+        """Call this when a wait for an update has timed out. One wait may be too short to judge the node, so
+        the stream is closed once successive calls have seen no progress for `patience_s`."""
         if self.progress != self._stalled_at:
             self._stalled_at, self._stalled_since = self.progress, now
         elif now - self._stalled_since >= patience_s:
@@ -104,7 +115,7 @@ class _Silence:
 class Watching(Mixin):
     """The methods of `Client` that watch for changes."""
 
-    _silence: _Silence | None = None
+    _silence: _Silence | None = None  # None unless the latest call of `changed` got no response
 
     def watch(
         self,
@@ -139,10 +150,11 @@ class Watching(Mixin):
         return _Changes(lambda: _watch(self._requests, query, position, initial=initial, timeout_s=timeout_s))
 
     async def changed(self, prefix: str, *, after: int, timeout_s: float) -> bool:
-        """Waits until a key with the prefix changes after that revision. Returns False if no change is
-        seen within `timeout_s`, and at most a second later if no node responds. Raises Compacted, and
-        Unavailable once successive calls have had no response for the client's timeout, or if this client
-        has never had one.
+        """Waits until a key with the prefix changes after the revision `after`. Returns False if no change is
+        seen within `timeout_s`. Raises Compacted if the history no longer reaches back that far.
+
+        If no node responds, it returns False at most a second late. It raises Unavailable instead if this
+        client has never had a response, or once successive calls have had none for the client's timeout.
 
         >>> before = await client.revision()
         >>> written = await client.put("app/colour", "blue")
@@ -159,7 +171,7 @@ class Watching(Mixin):
                 async with asyncio.timeout_at(max(until, asked_at) + ANSWER_SECONDS):
                     response = await self._requests.read("/v1/kv", query)
             except TimeoutError:
-                self._note_silence(asked_at, clock())
+                self._tolerate_silence(asked_at, clock())
                 return False
             self._silence = None
             if response.status != HTTPStatus.NOT_MODIFIED:
@@ -167,7 +179,7 @@ class Watching(Mixin):
             if clock() >= until:
                 return False
 
-    def _note_silence(self, since: float, until: float) -> None:
+    def _tolerate_silence(self, since: float, until: float) -> None:
         """Records that a call of `changed` got no response, and raises Unavailable once that has lasted for
         the client's timeout. Silences of successive calls add up. So a loop of short calls survives the same
         outages as any other call, and learns of longer ones."""
@@ -221,6 +233,9 @@ class _Position:
     listed: set[str] = field(default_factory=set)  # the keys of the listing that is in progress
     listed_before: set[str] = field(default_factory=set)  # the keys of listings that were interrupted
 
+    def note_listed(self, keys: Iterable[str]) -> None:
+        self.listed.update(keys)
+
     def restart_listing(self) -> None:
         self.listed_before |= self.listed
         self.listed.clear()
@@ -240,8 +255,10 @@ async def _watch(
     """Yields the changes from one node after another. All progress is recorded in `position`, so that a new
     generator can continue where a cancelled one has stopped."""
     while True:
-        parameters = dict(query) if position.after is None else {**query, "after": position.after}
-        if initial and position.after is None:
+        parameters = dict(query)
+        if position.after is not None:
+            parameters["after"] = position.after
+        elif initial:
             parameters["initial"] = "true"
         deadline = None if timeout_s is None else requests.deadline(timeout_s)
         response, origin = await requests.open("/v1/watch", parameters, accept=_NDJSON, deadline=deadline)
@@ -257,7 +274,7 @@ async def _watch(
                 for change in _changes_in(message):
                     yield change
                 if "items" in message:  # there may be more pages
-                    position.listed.update(map(key_of, message["items"]))
+                    position.note_listed(map(key_of, message["items"]))
                 else:
                     for change in position.advance(message["revision"]):
                         yield change
