@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 NO_STATUS: Final = 0  # the `status` of a problem that the client has detected itself
 
-_SETTLED_POSITION: Final = 5  # among the arguments of `Problem` in the second release
+_SETTLED_POSITION: Final = 5  # among the arguments of `Problem`, in their legacy order
 _T = TypeVar("_T")
 _QUOTED_BYTES_MAX: Final = 200  # of another server's response, in an error message
 
@@ -125,7 +125,8 @@ class TransactionResult:
 
 
 def _accept_legacy_argument_order(cls: type[_T]) -> type[_T]:
-    """Accepts positional arguments in the second release's order too: `settled` before `request_id`."""
+    """Lets `Problem` also take `settled` before `request_id`, as one earlier release did. Programs may use
+    either order, and the type tells them apart: `settled` is a bool, and `request_id` a string."""
     construct = cls.__init__
 
     @wraps(construct)
@@ -329,14 +330,16 @@ def error_of(problem: Problem, headers: Mapping[str, str]) -> ClientError:
 
 def revision_of(headers: Mapping[str, str]) -> int | None:
     """Returns the revision in the ETag header, or None."""
-    tag = headers.get("etag", "").strip('"')
-    return int(tag) if tag.isascii() and tag.isdigit() else None
+    return _parse_revision(headers.get("etag", "").strip('"'))
 
 
 def store_revision_of(headers: Mapping[str, str]) -> int:
     """Returns the store's revision when the node responded, or 0 if the header is missing."""
-    text = headers.get("raftkv-revision", "")
-    return int(text) if text.isascii() and text.isdigit() else 0
+    return _parse_revision(headers.get("raftkv-revision", "")) or 0
+
+
+def _parse_revision(text: str) -> int | None:
+    return int(text) if text.isascii() and text.isdigit() else None
 
 
 def integer_of(document: dict[str, Any], name: str) -> int:
