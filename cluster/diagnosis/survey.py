@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from cluster.diagnosis.readings import Readings
 from raftkv.client import Client, ClientError
+from raftkv.client.requests import requests_of
 
 NODE_SECONDS = 2.0  # a live node responds at once, whatever state the cluster is in
 LOOKUP_SECONDS = 6.0  # The system's resolver turns to its second name server only after 5 s.
@@ -66,9 +67,8 @@ async def survey(
     return in_order(nodes)
 
 
-def unqueried(nodes: Iterable[Node]) -> dict[str, str]:
+def unqueried(nodes: Sequence[Node]) -> dict[str, str]:
     """Returns the URL, by name, of each listed member that has not been queried."""
-    nodes = list(nodes)
     queried = {node.name for node in nodes if node.responded}
     urls = {node.url for node in nodes}
     pending_urls: dict[str, str] = {}
@@ -93,9 +93,10 @@ def in_order(nodes: Sequence[Node]) -> list[Node]:
 
 
 async def query_node(client: Client, node: Node, *, timeout_s: float, ready: bool, metrics: bool) -> Node:
-    """Queries one node, and stores its responses in `node`."""
+    """Queries the node at `node.url`, and returns a copy of `node` with what it has learned."""
+    node = replace(node)
     # A slow name server must not look like a node that is down, or like a clock that is wrong.
-    requests = client._requests
+    requests = requests_of(client)
     await requests.connections.look_up(node.url, min(LOOKUP_SECONDS, requests.timeout_s))
     started_at, started_wall = time.monotonic(), time.time()
     try:
