@@ -255,20 +255,17 @@ class _Found(NamedTuple):
 def _search(history: History, keys: Keys, target: Target, count: int, *, deletes: bool) -> _Found:
     """Searches backwards from `target` for up to `count` revisions that changed the keys."""
     changes = Changes(keys.start, keys.end, count, deletes=deletes)
-    matches: list[Changed] = []
-    parts = history.search(target, changes)
-    # Each step replays an older part of the log, and leaves its matches in `changes.found`. If the newest
-    # part can't be read, that is an error. Any other part only ends the search.
-    next(parts)
-    while True:
-        matches += reversed(changes.found)
-        if len(matches) >= count:
-            return _Found(matches[:count], why_fewer=None)
-        try:
-            if next(parts, None) is None:
-                return _Found(matches, why_fewer="the whole log was searched")
-        except NotRestorable as error:
-            return _Found(matches, why_fewer=error.reason)
+    # Each step of the search replays an older part of the log, whose matches `changes` collects.
+    parts = (list(reversed(changes.found)) for _ in history.search(target, changes))
+    matches = next(parts)  # The newest part must be readable. An older one that isn't only ends the search.
+    try:
+        while len(matches) < count:
+            matches += next(parts)
+    except StopIteration:
+        return _Found(matches, why_fewer="the whole log was searched")
+    except NotRestorable as error:
+        return _Found(matches, why_fewer=error.reason)
+    return _Found(matches[:count], why_fewer=None)
 
 
 def _change_fields(change: Changed) -> dict[str, Any]:
