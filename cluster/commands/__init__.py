@@ -7,8 +7,9 @@ only what its commands use, and this file imports nothing.
 These modules are shared between commands:
 
     group.py, guesses.py    command groups, and answers to what users of etcdctl or Consul type
-    connection.py           the client, its options, and the report of a failed request
-    store.py                the same for commands that open a backup store
+    connection.py           the client and its options
+    failures.py             the report of a failed request
+    store.py                both of these for commands that open a backup store
     exit_codes.py           what each exit code means
     confirmation.py         prompts and `--yes`
     output.py               text, tables and JSON

@@ -12,7 +12,8 @@ from typing import Any
 
 import click
 
-from cluster.commands.connection import client_settings, connection_options, exit_on_error
+from cluster.commands.connection import client_settings, connection_options
+from cluster.commands.failures import exit_on_error
 from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.store import opened_store, store_option
 from raftkv.backup.markers import successor_of

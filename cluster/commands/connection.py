@@ -1,7 +1,7 @@
-"""Connects a command to a cluster, and turns a failed request into a message and an exit code.
+"""The options that say how to reach a cluster, and the client that is built from them.
 
 Most commands need only `@with_client`. One that builds its own client, such as an asynchronous one, combines
-the three parts itself: `@connection_options`, `client_settings` and `exit_on_error`.
+the three parts itself: `@connection_options`, `client_settings` and `failures.exit_on_error`.
 
 The options depend on each other. `--context` names a stored cluster, which supplies the variables that the
 other options default to. The TLS files decide whether an endpoint without a scheme gets https. So the
@@ -10,85 +10,25 @@ callbacks leave their results in one record, `_Given`, where later options and `
 
 from __future__ import annotations
 
-import logging
 import os
-import sys
-import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import wraps
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 import click
 from click.core import ParameterSource
 
 from cluster.commands.duration import Duration
-from cluster.commands.exit_codes import (
-    EXIT_NOT_FOUND,
-    EXIT_OTHER,
-    EXIT_PRECONDITION,
-    EXIT_UNAVAILABLE,
-    EXIT_UNKNOWN,
-    EXIT_USAGE,
-)
-from cluster.commands.output import escaped
+from cluster.commands.failures import exit_on_error
 from raftkv.client import (
-    BadRequest,
-    ClientError,
-    Compacted,
-    LockHeld,
-    LockLost,
-    NotFound,
-    OutcomeUnknown,
-    PreconditionFailed,
     SyncClient,
-    Unavailable,
     parse_endpoints,
     tls_context,
 )
 from raftkv.client.environment import DEFAULT_HOSTS, in_context, token_of
 from raftkv.errors import ConfigError
-
-_EXIT_CODES: dict[type[ClientError], int] = {
-    BadRequest: EXIT_USAGE,
-    NotFound: EXIT_NOT_FOUND,
-    PreconditionFailed: EXIT_PRECONDITION,
-    Unavailable: EXIT_UNAVAILABLE,
-    OutcomeUnknown: EXIT_UNKNOWN,
-    LockHeld: EXIT_PRECONDITION,
-    LockLost: EXIT_PRECONDITION,
-    Compacted: EXIT_NOT_FOUND,
-}
-
-# Advice for a failure, by a substring of its message. The first match wins.
-_ADVICE = (
-    (
-        "certificate has expired",
-        "give the node a new certificate (--tls-cert and --tls-key): it reloads the files by itself",
-    ),
-    ("is not valid for", "use a name or address that the node's certificate has, or add this one to it"),
-    ("wrong version number", "the nodes have no TLS: give http:// addresses"),
-    ("certificate verify failed", "--ca-file or RAFTKV_CA_FILE names the CA of the nodes' certificates"),
-    ("Server disconnected", "if the nodes use TLS, give https:// addresses and --ca-file"),
-    (
-        "no response before the deadline",
-        "a longer --timeout waits longer; the operation may still be running",
-    ),
-    ("unauthenticated", "--token-file or RAFTKV_TOKEN_FILE names the file with your token"),
-    (
-        "NO QUORUM",
-        "start or reconnect the silent members; if their disks are lost, see raftkv cluster recover --help",
-    ),
-    (
-        "unreachable",
-        "is this the right address? --endpoints, RAFTKV_ENDPOINTS or `raftkv context` names the nodes; "
-        "`raftkv up` starts some on this machine",
-    ),
-)
-QUIET_RETRIES_S = 0.4  # an election or a full queue resolves within this time
-RETRY_REPORT_GAP_S = 5.0  # after a gap this long, the quiet period starts again
 
 # All options share it, because each new `click.Path` searches the disk for a translation of its name.
 _FILE = click.Path(dir_okay=False, path_type=Path)
@@ -257,88 +197,3 @@ def client_settings() -> dict[str, Any]:
     except (ConfigError, ValueError) as error:
         raise click.UsageError(str(error)) from None
     return settings
-
-
-@contextmanager
-def exit_on_error() -> Iterator[None]:
-    """Exits with the matching code if a request fails."""
-    try:
-        with report_retries():
-            yield
-    except ClientError as error:
-        fail(error)
-    except UnicodeEncodeError as error:
-        raise click.UsageError(
-            f"{error.object!r} is not UTF-8. Only keys and values can be any bytes"
-        ) from None
-    except BrokenPipeError:  # the reader of our stdout has closed it, as `head` does
-        # Python flushes stdout at exit, which would fail again.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        sys.exit(EXIT_OTHER)
-
-
-@contextmanager
-def report_retries() -> Iterator[None]:
-    """Reports on stderr why requests are being retried."""
-    log, retries = logging.getLogger("raftkv.client"), _RetryReporter()
-    log.addHandler(retries)
-    log.setLevel(logging.DEBUG)
-    try:
-        yield
-    finally:
-        log.removeHandler(retries)
-
-
-class _RetryReporter(logging.Handler):
-    """Reports the client's retries once they persist, and then every few seconds."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._last_retry_at = float("-inf")
-        self._report_at = float("-inf")  # Retries before this time are not reported.
-        self._has_advised = False  # Only the first report comes with advice.
-
-    def emit(self, record: logging.LogRecord) -> None:
-        """The client logs each retry with two arguments: the error's code and its reason."""
-        if not str(record.msg).startswith("retry "):
-            return
-        now = time.monotonic()
-        is_new_outage = now > self._last_retry_at + RETRY_REPORT_GAP_S
-        if is_new_outage:
-            self._report_at = now + QUIET_RETRIES_S
-        self._last_retry_at = now
-        if now < self._report_at or not isinstance(record.args, tuple):
-            return
-        self._report_at = now + RETRY_REPORT_GAP_S
-        reason = "{}: {}".format(*record.args)
-        click.echo(escaped(f"raftkv: still trying: {reason}"), err=True)
-        if not self._has_advised:
-            self._has_advised = True
-            advise(reason)
-
-
-def fail(error: ClientError) -> NoReturn:
-    click.echo(f"raftkv: {describe(error)}", err=True)
-    advise(str(error))
-    sys.exit(exit_code_of(error))
-
-
-def advise(reason: str) -> None:
-    """Prints advice on stderr if the failure has a known cause."""
-    advice = next((advice for symptom, advice in _ADVICE if symptom in reason), None)
-    if advice is not None:
-        click.echo(f"raftkv: {advice}", err=True)
-
-
-def exit_code_of(error: ClientError) -> int:
-    return _EXIT_CODES.get(type(error), EXIT_OTHER)
-
-
-def describe(error: ClientError) -> str:
-    """Formats the error as one line, which says whether the write may have been applied."""
-    text = str(error)
-    if isinstance(error, OutcomeUnknown):
-        text += " (outcome unknown: it may have been written)"
-    if error.problem.request_id:
-        text += f" [request {error.problem.request_id}]"
-    return escaped(text)

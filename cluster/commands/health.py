@@ -7,8 +7,9 @@ import sys
 
 import click
 
-from cluster.commands.connection import advise, client_settings, connection_options, timeout_was_given
+from cluster.commands.connection import client_settings, connection_options, timeout_was_given
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
+from cluster.commands.failures import advise
 from cluster.commands.output import output_option, print_json, print_table
 from cluster.diagnosis.health import EXIT_CODES, Health, assess_health, document
 from cluster.diagnosis.survey import NODE_SECONDS, Node, survey

@@ -12,8 +12,9 @@ from pathlib import Path
 import click
 
 from cluster.commands.confirmation import confirm, is_unattended
-from cluster.commands.connection import client_settings, exit_on_error
+from cluster.commands.connection import client_settings
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
+from cluster.commands.failures import exit_on_error
 from cluster.commands.output import print_json
 from cluster.migration.copy import Aligned, Copy
 from cluster.migration.etcd import Etcd, EtcdFailed

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cluster.commands.connection import describe, exit_code_of, report_retries
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_USAGE
+from cluster.commands.failures import describe, exit_code_of, report_retries
 from cluster.commands.import_plan import Plan
 from cluster.commands.import_report import (
     MESSAGES_MAX,

@@ -20,8 +20,8 @@ from pathlib import Path
 import click
 
 from cluster.commands.confirmation import confirm
-from cluster.commands.connection import exit_on_error
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
+from cluster.commands.failures import exit_on_error
 from cluster.commands.init_context import AdminContext, connect
 from cluster.deployment.directory import ClusterDirectory
 from cluster.deployment.hosts import Admission, Hosts

@@ -25,8 +25,9 @@ from typing import Any, assert_never
 import click
 
 from cluster.commands.confirmation import confirm, yes_option
-from cluster.commands.connection import client_settings, connection_options, describe, exit_on_error, fail
+from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.duration import Duration
+from cluster.commands.failures import describe, exit_on_error, fail
 from cluster.commands.member_list import member_option, parse_members
 from raftkv.client import ClientError, NotFound, OutcomeUnknown, SyncClient, Unavailable
 from raftkv.client.responses import transient

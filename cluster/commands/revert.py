@@ -19,8 +19,9 @@ import click
 from cluster.backups.comparison import PAGE_ITEMS, Plan, Write, batch_line, from_client_item, items_of
 from cluster.backups.values import with_value
 from cluster.commands.confirmation import confirm, is_unattended, yes_option
-from cluster.commands.connection import client_settings, connection_options, describe, exit_on_error
+from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.exit_codes import EXIT_PRECONDITION, EXIT_USAGE
+from cluster.commands.failures import describe, exit_on_error
 from cluster.commands.output import escaped, output_option, print_done
 from cluster.commands.past import Keys, keys_options, past_state
 from cluster.commands.progress import Progress

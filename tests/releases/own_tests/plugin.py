@@ -22,6 +22,7 @@ from typing import Any, NoReturn
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
+from cluster.commands import connection, failures
 from raftkv.client.loop_thread import LoopThread
 from raftkv.objects import Replica
 
@@ -136,6 +137,13 @@ def _with_moved_fields_of_loop_thread() -> None:
     LoopThread._thread = property(
         lambda self: next(each for each in threading.enumerate() if each.ident == self._runner.ident)
     )
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _with_moved_names_of_connection() -> None:
+    """Tests of the command line reach these as attributes of the module, which `[moved]` does not cover."""
+    for name in ("advise", "report_retries", "sys", "time"):
+        setattr(connection, name, getattr(failures, name))
 
 
 @pytest.fixture(autouse=True)

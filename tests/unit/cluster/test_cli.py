@@ -21,7 +21,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cluster.cli import cli
-from cluster.commands import connection
+from cluster.commands import failures
 from cluster.commands.output import preview
 from raftkv.client import Client
 from raftkv.model import Member
@@ -148,7 +148,7 @@ def test_not_found_exits_3(code: str) -> None:
     ],
 )
 def test_each_reason_has_its_own_advice(reason: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:
-    connection.advise(f"unreachable: GET https://h:1: [SSL: SOME_WORD] {reason} (_ssl.c:992)")
+    failures.advise(f"unreachable: GET https://h:1: [SSL: SOME_WORD] {reason} (_ssl.c:992)")
     assert advice in capsys.readouterr().err
 
 
@@ -163,10 +163,10 @@ def test_only_prolonged_retries_are_reported(
 ) -> None:
     """An election is not reported. A wrong address is, within a second of the first failure."""
     now = [100.0]
-    monkeypatch.setattr(connection.time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(failures.time, "monotonic", lambda: now[0])
     log = logging.getLogger("raftkv.client")
     reported = []
-    with connection.report_retries():
+    with failures.report_retries():
         for now_s in (100.0, 100.3, 200.0, 200.4, 201.0, 204.0, 205.5):
             now[0] = now_s
             log.debug("retry code=%s reason=%s", "no_leader", "none")
@@ -190,7 +190,7 @@ def test_malformed_endpoints_in_the_environment_are_named(
 @pytest.fixture
 def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes stdin and stdout a terminal, for commands that prompt or draw."""
-    monkeypatch.setattr(connection.sys.stdin.__class__, "isatty", lambda _: True, raising=False)
+    monkeypatch.setattr(sys.stdin.__class__, "isatty", lambda _: True, raising=False)
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True, raising=False)
 
 
