@@ -1,8 +1,9 @@
 """Reads the committed log of one cluster from a store. `stored_log.py` describes how it is laid out.
 
-A range is named after its first index, so the end of one range gives the name of the next. A reader enters
-that chain at an index that the catalogue knows: the start of a stretch or of a section. It lists the store
-only to get past an unreadable range, because a listing may be incomplete.
+A *stretch* is a part of the log without gaps, and a *section* summarizes consecutive ranges of a stretch.
+The catalogue records where both begin. A range is named after its first index, so from there on the end of
+one range gives the name of the next. The reader lists the store only to get past an unreadable range,
+because a listing may be incomplete.
 
 There are two ways to read. `walk` is for a restore, and fails unless it can deliver every entry. All other
 methods skip what is unreadable, so that copies, repairs and reports can use what is left.
@@ -11,7 +12,6 @@ methods skip what is unreadable, so that copies, repairs and reports can use wha
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -73,6 +73,11 @@ class Scanned(NamedTuple):
     head: Head | None
 
 
+class _Register(NamedTuple):
+    range: Range | None  # None if the register is missing or damaged
+    version: str | None  # None only if it is missing
+
+
 class LogReader:
     """Finds and reads ranges. Its methods block, so call them on executor threads.
 
@@ -104,13 +109,13 @@ class LogReader:
         head = replace(head_after(last, last.head), clocks=())
         return Newest(Range(head, entries=(), sha256=last.sha256, bytes=0), version, stated=False)
 
-    def _load_register(self) -> tuple[Range | None, str | None]:
-        """Returns the register's range, or None if it is missing or damaged, and its version."""
-        if (register := self._bucket.load(self._register)) is None:
-            return None, None
-        with suppress(SnapshotDamaged):
-            return decode_range(register.data), register.version
-        return None, register.version
+    def _load_register(self) -> _Register:
+        if (stored := self._bucket.load(self._register)) is None:
+            return _Register(range=None, version=None)
+        try:
+            return _Register(decode_range(stored.data), stored.version)
+        except SnapshotDamaged:
+            return _Register(range=None, version=stored.version)
 
     def contiguous_from(self) -> int:
         """Returns the first index of the log's last contiguous stretch, or 0 if there never was a log."""
@@ -153,9 +158,10 @@ class LogReader:
             before, first = log_range, log_range.head.last + 1
 
     def _start_of(self, stretch: Stretch, index: int, newest: Newest | None) -> int:
-        """Returns where the range with this entry begins."""
-        starts = [stretch.first, *(section.first for section in stretch.sections), stretch.unsectioned]
-        starts += [] if newest is None else [newest.first]
+        """Returns where the range with this entry begins. It scans from the nearest known start."""
+        starts = [*(section.first for section in stretch.sections), stretch.unsectioned]
+        if newest is not None:
+            starts.append(newest.first)
         first = max((start for start in starts if stretch.first <= start <= index), default=stretch.first)
         if first >= index or (newest is not None and first == newest.first):
             return first
@@ -185,8 +191,9 @@ class LogReader:
         """Compares index, term and hash. No hash links a patch to its neighbours (see `Head.previous`)."""
         head = log_range.head
         is_patched = ranges.PATCH in (before.head.previous, head.previous)
-        expected = (before.head.last + 1, before.last_term, head.previous if is_patched else before.sha256)
-        if (head.first, head.base_term, head.previous) != expected:
+        is_adjacent = head.first == before.head.last + 1 and head.base_term == before.last_term
+        is_linked = is_patched or head.previous == before.sha256
+        if not (is_adjacent and is_linked):
             raise SnapshotDamaged(
                 f"{object_name(self.cluster, head.first)} in {self.url} does not follow the range before it: "
                 f"it says that ({head.first - 1}, term {head.base_term}) came before, of sha256 "
@@ -226,6 +233,8 @@ class LogReader:
 
         A head has no checksum of its own, and a damaged `last` would hide the ranges after it. So `last` is
         trusted only if the part ends there or another range follows. Otherwise the whole range is verified.
+
+        `read_head` replaces `self.head`, for a caller that wants to verify every range.
         """
         read_head = read_head or self.head
         first = part.first
@@ -237,21 +246,23 @@ class LogReader:
                     following = read_head(head.last + 1)
                 if following is None and self.read(first) is None:
                     head = None
-            last = min(part.last, self._next_first(first) - 1 if head is None else head.last)
+            end = self._end_of_gap(first) if head is None else head.last
+            last = min(end, part.last)
             yield Scanned(Extent(first, last), head)
             first = last + 1
 
-    def _next_first(self, first: int) -> int:
-        """Returns the first index of the next sealed range, according to a listing."""
+    def _end_of_gap(self, first: int) -> int:
+        """Returns the last index before the next sealed range that a listing shows, or else NO_END."""
         own = object_name(self.cluster, first)
         later = (name for name in self._bucket.names(f"{self.cluster}.") if name > own)
-        return next(ranges.sealed_firsts(self.cluster, later), NO_END + 1)
+        return next(ranges.sealed_firsts(self.cluster, later), NO_END + 1) - 1
 
     def read(self, first: int) -> Range | None:
         """Returns the sealed range that begins at `first`, or None if it is unreadable."""
-        with suppress(SnapshotMissing, SnapshotDamaged):
+        try:
             return ranges.read_range(self._reader, self.cluster, first)
-        return None
+        except (SnapshotMissing, SnapshotDamaged):
+            return None
 
     def head(self, first: int) -> Head | None:
         """Returns the head of the sealed range that begins at `first`, or None if it is unreadable."""
@@ -260,7 +271,7 @@ class LogReader:
         except (SnapshotMissing, SnapshotDamaged):
             return None
 
-    def leaders_at(self, first: int, newest: Newest | None) -> tuple[tuple[int, int], ...]:
+    def leaders_at(self, first: int, newest: Newest | None) -> tuple[ranges.LeaderOffset, ...]:
         """Returns `Head.leaders` of the range that begins at `first`, or () if it is unreadable."""
         if newest is not None and newest.first == first:
             return newest.range.head.leaders

@@ -9,9 +9,11 @@ A sealed range is the object `<cluster>.<first index, 20 digits>.range`. It has 
 every leader that writes "from index 100 on" writes the same ones, and since a name can be taken only once,
 there is a single chain.
 
-An entry's time is its log time plus a value from `clocks`. Log time advances only with a leader's monotonic
-clock. A `Clock` is the difference to that leader's wall clock. If the leader never reported it, only
-bounds are known.
+A restore to a point in time needs each entry's wall time. Entries carry only *log time*, which advances with
+the leaders' monotonic clocks. So the head has `clocks`: the offsets from log time to each leader's wall
+clock. If a leader never reported its offset, only bounds on it are known.
+
+Format 1 stored wall times instead (`Head.times`). They are converted when a range is read.
 """
 
 from __future__ import annotations
@@ -48,6 +50,8 @@ _DIGEST_BYTES = 32
 
 Payload = bytes
 Entry = tuple[int, Payload]  # term, payload
+LeaderOffset = tuple[int, int]  # a term, and its leader's wall time minus log time, in ms
+AppliedBy = tuple[int, int]  # an index, and the Unix time in ms by which the entries up to it were applied
 
 
 class Clock(msgspec.Struct, frozen=True, array_like=True):
@@ -73,15 +77,13 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     log_time_ms: int = 0  # as of the entry before `first`; after a gap, only an upper bound
     clocks: tuple[Clock, ...] = ()  # ascending by index; the first one applies to entry `first`
     revision: int = 0  # the revision after entry `last`, or 0 if unknown
-    earliest_ms: int = 0  # see `bounds_ms`
+    earliest_ms: int = 0  # the Unix times between which the entries were made
     latest_ms: int = 0
-    # (term, offset of the wall clock from log time) for the latest leaders that wrote to the store. A term
-    # whose clock stepped appears twice, with its lowest and highest offset. A later leader needs these to
-    # date the entries that its predecessors never sent.
-    leaders: tuple[tuple[int, int], ...] = ()
+    # The latest leaders that wrote to the store. A later one needs their offsets to date the entries that
+    # they never sent. A term whose clock stepped appears twice, with its lowest and highest offset.
+    leaders: tuple[LeaderOffset, ...] = ()
     as_of_ms: int = 0  # only in the newest range: a Unix time by which nothing after `last` was committed
-    # Only in format 1, in place of `clocks`: (index, Unix time by which the entries up to it were applied).
-    times: tuple[tuple[int, int], ...] = ()
+    times: tuple[AppliedBy, ...] = ()  # only in format 1, in place of `clocks`
     format: int = FORMAT
 
     @classmethod
@@ -138,7 +140,7 @@ class Range:
 
     def times(self) -> Iterator[TimeBounds]:
         """Yields, for each entry, bounds on the wall time in ms at which its leader received it."""
-        return _times(self.head, self.entries)
+        return _wall_times(self.head, self.entries)
 
     def clocks(self) -> tuple[Clock, ...]:
         """Returns `Head.clocks`. Format 1 has none, so there each entry gets one, from its wall time."""
@@ -166,7 +168,8 @@ def _log_times(head: Head, entries: Sequence[Entry]) -> Iterator[int]:
         yield log_time_ms
 
 
-def _times(head: Head, entries: Sequence[Entry]) -> Iterator[TimeBounds]:
+def _wall_times(head: Head, entries: Sequence[Entry]) -> Iterator[TimeBounds]:
+    """Adds to each entry's log time the last clock that begins at or before that entry."""
     if head.times:
         yield from _times_of_format_1(head, len(entries))
         return
@@ -228,15 +231,15 @@ def register_name(cluster: str) -> str:
 
 
 def encode_range(head: Head, entries: Sequence[Entry]) -> tuple[Range, bytes]:
-    """Encodes a range, filling in `last`, `raw_bytes` and the time bounds."""
+    """Returns the range and its stored form. It fills in the head's `last`, `raw_bytes` and time bounds."""
     raw = b"".join(part for term, payload in entries for part in (_ENTRY.pack(term, len(payload)), payload))
-    times = list(_times(head, entries))
+    times = list(_wall_times(head, entries))
     head = replace(
         head,
         last=head.first + len(entries) - 1,
         raw_bytes=len(raw),
-        earliest_ms=min((earliest for earliest, _ in times), default=0),
-        latest_ms=max((latest for _, latest in times), default=0),
+        earliest_ms=min((each.earliest_ms for each in times), default=0),
+        latest_ms=max((each.latest_ms for each in times), default=0),
     )
     text = msgspec.json.encode(head)
     body = zstandard.ZstdCompressor(level=_COMPRESSION_LEVEL, write_content_size=True).compress(raw)
@@ -254,6 +257,13 @@ def decode_range(data: bytes) -> Range:
     if len(text) < _LENGTH.size or hashlib.sha256(text).digest() != digest:
         raise SnapshotDamaged("it doesn't match the checksum at its end")
     head, body = _decode_head(text)
+    entries = _decode_body(head, body)
+    _check_times(head)
+    return Range(head, entries, digest.hex(), len(data))
+
+
+def _decode_body(head: Head, body: bytes) -> list[Entry]:
+    """Checks the size before it decompresses, so that a wrong one can't exhaust the memory."""
     try:
         if not 0 <= head.raw_bytes <= RAW_BYTES_MAX:
             raise SnapshotDamaged(f"it says that it unpacks to {head.raw_bytes} bytes")
@@ -266,13 +276,18 @@ def decode_range(data: bytes) -> Range:
         raise SnapshotDamaged(
             f"it holds {len(entries)} entries, but its header says {head.first} to {head.last}"
         )
+    return entries
+
+
+def _check_times(head: Head) -> None:
+    """Raises SnapshotDamaged unless the head gives every entry a wall time."""
     indexes = [index for index, _ in head.times]
     if head.times and (indexes != sorted(set(indexes)) or indexes[-1] != head.last):
         raise SnapshotDamaged("its times are out of order")
     has_first_clock = bool(head.clocks) and head.clocks[0].index <= head.first
-    if entries and not (head.times or has_first_clock):
+    has_entries = head.first <= head.last
+    if has_entries and not (head.times or has_first_clock):
         raise SnapshotDamaged("it doesn't say when its entries were made")
-    return Range(head, entries, digest.hex(), len(data))
 
 
 def _decode_head(data: bytes) -> tuple[Head, bytes]:

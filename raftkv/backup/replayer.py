@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from raftkv.backup.changes import Changes
 from raftkv.backup.moments import Moment, NotRestorable
@@ -23,8 +24,15 @@ Reporter = Callable[[str], None]
 Progress = Callable[[str, int, int], None]  # (current step, amount done, total)
 
 
+class _Choice(NamedTuple):
+    base: Base | None  # None if no state before the goal can be read
+    damage: str | None  # what is wrong with the last snapshot that was passed over, if any
+
+
 class Replayer:
-    """Its methods block, and return a finished replay or raise NotRestorable.
+    """Reaches the moments of one timeline.
+
+    Its methods block, and return a finished replay or raise NotRestorable.
 
     `earlier` is a state that is in memory already, and may save loading a snapshot. Only the first replay can
     continue from it, because that changes its machine. `changes` collects what each replay changes.
@@ -81,39 +89,40 @@ class Replayer:
     def _reach(self, goal: Goal, snapshots: list[Upload], requested: Goal | None = None) -> Replay:
         """Replays from one of `snapshots`, which are in order. Errors name `requested`, or else the goal."""
         requested = requested or goal
-        base, damage = self._choose_base(goal, snapshots)
+        base, damage = self._take_base(goal, snapshots)
+        remark = "" if damage is None else f" ({damage})"
         if base is None:
             raise NotRestorable(
-                f"{requested} can't be restored: no snapshot at or before it can be read{damage}",
+                f"{requested} can't be restored: no snapshot at or before it can be read{remark}",
                 self._snapshot_after(goal),
             )
         replay = Replay(base, goal)
         if obstacle := self._run(replay):
             raise NotRestorable(
-                f"{requested}{damage} can't be restored: what is in the store leads to entry "
+                f"{requested}{remark} can't be restored: what is in the store leads to entry "
                 f"{replay.machine.applied_index}; {obstacle}",
                 (replay.moment, *self._snapshot_after(goal)),
             )
         return replay
 
-    def _choose_base(self, goal: Goal, snapshots: list[Upload]) -> tuple[Base | None, str]:
-        """Returns the readable state that is closest to the goal, and a remark on any damage on the way."""
+    def _take_base(self, goal: Goal, snapshots: list[Upload]) -> _Choice:
+        """Loads the readable state that is closest to the goal. This uses up `earlier`, chosen or not."""
         earlier, self._earlier = self._earlier, None
-        damage = ""
         if earlier is not None and _is_closest(earlier.machine, goal, snapshots):
-            return earlier, damage
+            return _Choice(earlier, damage=None)
+        damage: str | None = None
         for upload in reversed(snapshots):
             try:
-                return self._load(upload), damage
+                return _Choice(self._load(upload), damage)
             except SnapshotDamaged as error:
-                damage = f" ({error})"
+                damage = str(error)
                 self._report(f"DAMAGED: {error}")
         if self._catalogue.log and self._catalogue.log[0].first == FOUNDED_INDEX + 1:
             self._report("replaying the log from its first entry")
             machine = Machine()
             machine.advance(FOUNDED_INDEX)
-            return Base(machine, term=0, snapshot=None), damage
-        return None, damage
+            return _Choice(Base(machine, term=0, snapshot=None), damage)
+        return _Choice(None, damage)
 
     def _load(self, upload: Upload) -> Base:
         manifest = self._timeline.snapshots.manifest(upload.snapshot)

@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar
 
 import boto3
 from botocore.config import Config
@@ -66,6 +66,13 @@ _CONFIG: Final = Config(
 _URL = re.compile(r"s3://(?P<bucket>[a-z0-9][a-z0-9.-]{1,61}[a-z0-9])(?P<prefix>(/[\w.-]+)*)/?", re.ASCII)
 # NoSuchKey is the response to If-Match on a missing object.
 _PRECONDITION_CODES: Final = frozenset({"PreconditionFailed", "NoSuchKey"})
+
+
+class Findings(NamedTuple):
+    """What is wrong with a bucket's settings."""
+
+    harmful_rules: list[str]  # describes the lifecycle rules that would destroy the store
+    keeps_old_versions: bool  # only checked if no rule is harmful
 
 
 class S3Bucket:
@@ -110,15 +117,11 @@ class S3Bucket:
         name = f"raftkv.check.{secrets.token_hex(4)}"
         put = partial(self._put_if, name, bare_etags=bare_etags)
         wrong_etag = f'"{"0" * 32}"'
-        created: list[str | None] = []
-
-        def create(data: bytes) -> None:
-            created.append(put(data, None))
-
         try:
             if put(b"", wrong_etag) is not None:  # No ETag may match an object that doesn't exist.
                 raise self._unsafe_conditions()
-            _run_concurrently(partial(create, b"%d" % number) for number in range(CONCURRENCY))
+            # Of several writers that create the object at once, exactly one may succeed.
+            created = _run_concurrently(partial(put, b"%d" % number, None) for number in range(CONCURRENCY))
             winners = [version for version in created if version is not None]
             current = self.load(name)
             if current is None or len(winners) != 1:
@@ -152,8 +155,7 @@ class S3Bucket:
         try:
             register = self._get(name, **options)
         except StoreUnavailable as error:
-            cause = error.__cause__
-            if isinstance(cause, ClientError) and _status(cause) == HTTPStatus.INTERNAL_SERVER_ERROR:
+            if _is_internal_server_error(error):
                 # The outcome of a read is never in doubt. This is how a server reports an unreadable object.
                 raise StoreUnavailable(str(error), reason="io") from error
             raise
@@ -196,15 +198,14 @@ class S3Bucket:
                 return None
         raise self._unsafe_conditions()
 
-    def check_settings(self) -> tuple[list[str], bool]:
-        """Returns the lifecycle rules that would destroy the store, and whether old versions pile up. Raises
-        StoreUnavailable, also if these credentials may not read the settings."""
+    def check_settings(self) -> Findings:
+        """Reads lifecycle and versioning. Raises StoreUnavailable, also if the credentials forbid that."""
         lifecycle = self._setting(lambda s3: s3.get_bucket_lifecycle_configuration(Bucket=self._bucket))
         rules = lifecycle.get("Rules", [])
         if harmful := list(harmful_rules(rules, self._prefix)):
-            return harmful, False
+            return Findings(harmful, keeps_old_versions=False)
         versioning = self._setting(lambda s3: s3.get_bucket_versioning(Bucket=self._bucket))
-        return [], keeps_old_versions(versioning.get("Status", ""), rules, self._prefix)
+        return Findings([], keeps_old_versions(versioning.get("Status", ""), rules, self._prefix))
 
     def _setting(self, get: Callable[[Any], Mapping[str, Any]]) -> Mapping[str, Any]:
         """Returns a setting of the bucket, or {} if it is not set or the server has no such feature."""
@@ -241,6 +242,7 @@ class S3Bucket:
         return self._connection.request(get)
 
     def _put_if(self, name: str, data: bytes, version: str | None, *, bare_etags: bool) -> str | None:
+        """Writes only over `version`, or, if that is None, only if the object doesn't exist."""
         if version is None:
             return self._put(name, data, IfNoneMatch="*")
         return self._put(name, data, IfMatch=version.strip('"') if bare_etags else version)
@@ -311,16 +313,22 @@ class _Connection:
             return self._client
 
 
-def _run_concurrently(jobs: Iterable[Callable[[], object]]) -> None:
+def _run_concurrently(jobs: Iterable[Callable[[], T]]) -> list[T]:
     """Runs the jobs with bounded concurrency. After a failure, waits for those that have started."""
-    in_flight: deque[Future[object]] = deque()
+    results: list[T] = []
+    in_flight: deque[Future[T]] = deque()
     with DaemonExecutor(CONCURRENCY, "raftkv-s3") as pool:
         for job in jobs:
             if len(in_flight) == CONCURRENCY:
-                in_flight.popleft().result()
+                results.append(in_flight.popleft().result())
             in_flight.append(pool.submit(job))
-        for future in in_flight:
-            future.result()
+        return results + [future.result() for future in in_flight]
+
+
+def _is_internal_server_error(error: StoreUnavailable) -> bool:
+    """Whether `_Connection.request` gave up because of a response with status 500."""
+    cause = error.__cause__
+    return isinstance(cause, ClientError) and _status(cause) == HTTPStatus.INTERNAL_SERVER_ERROR
 
 
 def _code(error: BotoCoreError | ClientError) -> str:

@@ -49,7 +49,7 @@ class Stores:
         addresses: Addresses | None = None,
     ) -> None:
         self.own = own
-        self.own_id = ""  # of the store that was last found at `own`, if any; the node announces it
+        self.own_id = ""  # The node announces this id, last found at `own`. It is empty if none was.
         self.mirror = mirror
         self._open_bucket = open_bucket or _cannot_open
         # The routes that no flag names, by URL and by whether they use the node's backup keys.
@@ -61,7 +61,9 @@ class Stores:
     def of(self, recorded: StoreIdentity | None) -> BackupStore:
         """Returns the best known route to a store, or this node's own store if none is recorded yet. It does
         no I/O, so check the identity before writing there."""
-        if recorded is None or (self._ids.get(self.own), self.own.url) == (recorded.id, recorded.url):
+        if recorded is None:
+            return self.own
+        if self.own.url == recorded.url and self._ids.get(self.own) == recorded.id:
             return self.own
         return self._routes(recorded)[0]
 
@@ -89,7 +91,8 @@ class Stores:
         return None if self.of(recorded) is self.mirror else self.mirror
 
     def look_at_own(self, cluster: str, recorded: StoreIdentity) -> str:
-        """Returns the id of this node's own store, or "". Blocks, and raises StoreUnavailable.
+        """Reads the id of this node's own store into `own_id`, and returns it. Blocks, and raises
+        StoreUnavailable.
 
         A store without this cluster's backups says nothing about where the recorded one is. It may be what a
         mount point shows while the right file system is not mounted."""
@@ -128,20 +131,27 @@ class Stores:
         routes = self._routes(identity)
         if self.has_found(identity):
             routes = routes[:1]
-        errors = []
-        for route in routes:  # An unencrypted store adds routes to this list.
-            try:
-                # A store that has lost its record is given this id. Only the best route is trusted with that.
-                if route is routes[0] or route.id() == identity.id:
-                    route.ensure_identity(cluster, identity)
-                    self._ids[route] = identity.id
-                    return route
-            except StoreUnavailable as error:
-                errors.append(error)
-                if error.reason == "not_encrypted":
-                    unencrypted = self._routes_without_flag(identity.url, encrypted=False)
-                    routes += [each for each in unencrypted if each not in routes]
-        raise errors[0]
+        errors: list[StoreUnavailable] = []
+
+        def first_that_works(candidates: list[BackupStore]) -> BackupStore | None:
+            for route in candidates:
+                try:
+                    # `ensure_identity` gives this id to a store that has lost its own. Only the best route is
+                    # trusted with that.
+                    if route is routes[0] or route.id() == identity.id:
+                        route.ensure_identity(cluster, identity)
+                        return route
+                except StoreUnavailable as error:
+                    errors.append(error)
+            return None
+
+        found = first_that_works(routes)
+        if found is None and any(error.reason == "not_encrypted" for error in errors):
+            found = first_that_works(self._routes_without_flag(identity.url, encrypted=False))
+        if found is None:
+            raise errors[0]
+        self._ids[found] = identity.id
+        return found
 
     def _routes_without_flag(self, url: str, *, encrypted: bool) -> list[BackupStore]:
         """Returns the routes to a URL that don't come from a flag. They connect only when they are used."""
@@ -154,7 +164,7 @@ class Stores:
             return self._opened[url, encrypted]
 
     def close(self) -> None:
-        """Blocks."""
+        """Closes every route. Blocks."""
         for store in self._all_routes():
             if store is not None:
                 store.bucket.close()
