@@ -15,7 +15,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -52,15 +52,23 @@ class Plan:
     version: str | None
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class Round:
     """What one round has found. Objects are given by their numbers."""
 
-    bytes: int = 0  # read in the cluster's store
-    repaired: list[int] = field(default_factory=list)  # in either store
-    lost: Lost = field(default_factory=dict)  # read in this round, and still damaged
-    damaged: tuple[int, ...] = ()  # the lost ones, and those that the plan postponed
-    behind: bool = False  # whether more is due already
+    bytes: int  # read in the cluster's store
+    repaired: list[int]  # in either store
+    lost: Lost  # read in this round, and still damaged
+    damaged: tuple[int, ...]  # the lost ones, and those that the plan postponed
+    behind: bool  # whether more is due already
+
+
+class _Checked(NamedTuple):
+    """The result for one object."""
+
+    bytes: int  # read in the cluster's store
+    was_repaired: bool  # in either store
+    problem: str | None  # what is still wrong in the cluster's store
 
 
 @dataclass(slots=True)
@@ -70,17 +78,17 @@ class _Copy:
     objects: Objects
     digests: Digests
     bytes: int = 0
-    problem: str = ""  # why a part is still unreadable
+    problem: str | None = None  # why a part is still unreadable
     defects: set[str] = field(default_factory=set)  # the reasons for which parts were replaced
 
     @property
     def is_sound(self) -> bool:
-        return not self.problem and self.digests.match
+        return self.problem is None and self.digests.match
 
     @property
     def has_other_bytes(self) -> bool:
         """Whether every part has the right checksums, but the keys' digests don't match."""
-        return not self.problem and not self.digests.match
+        return self.problem is None and not self.digests.match
 
 
 class Scrub:
@@ -129,11 +137,19 @@ class Scrub:
     def carry_out(self, plan: Plan, records: Mapping[int, Sequence[Record]]) -> Round:
         """Checks the plan's objects, and saves the progress. `records` has, by object, the records of the
         keys that refer to it."""
-        done = Round()
-        for number, size in plan.sizes.items():
-            self._check(number, size, records.get(number, ()), done)
-        done.damaged = (*plan.postponed, *done.lost)
-        done.behind = plan.has_more_due or bool(plan.postponed and done.repaired)
+        checked = {
+            number: self._check(number, size, records.get(number, ())) for number, size in plan.sizes.items()
+        }
+        repaired = [number for number, each in checked.items() if each.was_repaired]
+        lost = {number: each.problem for number, each in checked.items() if each.problem is not None}
+        done = Round(
+            bytes=sum(each.bytes for each in checked.values()),
+            repaired=repaired,
+            lost=lost,
+            damaged=(*plan.postponed, *lost),
+            # Postponed objects are worth another round at once only while repairs succeed.
+            behind=plan.has_more_due or bool(plan.postponed and repaired),
+        )
         state = _State(plan.until_ms, done.damaged)
         if state != plan.before:
             # If another node has reported damage meanwhile, this is rejected, and the next round repeats the
@@ -148,31 +164,38 @@ class Scrub:
         new = sorted(set(numbers) - set(state.damaged))
         return not new or self._save(_State(state.until_ms, (*new, *state.damaged)), version)
 
-    def _check(self, number: int, size: int, records: Sequence[Record], done: Round) -> None:
-        """Reads an object in both stores, repairs each copy from the other, and adds the result to `done`."""
-        stored, mirrored = _Copy(self._store, Digests(records)), None
-        try:
-            if self._mirror is not None:
-                sources = [self._store] if self._repairs_mirror() else []
-                mirrored = self._supply(_Copy(self._mirror, Digests(records)), sources, number, size)
-        except StoreUnavailable:
-            self._mirror = None  # Don't wait for it at every object. Mirroring raises the alarm.
-        self._supply(stored, [mirrored.objects] if mirrored else [], number, size)
+    def _check(self, number: int, size: int, records: Sequence[Record]) -> _Checked:
+        """Reads an object in both stores, and repairs each copy from the other."""
+        mirrored = self._supply_mirror(number, size, records)
+        sources = [] if mirrored is None else [mirrored.objects]
+        stored = self._supply(self._store, sources, number, size, records)
         if mirrored is not None:
             mirrored.defects.discard("missing")  # It may just not have been copied yet, which is no damage.
             self._replace_if_wrong(stored, mirrored, number, size)
             if self._repairs_mirror():
                 with contextlib.suppress(StoreUnavailable):
                     self._replace_if_wrong(mirrored, stored, number, size)
-        done.bytes += stored.bytes
-        if not stored.is_sound:
-            done.lost[number] = stored.problem or str(self._store.mismatch(number))
-        if stored.defects or (mirrored is not None and mirrored.defects):
-            done.repaired.append(number)
+        was_repaired = any(copy.defects for copy in (stored, mirrored) if copy is not None)
+        problem = str(self._store.mismatch(number)) if stored.has_other_bytes else stored.problem
+        return _Checked(stored.bytes, was_repaired, problem)
 
-    def _supply(self, copy: _Copy, sources: Sequence[Objects], number: int, size: int) -> _Copy:
+    def _supply_mirror(self, number: int, size: int, records: Sequence[Record]) -> _Copy | None:
+        """Returns None without a working mirror. One that fails is left out for the rest of the round."""
+        if self._mirror is None:
+            return None
+        try:
+            sources = [self._store] if self._repairs_mirror() else []
+            return self._supply(self._mirror, sources, number, size, records)
+        except StoreUnavailable:
+            self._mirror = None  # Don't wait for it at every object. Mirroring raises the alarm.
+            return None
+
+    def _supply(
+        self, objects: Objects, sources: Sequence[Objects], number: int, size: int, records: Sequence[Record]
+    ) -> _Copy:
         """Reads every part of a copy, and replaces the unreadable ones from `sources`. A part that can't be
         written stays damaged, and does not keep the others from being checked."""
+        copy = _Copy(objects, Digests(records))
         for part in range(parts_in(size)):
             self._step()
             try:
