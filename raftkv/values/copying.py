@@ -8,7 +8,7 @@ Their numbers stay the same, and so does every record.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import chain, islice
@@ -26,7 +26,7 @@ from raftkv.values.objects import PART_BYTES, Objects, parts_in
 
 THREADS: Final = 4  # enough to overlap reading, checksums and writing
 PARTS_PER_THREAD: Final = 4  # They stay in memory until it is their turn to be hashed.
-EXAMPLES_MAX: Final = 5
+EXAMPLES_MAX: Final = 5  # keys that a message about lost values names
 
 Lost = dict[int, str]  # by object number, what is wrong with it
 ReadPart = Callable[[int, int, int], bytes]  # like `Objects.read_part`: object number, part, object size
@@ -35,6 +35,11 @@ ReadPart = Callable[[int, int, int], bytes]  # like `Objects.read_part`: object 
 def live_objects(machine: Machine) -> dict[int, int]:
     """Returns the size of every object that the keys or the history may refer to, by number."""
     return {each.number: each.size for each in machine.objects.scan() if each.state == "live"}
+
+
+class _Place(NamedTuple):
+    number: int  # of the object
+    part: int
 
 
 class Supplied(NamedTuple):
@@ -93,14 +98,15 @@ def _check_each_part(
     progress: Progress,
     threads: int,
 ) -> Lost:
-    """Calls `read` for the parts of all live objects, and checks the results against the keys' digests."""
+    """Calls `read` for the parts of all live objects, and checks the results against the keys' digests.
+
+    A digest needs the parts in order. So threads read a batch of parts, and the calling thread hashes them.
+    """
     sizes = live_objects(machine)
-    records: dict[int, list[Record]] = {}
-    for number, _, found in chain.from_iterable(referring(machine, sizes)):
-        records.setdefault(number, []).append(found)
+    records = _records_by_object(machine, sizes)
     lost: Lost = {}
 
-    def attempt(place: tuple[int, int]) -> bytes:
+    def attempt(place: _Place) -> bytes:
         number, part = place
         try:
             return read(number, part, sizes[number])
@@ -108,7 +114,7 @@ def _check_each_part(
             lost.setdefault(number, str(error))
             return b""  # The object is lost already, so its digests no longer matter.
 
-    places = ((number, part) for number, size in sizes.items() for part in range(parts_in(size)))
+    places = (_Place(number, part) for number, size in sizes.items() for part in range(parts_in(size)))
     done, total = 0, sum(sizes.values())
     digests = Digests(())  # of the current object: `pool.map` returns the parts in order
     with ThreadPoolExecutor(threads) as pool:
@@ -122,6 +128,13 @@ def _check_each_part(
                 done += min(PART_BYTES, sizes[number] - part * PART_BYTES)
             progress(step, done, total)
     return lost
+
+
+def _records_by_object(machine: Machine, numbers: Container[int]) -> dict[int, list[Record]]:
+    records: dict[int, list[Record]] = {}
+    for number, _, found in chain.from_iterable(referring(machine, numbers)):
+        records.setdefault(number, []).append(found)
+    return records
 
 
 def lost_keys(machine: Machine, source: Objects, lost: Lost) -> Iterator[Key]:

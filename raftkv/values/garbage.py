@@ -1,4 +1,8 @@
-"""Deletes the objects that nothing needs any more. `kv/objects.py` describes their states.
+"""Deletes the objects that nothing needs any more.
+
+The replicated table of objects (`kv/objects.py`) takes each one through these steps. It is *retired* once the
+state no longer refers to it, *condemned* once no reader or backup needs it, and *forgotten* once it has been
+deleted from the store.
 
     needed by             is kept by
     a key                 the object's live bytes
@@ -52,10 +56,10 @@ log = logging.getLogger("raftkv.values")
 # Commits a command on the node's own authority. The command is proposed even if nobody awaits its result.
 Propose = Callable[[Command], asyncio.Future[Result]]
 
-GRACE_MS: Final = 300_000
+GRACE_MS: Final = 300_000  # how long a retired object stays readable, and how long a hold lasts
 RENEWALS: Final = 10  # of a hold in each grace period, so that most of them may fail
-OBJECTS_AT_ONCE: Final = 250
-SWEEP_MS: Final = 3_600_000
+OBJECTS_AT_ONCE: Final = 250  # in one command, and in one turn of the event loop
+SWEEP_MS: Final = 3_600_000  # between two listings of the store
 LISTING_S: Final = 600.0  # RADOS lists the whole namespace.
 REMOVAL_S: Final = 0.5  # is added to the timeout of a deletion for each part
 
@@ -64,9 +68,9 @@ async def scan_objects(machine: Callable[[], Machine]) -> AsyncIterator[list[Sto
     """Yields the table in batches, and lets other tasks run in between. The node may replace its machine
     meanwhile, so each batch comes from the current one."""
     after = 0
-    while found := list(islice(machine().objects.scan(after), OBJECTS_AT_ONCE)):
-        after = found[-1].number
-        yield found
+    while batch := list(islice(machine().objects.scan(after), OBJECTS_AT_ONCE)):
+        after = batch[-1].number
+        yield batch
         await asyncio.sleep(0)
 
 
@@ -129,12 +133,12 @@ class Collector:
         if not self._store.may_delete():
             return
         unused: list[int] = []
-        async for found in scan_objects(self._machine):
-            await self._age_history(found)
+        async for batch in scan_objects(self._machine):
+            await self._age_history(batch)
             floor, now_ms = self._machine().history.floor, self._log_time_ms()
-            unused += (each.number for each in found if each.is_unused(floor, now_ms))
-            await self._condemn(found)
-            await self._delete(found)
+            unused += (each.number for each in batch if each.is_unused(floor, now_ms))
+            await self._condemn(batch)
+            await self._delete(batch)
         if unused:
             await self._retire(unused)
         ever_had_objects = self._machine().objects.next_number > FIRST_NUMBER
@@ -142,11 +146,11 @@ class Collector:
             await self._sweep()
             self._sweep_at_ms = self._log_time_ms() + SWEEP_MS
 
-    async def _age_history(self, found: list[StoredObject]) -> None:
+    async def _age_history(self, batch: list[StoredObject]) -> None:
         """Trims the history if its oldest change has expired, and an object may wait for that. By itself, the
         history ages only when an entry changes something, which never happens in an idle cluster."""
         history = self._machine().history
-        waits_for_history = any(each.state == "live" and not each.live for each in found)
+        waits_for_history = any(each.state == "live" and each.live == 0 for each in batch)
         if not waits_for_history or history.window is None:
             return
         oldest = next(history.after(history.floor), None)
@@ -167,12 +171,12 @@ class Collector:
         if not numbers and self._machine().idempotency.due_ms <= self._log_time_ms():
             await self._propose(RetireObjects(()))  # Outcomes expire only while commands are applied.
 
-    async def _condemn(self, found: list[StoredObject]) -> None:
+    async def _condemn(self, batch: list[StoredObject]) -> None:
         """Condemns the retired objects that no reader and no backup needs."""
         now_ms, restorable = self._log_time_ms(), self._restorable()
         held = self._machine().objects.held_index(now_ms)
         garbage = []
-        for each in found:
+        for each in batch:
             if not each.is_garbage(now_ms - GRACE_MS, held):
                 continue
             if not restorable.needs(each.first_index, each.retired_index):
@@ -185,10 +189,10 @@ class Collector:
         if garbage:
             await self._propose(CondemnObjects(tuple(garbage), GRACE_MS))
 
-    async def _delete(self, found: list[StoredObject]) -> None:
+    async def _delete(self, batch: list[StoredObject]) -> None:
         """Removes the condemned objects from the store, and then from the table."""
-        # `found` was read before `_condemn`, so its states are out of date.
-        current = (self._machine().objects.get(each.number) for each in found if each.state != "live")
+        # `batch` was read before `_condemn`, so its states are out of date.
+        current = (self._machine().objects.get(each.number) for each in batch if each.state != "live")
         condemned = [each for each in current if each is not None and each.state == "condemned"]
         removed = []
         for each in condemned:
@@ -220,13 +224,15 @@ class Collector:
                 await asyncio.sleep(0)
         if forgotten:
             remove = partial(self._remove_orphans, {number: parts[number] for number in forgotten})
-            if count := await self._store.background.submit(remove, timeout_s=LISTING_S):
-                log.info("garbage_collected orphaned_parts=%d", count)
+            removed = await self._store.background.submit(remove, timeout_s=LISTING_S)
+            if removed:
+                log.info("garbage_collected orphaned_parts=%d", removed)
 
     def _remove_orphans(self, parts: dict[int, set[int]], objects: Objects) -> int:
         """Runs in a thread, and returns the number of parts that it has removed."""
         self._store.check_identity(objects)
         store, cluster = BackupStore(objects.bucket), objects.cluster
+        # A former mirror may hold older objects for its own backups, which the table knows nothing of.
         inherited_below = load_move(store, cluster).document.inherited_below
         inherited = [number for number in parts if number < inherited_below]
         numbers = [number for number in parts if number >= inherited_below]

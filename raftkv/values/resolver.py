@@ -1,11 +1,15 @@
 """Replaces references with their values, in whatever a node is about to send to a client.
 
-Every read path of both APIs goes through here. A *cold* reference is always resolved, so that no client can
-tell it from a value in memory. A *large* one is never resolved: a protocol shows its size and digest, streams
-it (`transfer.py`), or rejects the request. The encoders raise on a cold reference, so a path that forgets to
-resolve one fails instead of returning an empty value.
+A record whose value is in the store holds a reference to it, of one of two kinds:
 
-Every method returns its argument itself if there is nothing to resolve, and then never suspends.
+- A *cold* value was moved out of memory. Its reference is always resolved, so that no client can tell.
+- A *large* value is never resolved. A protocol shows its size and digest, streams it (`transfer.py`), or
+  rejects the request.
+
+Every read path of both APIs goes through here. The encoders raise on a cold reference, so a path that forgets
+to resolve one fails instead of returning an empty value.
+
+If there is nothing to resolve, `records`, `changes` and `items` return their argument, and never suspend.
 """
 
 from __future__ import annotations
@@ -66,7 +70,7 @@ class Resolver:
     """Fetches the cold values that records, changes or results refer to.
 
     `cache` is None on a node without a store. The coroutines raise StoreUnavailable at their deadline, and
-    ValueLost. For `keep`, see `Cache.fetch`."""
+    ValueLost. With `keep=False`, the values that are read are not added to the cache."""
 
     def __init__(self, cache: Cache | None = None) -> None:
         self.cache = cache
@@ -100,7 +104,7 @@ class Resolver:
         return self.cache.start_read(reference)
 
     async def records(self, records: list[Record], deadline: Deadline, *, keep: bool = True) -> list[Record]:
-        """Entries that are too short to be records, such as the marker of a deletion, are passed through."""
+        """Resolves the cold records. The marker of a deletion, too short for a record, is passed through."""
         cold = cold_references(records)
         if not cold:
             return records
@@ -151,8 +155,8 @@ class Resolver:
     async def ranks(self, records: Sequence[Record], deadline: Deadline) -> list[int]:
         """Returns numbers that sort as the values of the records do. Raises ValueNotInline for a large one.
 
-        The values may not fit into memory. So they are compared by as long a beginning as does fit, and those
-        that are equal so far are read again for their next bytes."""
+        The values may not fit into memory. So a pass sorts them by a prefix, as long as `HELD_BYTES_MAX`
+        allows. Values with the same prefix are a tie, which a further pass sorts by their next bytes."""
         ranks = [0] * len(records)
         ties = [_Tie(list(range(len(records))), shared=0, rank=0)]
         while ties:
@@ -244,7 +248,8 @@ def cold_items(found: Any) -> Iterator[Reference]:
         if found.reference is not None and not found.reference.large:
             yield found.reference
     elif isinstance(found, _CONTAINERS):
-        for each in msgspec.structs.astuple(found) if isinstance(found, Result) else found:
+        members = msgspec.structs.astuple(found) if isinstance(found, Result) else found
+        for each in members:
             if type(each) is Item and each.reference is None:
                 continue  # Most items of a long list are in memory, and a generator for each would be slow.
             if type(each) is Item or isinstance(each, _CONTAINERS):

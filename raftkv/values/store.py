@@ -93,19 +93,21 @@ class ValueStore:
 
     @property
     def backup(self) -> Backup | None:
-        """The backup also finds out whether the store has this node's history, as the next three report."""
         return self._backup()
 
     @property
     def divergence(self) -> StoreUnavailable | None:
+        """How the store's history differs from this node's, if the backup has found that it does."""
         return None if self.backup is None else self.backup.divergence
 
     @property
     def is_confirmed(self) -> bool:
+        """False while a backup has yet to confirm that the store has this node's history."""
         return self.backup is None or self.backup.is_confirmed
 
     @property
     def setbacks(self) -> int:
+        """How often the store was found to lack log entries that it once had."""
         return 0 if self.backup is None else self.backup.setbacks
 
     @property
@@ -120,7 +122,7 @@ class ValueStore:
 
     @property
     def level(self) -> int:
-        """The cluster's protocol level."""
+        """The cluster's protocol level, or 0 until it has formed."""
         membership = self._membership()
         return 0 if membership is None else membership.level
 
@@ -195,7 +197,7 @@ class ValueStore:
         return self._known
 
     def _bind(self, job: Callable[[Copies], T]) -> Callable[[], T]:
-        """Runs on the event loop, whenever a job is submitted to a pool."""
+        """Copies the membership for the threads. A pool calls this on the event loop, for each new job."""
         self._known = self._membership()
         return partial(self._call, job)
 
