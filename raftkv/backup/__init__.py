@@ -20,7 +20,7 @@ requested point, or it fails and names the points that it can restore.** Absence
     timeline.py      which moments a store has; `moments.py` finds the log entry of a time
     recovery.py      restores one, through `replayer.py`, `replay.py`, `stored_tokens.py` and `download.py`
     restorable.py    decides which objects of values the backups still need
-    mirror.py        copies the backups into a second store, reading through `any_copy.py`
+    mirror.py        copies the backups into a second store; also `mirror_identity.py`, `any_copy.py`
     repair.py        finds damage and repairs it from any other copy; `schedule.py` says when to look
     changes.py       finds the revisions that changed given keys
 

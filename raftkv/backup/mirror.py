@@ -20,8 +20,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-import msgspec
-
 from raftkv.backup.any_copy import AnyCopy
 from raftkv.backup.bucket import Step
 from raftkv.backup.catalogue import Catalogue, Extent, names_of
@@ -37,7 +35,6 @@ from raftkv.backup.stored_log import OTHER_HISTORY, Addition, StoredLog
 from raftkv.backup.stretches import with_lost
 from raftkv.backup.uploads import Pin, Upload
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
-from raftkv.model import StoreIdentity, StoreList
 
 STATEMENT_MS_MAX: Final = 300_000  # the longest that an idle mirror's log may claim to end before the store's
 
@@ -56,47 +53,6 @@ class Point:
         """The last log entry that the mirror's backups cover."""
         last = 0 if self.mirrored_newest is None else self.mirrored_newest.last
         return max([last, *(upload.index for upload in self.mirrored.snapshots)])
-
-
-class _MirrorRecord(msgspec.Struct, frozen=True):
-    """The register `<cluster>.mirror` in the store. Below protocol level 7, only it lists the mirror."""
-
-    mirror: StoreIdentity
-
-
-def identify_mirror(
-    store: BackupStore, listed: StoreList, mirror: BackupStore, cluster: str
-) -> StoreIdentity:
-    """Returns the mirror's identity, and creates the mirror if it is new. Raises StoreUnavailable if it is
-    empty although the cluster had a copy at that address: its file system may not be mounted."""
-    identity, name = listed.primary, f"{cluster}.mirror"
-    store.ensure_identity(cluster, identity)
-    record, version = store.load(name, _MirrorRecord)
-    copies = listed.copies if record is None else (*listed.copies, record.mirror)
-    expected = next((each for each in copies if each.url == mirror.url and each.id != identity.id), None)
-    if expected is not None and mirror.id() != expected.id and mirror.has_backups(cluster):
-        expected = None  # This is another of the cluster's stores, such as one in a second Ceph.
-    found = mirror.identify(cluster, expected)
-    if found.id == identity.id:
-        raise StoreUnavailable(
-            f"--mirror {found.url} is the same store as {identity.url}, or a copy of its files: give the "
-            "mirror an empty location",
-            reason="other_store",
-        )
-    if record != _MirrorRecord(found):
-        with unless_full():
-            store.save(name, _MirrorRecord(found), version)
-    return found
-
-
-def copy_mirror_identity(old: BackupStore, new: BackupStore, cluster: str) -> None:
-    """Lets a store that the cluster moves to remember the mirror. Otherwise a mirror that is not mounted just
-    then would look like a new one."""
-    name = f"{cluster}.mirror"
-    record, _ = old.load(name, _MirrorRecord)
-    known, version = new.load(name, _MirrorRecord)
-    if record is not None and record != known:
-        new.save(name, record, version)
 
 
 class BackupMirror:
@@ -131,10 +87,13 @@ class BackupMirror:
 
     def _check_continues(self, point: Point, mirrored: Newest) -> None:
         """Compares the mirror's last entry with the same entry in the store, if the store has that."""
+        if point.newest is None:
+            return
         last = mirrored.last
-        source = None if point.newest is None else point.newest.range
-        if source is not None and last + 1 < source.head.first:
+        source: Range | None = point.newest.range
+        if last + 1 < point.newest.first:
             source = next(self._log.ranges_after(point.catalogue, last - 1, point.newest), None)
+        # A range also knows the term of the entry just before it, though not its payload.
         if source is None or not source.head.first - 1 <= last <= source.head.last:
             return
         payload = source.payload_at(last) if source.head.first <= last else None
@@ -208,11 +167,13 @@ class BackupMirror:
                 mirror_floor = floor
             end = self._mirror_log.add(end, _addition(source, end.last + 1, snapshot))
             self.copied_index = end.last
-        if end is None or point.newest is None or point.newest.last != end.last:
-            return
-        # The mirror has every entry. An empty addition still seals its range, or updates `as_of_ms`.
-        if end.is_sealed_by(snapshot) or _is_worth_stating(point.newest, end):
-            self._mirror_log.add(end, _addition(point.newest.range, end.last + 1, snapshot))
+        if end is not None and point.newest is not None:
+            self._confirm_end(point.newest, end, snapshot)
+
+    def _confirm_end(self, newest: Newest, end: Newest, snapshot: Upload | None) -> None:
+        """If the mirror has every entry, an empty addition seals its range or updates its `as_of_ms`."""
+        if newest.last == end.last and (end.is_sealed_by(snapshot) or _is_worth_stating(newest, end)):
+            self._mirror_log.add(end, _addition(newest.range, end.last + 1, snapshot))
 
     def _note_unread_start(self, listed: Catalogue, first: int) -> None:
         """Records the entries that the store lists before `first`, its first readable one, as lost in the

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from raftkv.backup.documents import Loaded
 from raftkv.backup.markers import clear_superseded
-from raftkv.backup.mirror import BackupMirror, copy_mirror_identity
+from raftkv.backup.mirror import BackupMirror
+from raftkv.backup.mirror_identity import copy_mirror_identity
 from raftkv.backup.store import BackupStore
 from raftkv.errors import StoreUnavailable
 from raftkv.model import Membership, StoreIdentity

@@ -20,6 +20,7 @@ its value or a reference to it, and the node that responds to a client resolves 
     copying.py    copies and verifies a state's values, for restores and drills
     digests.py    verifies objects against the digests in their keys
     scrub.py      finds and repairs damage; `scrubbing.py` runs its rounds
+    healer.py     does the same for the backups in a store
     replica.py    gives a store what it lacks, from any other; `mirroring.py` does that for the mirror
     retention.py  the backup window that the members agree on
     backed_up.py  decides which objects a mirror still needs for its own backups

@@ -15,7 +15,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raftkv.backup.mirror import BackupMirror, identify_mirror
+from raftkv.backup.mirror import BackupMirror
+from raftkv.backup.mirror_identity import identify_mirror
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stores import Stores
 from raftkv.errors import StoreUnavailable

@@ -18,7 +18,8 @@ from typing import Final
 from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.failures import is_full
 from raftkv.backup.markers import clear_superseded
-from raftkv.backup.mirror import Point, has_expired, identify_mirror
+from raftkv.backup.mirror import Point, has_expired
+from raftkv.backup.mirror_identity import identify_mirror
 from raftkv.backup.retention import Retention
 from raftkv.backup.status import MirrorStatus
 from raftkv.backup.store import BackupStore
@@ -136,7 +137,8 @@ class Mirroring:
         values.mirror.on_caught_up(unmirrored_bytes)
         self._state, self._mirrored_at = known, began
 
-        healed = await job.call(partial(known.replica.heal, [store], self._scrub_interval_s, values.level))
+        healer = known.replica.healer
+        healed = await job.call(partial(healer.heal, [store], self._scrub_interval_s, values.level))
         known.losses = healed.losses
         return healed.scrubbed.has_more
 

@@ -1,7 +1,7 @@
 """Runs the rounds of the scrub, which looks for damage in the cluster's store and repairs it.
 
-Every node reports the objects that its reads found damaged. The leader then reads those and whatever is due:
-first the values (`scrub.py`), and then the backups (`backup/repair.py`).
+Every node reports the objects that its reads found damaged, its *suspects*. The leader then reads those and
+whatever is due: first the values (`scrub.py`), and then the backups (`healer.py`).
 
 A round works from an inventory of the replicated table, which may be stale by its end. So a finding counts
 only if the table still has the object.
@@ -40,7 +40,7 @@ class _Listing:
     replica: Replica
     term: int
     identity: StoreIdentity
-    setbacks: int  # see `Backup.setbacks`
+    setbacks: int  # how often the store had been found to lack entries that it once had
 
 
 class Scrubbing:
@@ -96,8 +96,9 @@ class Scrubbing:
         job, values, has_values = self._job, self._values, self._has_values
         if job.term is None or not has_values:
             self._damaged = ()
-        if job.term is None and not (values.suspects and values.ready):
-            return False  # A follower only reports its suspects.
+        has_report = bool(values.suspects) and values.ready
+        if job.term is None and not has_report:  # A follower has no term here, and only reports.
+            return False
         membership = self._member.committed_membership()
         assert membership is not None
         assert membership.store is not None
@@ -116,10 +117,12 @@ class Scrubbing:
             listing = _Listing(
                 Replica(store, cluster, self._member, job), job.term, identity, values.setbacks
             )
-        is_new_listing = listing is not previous
-        has_more_values = has_values and await self._scrub_values(
-            scrub, store, cluster, finds_absent=is_new_listing
-        )
+        has_more_values = False
+        if has_values:
+            inventory = await take_inventory(self._member, await job.call(partial(store.catalogue, cluster)))
+            if listing is not previous:
+                await self._report_absent(scrub, Objects(store.bucket, cluster), inventory)
+            has_more_values = await self._scrub_values(scrub, store, cluster, inventory)
         has_more_backups = await self._scrub_backups(listing.replica, identity)
         self._listing = listing
         return has_more_values or has_more_backups
@@ -162,6 +165,7 @@ class Scrubbing:
             return True
         with suppress(StoreUnavailable):
             backups = BackupMirror(self._values.stores.of(membership.store), mirror, membership.cluster)
+            # Reading compares the two logs, and raises if they differ.
             backups.read(lambda: self._member.machine.applied_index)
             return mirror.id() in {each.id for each in membership.copies}
         return False
@@ -170,7 +174,7 @@ class Scrubbing:
         """Returns True if more is due already."""
         values, mirror = self._values, self._values.stores.mirror
         sources = [mirror] if mirror and self._is_mirrored(identity) else []
-        healed = await self._job.call(partial(primary.heal, sources, self._interval_s, values.level))
+        healed = await self._job.call(partial(primary.healer.heal, sources, self._interval_s, values.level))
         if values.backup is not None:
             values.backup.note_losses(healed.losses)
             if healed.scrubbed.numbers:
@@ -178,13 +182,10 @@ class Scrubbing:
         return healed.scrubbed.has_more
 
     async def _scrub_values(
-        self, scrub: Scrub, store: BackupStore, cluster: str, *, finds_absent: bool
+        self, scrub: Scrub, store: BackupStore, cluster: str, inventory: Inventory
     ) -> bool:
-        """Returns True if more is due already. With `finds_absent`, it first lists the store."""
+        """Reads and repairs the objects that are due. Returns True if more is due already."""
         job, objects = self._job, Objects(store.bucket, cluster)
-        inventory = await take_inventory(self._member, await job.call(partial(store.catalogue, cluster)))
-        if finds_absent:
-            await self._report_absent(scrub, objects, inventory)
         interval_ms = int(self._interval_s * 1000)
         plan = await job.call(partial(scrub.plan, inventory.sizes, store.now_ms(), interval_ms))
         records = await self._records_of(plan.sizes.keys())

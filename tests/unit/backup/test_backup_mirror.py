@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from raftkv.backup import stored_log
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.markers import check_has_values, mark_superseded
-from raftkv.backup.mirror import BackupMirror, copy_mirror_identity, has_expired, identify_mirror
+from raftkv.backup.mirror import BackupMirror, has_expired
+from raftkv.backup.mirror_identity import copy_mirror_identity, identify_mirror
 from raftkv.backup.pruning import prune, release_values
 from raftkv.backup.ranges import object_name
 from raftkv.backup.recovery import History, Target, recover
