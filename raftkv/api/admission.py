@@ -1,10 +1,10 @@
 """Authenticates and authorizes each request: first its route, then each operation in it.
 
-    site            checks the Origin and Host headers                            403, 421
-    identify        checks the token, before any other work on the request        401, 429
-    admit           checks the route's `access`, before the body is read          403
-    operation       checks a transaction, a line of a batch, or any write         403
-    recheck_token   checks the token again after a wait, in case it was revoked   401
+    check_site        checks the Origin and Host headers                            403, 421
+    identify          checks the token, before any other work on the request        401, 429
+    admit             checks the route's `access`, before the body is read          403
+    check_operation   checks a transaction, a line of a batch, or any write         403
+    recheck_token     checks the token again after a wait, in case it was revoked   401
 
 `access/caller.py` defines the required permissions. A route without an `access` is denied. Every request
 passes through here, and no other part of the server makes these decisions. With `--auth off`, all requests
@@ -53,7 +53,7 @@ class Admission:
         self.hasher = guard.hasher
         self._guard = guard
         self._consensus = service.consensus
-        self._notes = notes
+        self._notes = notes  # With these, a member vouches for a client's certificate to another member.
         self.sites = sites
         self.audit = audit or Audit()
 
@@ -68,7 +68,7 @@ class Admission:
     async def close(self) -> None:
         await self._guard.close()
 
-    def site(self, head: Head, route: Route) -> None:
+    def check_site(self, head: Head, route: Route) -> None:
         """Raises WrongHost or ForeignOrigin. Health checks are exempt: load balancers use any host name."""
         if head.from_browser and (route.access != "open" or route.method != "GET"):
             self.sites.check(route.method, head.host, head.headers)
@@ -107,7 +107,7 @@ class Admission:
         self._guard.check_rate(caller)
         return caller
 
-    def monitor(self, head: Head, certificate: Certificate | None) -> Caller | None:
+    def identify_monitor(self, head: Head, certificate: Certificate | None) -> Caller | None:
         """Returns a caller without permissions for a certificate that has no user, as health checks and
         Prometheus have under etcd's `auth enable`. With `--auth tokens`, everyone needs a token."""
         if self.guard is None or self.required:
@@ -167,7 +167,7 @@ class Admission:
             case _:
                 assert_never(route.access)
 
-    def touched(self, route: Route, key: bytes | None, query: Mapping[str, Any]) -> Touched | None:
+    def begin_audit(self, route: Route, key: bytes | None, query: Mapping[str, Any]) -> Touched | None:
         """Returns the keys that the route reads and writes, or None if the audit log does not record keys.
         Raises NotAudited if the request must be audited and can't be."""
         if route.audited:
@@ -180,7 +180,7 @@ class Admission:
         self.audit.check_touched(touched)
         return touched
 
-    def operation(self, caller: Caller, operation: Command | Get | GetRange) -> None:
+    def check_operation(self, caller: Caller, operation: Command | Get | GetRange) -> None:
         """Raises Forbidden, or Unauthenticated if the token has been revoked in the meantime."""
         if self.guard is not None:
             self._guard.recheck_token(caller)
@@ -191,7 +191,7 @@ class Admission:
         if self.guard is not None:
             self._guard.recheck_token(caller)
 
-    def denied(self, caller: Caller, what: str, error: RaftkvError, request_id: str) -> None:
+    def audit_denial(self, caller: Caller, what: str, error: RaftkvError, request_id: str) -> None:
         """Records the error in the audit log if it is a denial. Call this with every error."""
         if isinstance(error, DENIALS):
             self.audit.denied(NOBODY if caller is ANYONE else caller.who, what, error, request_id)

@@ -6,7 +6,7 @@ The two belong together, because authorization finds the keys that the audit log
     permit            checks one operation from the body, and adds its keys to `Request.touched`
     audit_keys        records those keys once the status is known, and clears `Request.touched`
 
-A request that was relayed is audited by the leader. A denial is audited by `Admission.denied`.
+A request that was relayed is audited by the leader. A denial is audited by `Admission.audit_denial`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def authorize_route(request: Request) -> None:
     admission, route = request.pipeline.admission, request.route
     key = key_of(request) if route.access in ONE_KEY and admission.guard is not None else None
     admission.admit(request.caller, route, key, request.query)
-    request.touched = admission.touched(route, key, request.query)
+    request.touched = admission.begin_audit(route, key, request.query)
 
 
 def permit(request: Request, operation: Command | Get | GetRange) -> None:
@@ -34,7 +34,7 @@ def permit(request: Request, operation: Command | Get | GetRange) -> None:
     NotAudited."""
     admission, touched = request.pipeline.admission, request.touched
     if admission.guard is not None:
-        admission.operation(request.caller, operation)
+        admission.check_operation(request.caller, operation)
     if touched is not None and request.route.access == "operations":  # Other routes name their own keys.
         request.touched = None  # Nothing is recorded if the audit log refuses these keys.
         operation.permit(touched)

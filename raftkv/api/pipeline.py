@@ -123,7 +123,7 @@ class Pipeline(RequestPipeline):
         except RaftkvError as error:
             refused, is_open = error.bare(), False
         else:
-            self.admission.site(request.head, request.route)
+            self.admission.check_site(request.head, request.route)
             is_open = request.route.access == "open"
         if not ops and not is_open:
             await self._authenticate(request)
@@ -138,7 +138,7 @@ class Pipeline(RequestPipeline):
         connection = request.connection
         route = request.endpoint.route  # None if nothing matches the request
         if route is not None and route.is_for_monitoring:
-            monitor = self.admission.monitor(request.head, connection.certificate)
+            monitor = self.admission.identify_monitor(request.head, connection.certificate)
             if monitor is not None:
                 request.caller = monitor
                 return

@@ -55,7 +55,7 @@ def error_response(request: Request, error: Exception) -> Response:
         kind = InternalErrorOnWrite if write else InternalError
         error = kind(f"internal error; see request id {request.request_id} in this node's log")
     error.bare()  # A frame of its traceback may refer to it, and that cycle would keep the body.
-    request.pipeline.admission.denied(request.caller, request.log_name, error, request.request_id)
+    request.pipeline.admission.audit_denial(request.caller, request.log_name, error, request.request_id)
     leader_url = request.service.leadership.leader_url
     body = problem(error, request_id=request.request_id, leader_url=leader_url, write=write)
     return Response(

@@ -29,7 +29,7 @@ def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:
     key, since the caller may not be allowed to know it."""
     if request.admission.guard is None or not request.service.leads:
         return  # the leader checks again, with the newest state
-    check = partial(permit, request) if ends else partial(request.admission.operation, request.caller)
+    check = partial(permit, request) if ends else partial(request.admission.check_operation, request.caller)
     audits_each_key = ends and request.touched is not None  # `permit` notes the keys for the audit log.
     _check_lease_keys(request.service, request.caller, lease, check, per_key=audits_each_key)
 
@@ -42,7 +42,7 @@ def permit_renewal(request: Request, ids: Iterable[int]) -> None:
     if request.admission.guard is not None:
         for lease in ids:
             _check_lease_keys(
-                request.service, request.caller, lease, partial(request.admission.operation, request.caller)
+                request.service, request.caller, lease, partial(request.admission.check_operation, request.caller)
             )
 
 

@@ -62,7 +62,7 @@ async def authenticate(request: Request, message: pb.AuthenticateRequest) -> pb.
     """Accepts a user's name and password, or a token's id and secret. Returns a token for both APIs."""
     token = await _sign_in_as_token(request, message) or await _sign_in_as_user(request, message)
     if token is None:
-        request.admission.denied(request.caller, request.log_name, unknown_token(), request.request_id)
+        request.admission.audit_denial(request.caller, request.log_name, unknown_token(), request.request_id)
         raise Refused(errors.WRONG_PASSWORD)
     return pb.AuthenticateResponse(header=header(request.service), token=token)
 
@@ -92,7 +92,7 @@ async def _sign_in_as_user(request: Request, message: pb.AuthenticateRequest) ->
     if user is None:
         return None
     if user.no_password:
-        request.admission.denied(request.caller, request.log_name, unknown_token(), request.request_id)
+        request.admission.audit_denial(request.caller, request.log_name, unknown_token(), request.request_id)
         raise Refused(errors.NO_PASSWORD_USER)
     caller = f"{request.connection.who} {user.id}"
     if user.bcrypt and not user.hash:  # the first sign-in of a user from etcd

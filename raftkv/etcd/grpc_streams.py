@@ -137,7 +137,7 @@ class StreamingCalls:
 
         def permit_and_audit(operation: GetRange) -> None:
             """Authorizes a watch. Each is audited separately, since the response has already begun."""
-            request.touched = request.admission.touched(request.route, None, {})
+            request.touched = request.admission.begin_audit(request.route, None, {})
             permit(request, operation)
             audit_keys(request, 200)
 
@@ -165,7 +165,7 @@ class StreamingCalls:
         async for message in _messages(stream):
             payload = message
         request = await self._open(stream)
-        request.touched = request.admission.touched(request.route, None, {})
+        request.touched = request.admission.begin_audit(request.route, None, {})
         leaders = locks.observe(request, _decode(LeaderRequest, payload))
         audit_keys(request, 200)
         async for response in leaders:

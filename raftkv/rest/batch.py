@@ -187,7 +187,7 @@ class Batch:
             command = prepare(request, operation, key)
             return line if command is operation else replace(line, operation=command)
         except RaftkvError as error:
-            admission.denied(request.caller, request.log_name, error, request.request_id)
+            admission.audit_denial(request.caller, request.log_name, error, request.request_id)
             return error
         finally:
             request.touched = None
@@ -271,7 +271,7 @@ class Batch:
     def _audit(self, operation: Command | Get | None, status: int) -> None:
         """Writes one line's audit record."""
         request = self._request
-        request.touched = request.admission.touched(request.route, key=None, query={})
+        request.touched = request.admission.begin_audit(request.route, key=None, query={})
         if request.touched is not None and operation is not None:
             operation.permit(request.touched)
             audit_keys(request, status)

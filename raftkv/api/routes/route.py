@@ -69,7 +69,7 @@ class Route:
 
     @property
     def is_for_monitoring(self) -> bool:
-        """Whether a client certificate without a user suffices: see `Admission.monitor`."""
+        """Whether a client certificate without a user suffices: see `Admission.identify_monitor`."""
         return self.name in _MONITORING
 
     def __post_init__(self) -> None:
