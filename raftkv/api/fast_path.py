@@ -18,14 +18,14 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Final, cast
+from typing import Protocol, Any, Final, cast
 
 from raftkv.api import costs, write_access, writes
 from raftkv.api.admission import Admission
 from raftkv.api.at_leader import awaits_history, instead_of_relay, serve_or_relay
 from raftkv.api.authorization import audit_keys, authorize_route, permit
 from raftkv.api.relay.relay import Relay
-from raftkv.api.request import Lookup, Plan, Prefetch, Renewal, Request, Restarting, Steps, Streamed, Write
+from raftkv.api.request import Lookup, Plan, Prefetch, Renewal, Request, Steps, Streamed, Write
 from raftkv.api.steps import begin_span, encode_record, error_response, lookup_in_turn
 from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.errors import NoLeader, NotLeader, Overloaded, RaftkvError
@@ -44,6 +44,14 @@ PREFETCHES_MAX: Final = 4  # With more waiting reads, a second lookup would cost
 
 _Work = Coroutine[Any, Any, Response | Streamed | Steps]
 Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
+
+
+class Restarting(Protocol):
+    """A connection that starts reads without a task, although their response may have to be streamed."""
+
+    def restart_in_task(self, request: Request) -> None:
+        """Serves the request, which is next in line, again from the beginning."""
+        ...
 
 
 class FastPath:

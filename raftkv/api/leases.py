@@ -57,7 +57,7 @@ def lock_client(request: Request) -> Client:
     return Client(
         is_gone=request.body.abandoned,
         recheck_token=partial(request.admission.recheck_token, request.caller),
-        waited=request.waited,
+        waited=request.exclude_from_latency,
     )
 
 

@@ -59,7 +59,7 @@ async def has_changed(request: Request, start: bytes, end: bytes | None) -> bool
     )
     began = monotonic()
     changed = await service.watches.changed(((start, end),), after, deadline=request.deadline)
-    request.waited(monotonic() - began)
+    request.exclude_from_latency(monotonic() - began)
     if changed:  # the change may have woken many requests
         request.extend_deadline(LONG_POLL_GRACE_S)
         await turns.take(request)

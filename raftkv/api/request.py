@@ -7,6 +7,9 @@ kinds:
 - A `Planned` handler only decodes the request to a *plan*: a `Write`, a `Lookup` or a `Renewal`. The pipeline
   executes the plan, and can often do so without a task (`fast_path.py`).
 
+These types share a module because they refer to each other: a request has an endpoint, the endpoint decodes
+it to a plan, and the plan encodes its result for the request.
+
 Requests and plans are plain classes with `__slots__`, because compiled code creates those faster than
 dataclasses. For speed, too, their constructors are called without keywords.
 """
@@ -67,7 +70,9 @@ Steps = Callable[[], Awaitable[Response | Streamed]]  # Work that needs a task.
 class Write:
     """The plan of a request that is one command. `encode` gets its result if it succeeds.
 
-    A protocol sets `is_short` if it already knows that the command may write and scans no range."""
+    A protocol sets `is_short` if it already knows that the command may write and scans no range. The fast
+    path then starts the command without estimating its cost.
+    """
 
     __slots__ = ("command", "encode", "is_short", "size_bytes")
 
@@ -85,7 +90,8 @@ class Write:
 
 
 class Prefetch(NamedTuple):
-    """The read of a cold value that began before the barrier. It counts only if the record stays the same."""
+    """The fetch of a cold value from the external store, begun while the read barrier is still pending.
+    Its result is used only if the key still has `record` after the barrier."""
 
     record: Record
     read: Read
@@ -113,7 +119,7 @@ class Lookup:
         self.freshness = freshness
         self.operation = operation
         self.needs_value = needs_value
-        self.prefetch: Prefetch | None = None  # set by the pipeline
+        self.prefetch: Prefetch | None = None  # The fast path sets this if the value is cold.
 
 
 class Renewal:
@@ -160,7 +166,7 @@ class Endpoint:
     route: Route | None = None
     handler: Handler | None = None
     decode: Callable[[Request], Plan] | None = None  # of a `Planned` handler
-    render: Callable[[Request, Response], Response] | None = None  # see `router.OtherApi`
+    render: Callable[[Request, Response], Response] | None = None  # converts to the other API's format
 
     @property
     def is_native(self) -> bool:
@@ -214,14 +220,6 @@ class RequestConnection(Carrier, Protocol):
 
     def is_next(self, request: Request) -> bool:
         """Whether no other response has to be written before this request's."""
-        ...
-
-
-class Restarting(Protocol):
-    """A connection that starts reads without a task, although their response may have to be streamed."""
-
-    def restart_in_task(self, request: Request) -> None:
-        """Serves the request, which is next in line, again from the beginning."""
         ...
 
 
@@ -296,24 +294,24 @@ class Request:
         self.path_argument = path_argument  # the key or the id in the path, still percent-encoded
 
         # Times, on the monotonic clock.
-        self.measured_from = measured_from  # its arrival, plus the time that `waited` has excluded
+        self.measured_from = measured_from  # its arrival, moved later by `exclude_from_latency`
         self.timeout_s = timeout_s  # as the client has asked for it. Steps take `deadline`, never this.
         # `deadline` adds the time spent waiting for the body, so the two are equal on the fast path.
         self.base_deadline: Deadline = base_deadline  # type: ignore[assignment]  # `Deadline()` costs a call.
 
         # Who asks, and what the audit log will say (`authorization.py`).
         self.caller: Caller = ANYONE  # until it is authenticated, and always if authentication is off
-        self.audit_target = ""  # what an administrator acts on; empty if `path_argument` says that
+        self.audit_target = ""  # If this is empty, the audit log names `path_argument`.
         self.touched: Touched | None = None  # the keys that are yet to be audited, if keys are audited
 
         # Only the fast path sets these. A request is "next" once all earlier ones on its connection have
         # responded.
         self.plan: Plan | None = None
         self.deferred: Callable[[Request], None] | None = None  # a step to run once the request is next
-        self.queued_for_relay = False  # It stays set during the relay. No later write may overtake it.
+        self.queued_for_relay = False  # or being relayed. No later write may overtake the request.
 
         # For a request that may be relayed to the leader.
-        self.went_to_leader = False  # The last attempt went to another node, so that node audits it.
+        self.went_to_leader = False  # whether the latest attempt was relayed
         self.span: AnySpan = None  # this node's span, if tracing is on
         self.trace: TraceContext | None = None  # makes the leader's span a child of `span`
         self.lease_to_revoke: int | None = None  # a lock's lease, if it is to end when the client leaves
@@ -381,22 +379,43 @@ class Request:
         """Whether a follower may forward this request's writes as operations. Administrators' requests are
         relayed whole, so that the leader audits them. So are tokens that this node doesn't check."""
         return (
-            (self.head.routing or self.endpoint.routing) == "forward"
+            (self.head.routing or self.endpoint.routing) == "forward"  # `self.routing` would cost a call.
             and not self.endpoint.is_administrative
             and ("Authorization" not in self.head.headers or self.pipeline.admission.guard is not None)
         )
 
     def check_writable(self, *, keyed: bool = False) -> None:
-        """Like `Writes.check_leads`, but also succeeds on a follower that will forward the write."""
+        """Raises the error of `Writes.check_leads` unless this node can propose or forward a write. `keyed`
+        says that the write has an idempotency key."""
         service = self.pipeline.service
         if service.leads or not (self.may_forward and service.accepts_writes):
             service.check_leads(keyed=keyed)
 
     def serve(self) -> Awaitable[Response | Streamed]:
-        """Runs the handler on this node."""
+        """Runs the handler on this node, which then audits the request even if it was relayed before."""
         assert self.endpoint.handler is not None
         self.went_to_leader = False
         return self.endpoint.handler(self)
+
+    def mark_relayed(self) -> None:
+        """Notes that this attempt goes to the leader, and leaves the auditing to that node."""
+        self.went_to_leader = True
+
+    def name_audit_target(self, target: str) -> None:
+        """Tells the audit log what an administrator acts on, such as a member or a token."""
+        self.audit_target = target
+
+    def revoke_if_abandoned(self, lease: int) -> None:
+        """Has the relay revoke a lock's lease if the client leaves before the response."""
+        self.lease_to_revoke = lease
+
+    def use_idempotency_key(self, key: str) -> None:
+        """Continues as if the client had sent this key, so that the node can retry the request safely."""
+        self.head = self.head.under_key(key)
+
+    def drop_token(self) -> None:
+        """Removes the client's token from the headers. `caller` stays as it is."""
+        self.head = self.head.without_token()
 
     @property
     def deadline(self) -> Deadline:
@@ -424,8 +443,8 @@ class Request:
         requests that carry several operations, each with its own timeout."""
         self.extend_deadline(monotonic() + seconds - self.deadline)
 
-    def waited(self, seconds: float) -> None:
-        """Excludes time that the client chose to wait from the request's measured duration."""
+    def exclude_from_latency(self, seconds: float) -> None:
+        """Leaves a wait that is not the server's fault, such as a long poll, out of the measured duration."""
         self.measured_from += seconds
 
     def add_header(self, name: str, value: str) -> None:
@@ -433,5 +452,6 @@ class Request:
         self.extra_headers += f"{name}: {value}\r\n"
 
     def reply(self, response: Response) -> None:
+        """Hands the response to the connection, which writes it once the request is next."""
         self.response = response
         self.connection.responded(self)

@@ -85,13 +85,13 @@ async def upload(request: Request, put: Put, conditions: WriteConditions) -> Upl
     """Stores the request's body, and applies `put` with that value. Raises like `writes.write`."""
     request.body.check_length(request.limits.large_value_bytes_max, partial(_too_large, request))
     if request.body.length is None:  # The node has waited for enough of the body to know that it is large.
-        request.waited(monotonic() - request.measured_from)
+        request.exclude_from_latency(monotonic() - request.measured_from)
     if request.routing != "forward":
         return await _upload(request, put, conditions)
     # An upload is never relayed to the leader, which would buffer its body. A token that this node doesn't
     # check would cause that, and so would NotLeader.
     if not request.may_forward:
-        request.head = request.head.without_token()
+        request.drop_token()
     try:
         return await _upload(request, put, conditions)
     except NotLeader as error:
@@ -291,7 +291,7 @@ def _transferring(request: Request, size: int, *shares: Budget) -> Iterator[None
     finally:
         for part in parts:
             part.release()
-        request.waited(monotonic() - began)  # The latency metrics leave out the time of transfers.
+        request.exclude_from_latency(monotonic() - began)  # The latency metrics leave out the time of transfers.
 
 
 class _Transfer:

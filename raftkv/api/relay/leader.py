@@ -88,7 +88,7 @@ class Leader:
         # A response to HEAD has a length but no body, so send GET. The client's connection drops the body.
         method = "GET" if request.method == "HEAD" else request.method
         target = origin_form(request.target)
-        request.went_to_leader = True
+        request.mark_relayed()
         return self.exchange(method, target, headers | identity_of(request), body, repeatable=repeatable)
 
     async def send(self, exchange: Exchange, give_up: GiveUp) -> Reply:

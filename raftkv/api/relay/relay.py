@@ -82,11 +82,11 @@ class Relay:
             if "Idempotency-Key" in request.headers or not _takes_idempotency_key(request):
                 return await self._retry_until_settled(request, body)
             with self._keys.new_key() as key:
-                request.head = request.head.under_key(key)
+                request.use_idempotency_key(key)
                 return await self._retry_until_settled(request, body)
         finally:
             if _may_wait_for_lock(request) and request.went_to_leader:
-                request.waited(monotonic() - began)  # Waiting for a lock is not latency.
+                request.exclude_from_latency(monotonic() - began)  # Waiting for a lock is not latency.
 
     async def call(self, method: str, target: str, headers: Mapping[str, str], body: bytes = b"") -> bool:
         """Sends a request of this node's own to the leader, once. Returns whether it succeeded."""
