@@ -113,7 +113,7 @@ def _batches(items: Table) -> Iterator[tuple[list[Key], list[Record]]]:
     further_keys = 0 if items.extra_bytes is None else KEYS_PER_FETCH
     start: Key | None = b""
     while start is not None:
-        end = copy.end_of(start, None, further_keys)
+        end = copy.bound_after(start, None, further_keys)
         keys, records, following = copy.read(start, end, ALL_KEYS, BATCH_BYTES)
         yield keys, records
         start = end if following is None else following

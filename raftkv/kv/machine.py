@@ -12,7 +12,7 @@
 A command takes three steps:
 
 1. `apply` returns the stored outcome if the command is a retry. Otherwise it runs the operation.
-2. The operation changes keys through `store`, `remove` and `remove_range`. They update the items at once,
+2. The operation changes keys through `write`, `remove` and `remove_range`. They update the items at once,
    and collect the changes. Within `atomically`, they collect them in an undo log (`undo.py`).
 3. After the last command of the log entry, `seal` adds the collected changes to the history and the state
    hash. Doing so once for the whole entry is much cheaper than once for each write.
@@ -75,7 +75,7 @@ class Machine:
         "_undo",
         "applied_index",
         "attached",
-        "frozen",
+        "awaits_swap",
         "idempotency",
         "items",
         "leases",
@@ -88,14 +88,15 @@ class Machine:
 
     def __init__(self, state_hash: Hash = GENESIS) -> None:
         # The replicated state. Anyone may read the public parts, but only commands change them. Each part
-        # reports its changes to the hash chain.
+        # appends its changes to the hash chain's list, so that list is empty when there is nothing to seal.
         self._hashes = HashChain(state_hash)
         self.items = Table(self._hashes.changes)  # from key to record
         self.idempotency = IdempotencyTable(self._hashes.changes)
         self.tokens = TokenTable(self._hashes.changes)
         self.leases = LeaseTable(self._hashes.changes)
         self.objects = ObjectTable(self._hashes.changes)
-        self.open_history = History(self._hashes.changes)  # Unlike `history`, it may lack the last entry.
+        # The history, whether or not the last entry is sealed. Its `window` is None until `keep_history`.
+        self.open_history = History(self._hashes.changes)
         self.revision = 0  # of the latest write
         self.log_time_ms = 0  # the highest among the applied commands
         self.applied_index = 0  # While an entry is being applied, this is already its index.
@@ -106,7 +107,7 @@ class Machine:
 
         # These are local to the node.
         self._lock_holders = LockHolders()
-        self.frozen = False  # from `freeze` until `swap`
+        self.awaits_swap = False  # from `expect_swap` until `swap`
 
     def apply(self, index: int, log_time_ms: int, command: Command) -> Applied:
         """Applies one command of the entry at `index`; commands of one entry share index and time.
@@ -124,11 +125,12 @@ class Machine:
             self.idempotency.expire(self.log_time_ms)
         keyed = command.idempotency
         if keyed is None or not keyed.key:
+            # Most clusters have no objects in the store, and checking that first saves the call of `needs`.
             if self.objects.count and command.needs(self):
                 return Applied(index, Cold())
             return Applied(index, command.apply(self, self.revision + 1))
         found = self.idempotency.lookup_and_touch(keyed.key, keyed.fingerprint, self.log_time_ms)
-        if isinstance(found, Known):
+        if isinstance(found, Known):  # This comes before `needs`, since a stored outcome needs no cold value.
             return Applied(index, found.result, found.replayed)
         if self.objects.count and command.needs(self):
             return Applied(index, Cold())
@@ -190,12 +192,13 @@ class Machine:
         reference = record.reference(stored)
         return record.value(stored) if reference is None else self.attached[reference.digest]
 
-    def store(self, block: Block, key: Key, old: Record | None, revision: int, new: Record) -> None:
-        """Writes a key, where `block = items.locate(key)` and `old = block.get(key)`.
+    def write(self, block: Block, key: Key, old: Record | None, revision: int, new: Record) -> None:
+        """Writes a key. The caller has looked it up already, so it passes `block = items.locate(key)` and
+        `old = block.get(key)`, which saves a second search.
 
-        In a transaction, the change goes to the undo log, which passes it on at the commit.
-        Otherwise it goes to the history and the leases at once, if a history is kept. `remove` and
-        `remove_range` follow the same rule. They share no method, because every write would pay for the call.
+        In a transaction, the change goes to the undo log, which passes it on at the commit. Otherwise it goes
+        to the history and the leases at once, if a history is kept. `remove` repeats these branches, because
+        every put would pay for the call of a shared method.
         """
         if self._undo is not None:
             self._undo.changes.singles.append((revision, key, old, new))
@@ -218,10 +221,11 @@ class Machine:
         self.revision = revision
 
     def remove_range(self, start: Key, end: Key | None, limit: int, revision: int) -> list[DeletedRun]:
-        """Deletes the first `limit` keys of the range, and returns them."""
+        """Deletes the first `limit` keys of the range, and returns them in runs of consecutive keys."""
         runs = delete_in_runs(self.items, self._hashes, start, end, limit=limit, revision=revision)
-        for run in runs:
+        if runs:
             self.revision = revision
+        for run in runs:
             if self._undo is not None:
                 self._undo.changes.add_run(run)
                 continue
@@ -237,7 +241,7 @@ class Machine:
         renewed_ms = self.log_time_ms if self.level >= WITH_LOGGED_LEASES else None
         self.leases.add(lease, ttl_ms, self.applied_index, renewed_ms, own=own)
 
-    def own_lease(self, ttl_ms: int) -> int:
+    def add_own_lease(self, ttl_ms: int) -> int:
         """Creates a lease for a single key, which ends with that key."""
         lease = self.leases.draw(self.applied_index)
         self.add_lease(lease, ttl_ms, own=True)
@@ -253,7 +257,7 @@ class Machine:
     def set_values_mode(self, mode: Mode) -> None:
         """Sets whether values may move to the store. From now on, reads count them at their full size."""
         self.objects.set_mode(mode)
-        self.items.count_extra_bytes(record.cold_bytes)
+        self.items.set_extra_bytes(record.cold_bytes)
 
     def atomically(self, work: Callable[[], Result]) -> Result:
         """Runs `work`, and rolls back its changes if it returns `Refused`. Calls must not be nested."""
@@ -292,7 +296,7 @@ class Machine:
         """Returns a point-in-time view of the items in [start, end). The caller must close it."""
         return self.items.view(start, end)
 
-    def holder(self, lock: Key) -> int:
+    def fencing_token(self, lock: Key) -> int:
         """Returns the fencing token of the lock's holder. It is `lock_holders.NO_HOLDER` if the lock is free,
         or has too many keys to scan."""
         return self._lock_holders.token(lock, self.items, revision=self.revision, keys_max=LOCK_KEYS_MAX)
@@ -310,8 +314,8 @@ class Machine:
         return max(lease.renewed_ms, self.open_history.leases_since_ms) + lease.ttl_ms
 
     def outcome(self, keyed: Keyed) -> Applied | None:
-        """Returns the result for this key if the command must not run again, or else None. Only committed
-        commands are applied, so the result is final even if the leader changes.
+        """Returns the stored result for an idempotency key, or None if its command may still run. Only
+        committed commands are applied, so the result is final even if the leader changes.
         """
         known = self.idempotency.lookup(keyed.key, keyed.fingerprint)
         return Applied(self.applied_index, known.result, known.replayed) if isinstance(known, Known) else None
@@ -327,9 +331,9 @@ class Machine:
 
     @property
     def image_bytes(self) -> int:
-        """An upper bound on the records of an `image`, and so on a snapshot."""
-        tables = [table.bytes + _ENCODING_BYTES * table.count for table in self._tables().values()]
-        return sum(tables) + self.open_history.bytes_kept
+        """An upper bound on the size of the records in an `image`, and so on a snapshot."""
+        sizes = [table.bytes + _ENCODING_BYTES * table.count for table in self._tables().values()]
+        return sum(sizes) + self.open_history.bytes_kept
 
     def state(self) -> MachineState:
         """Returns the counters that a snapshot stores beside its pages."""
@@ -360,7 +364,7 @@ class Machine:
         machine.tokens.load()
         machine.objects.load()
         if machine.objects.is_configured:
-            machine.items.count_extra_bytes(record.cold_bytes)
+            machine.items.set_extra_bytes(record.cold_bytes)
         return machine
 
     def copy(self) -> Machine:
@@ -371,17 +375,18 @@ class Machine:
         for section, table in clone._tables().items():
             table.copy_from(originals[section])
         clone.open_history.copy_changes(self.open_history)
-        clone.applied_index, clone.revision = self.applied_index, self.revision
+        clone.applied_index = self.applied_index
+        clone.revision = self.revision
         clone.log_time_ms = self.log_time_ms
         clone.idempotency.copy_counters(self.idempotency)
         clone.tokens.copy_derived(self.tokens)
         clone.objects.copy_totals(self.objects)
         return clone
 
-    def freeze(self) -> None:
+    def expect_swap(self) -> None:
         """Notes that this state will not advance, since a thread is applying the next entry to a copy.
-        A copy is never frozen, so the `swap` with it ends that."""
-        self.frozen = True
+        The `swap` with that copy clears `awaits_swap`, which is False in every copy."""
+        self.awaits_swap = True
 
     def swap(self, other: Machine) -> None:
         """Exchanges the states of two machines. Open views stay with the state that they were taken from."""
@@ -395,7 +400,7 @@ class Machine:
         Tables with an open image are left to that image.
         """
         for table in self._tables().values():
-            if not table.viewed:
+            if not table.has_views:
                 table.clear()
         self.open_history.clear()
 

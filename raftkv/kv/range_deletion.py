@@ -20,7 +20,7 @@ def delete_in_runs(
     runs = []
     while limit > 0:
         # The bound is rounded up to whole blocks, so asking for half a segment gives about a whole one.
-        run_end = items.end_of(start, end, history.SEGMENT_CHANGES // 2)
+        run_end = items.bound_after(start, end, history.SEGMENT_CHANGES // 2)
         bytes_before = items.bytes
         keys, olds = items.delete_first(start, run_end, limit)
         if keys:

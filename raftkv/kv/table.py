@@ -18,6 +18,8 @@ halving a block wastes nothing.
 A `TableView` shows the table as it was when the view was taken. Before a change the table notifies its open
 views, and they keep the old values that they still need.
 
+Range reads go block by block. A *portion* is the part of a range that lies in one block (`portions.py`).
+
 A copy shares its blocks with the original, and each side copies a shared block before it changes it. So a
 copy costs a pointer for each block, and another thread may use it while the original goes on changing.
 """
@@ -72,9 +74,10 @@ class Table:
         self._changes = changes
         self._lows: list[bytes] = [b""]
         self._blocks: list[Block] = [{}]
-        # Has the id of every block that another table may hold. A leftover id only causes a needless copy.
+        # The `id` of every block that another table may hold. A leftover one only causes a needless copy.
         self._shared: set[int] = set()
-        self._family: WeakSet[Table] | None = None  # the tables that may share blocks, including this one
+        # The living tables that may share blocks, including this one. If it is None, `_shared` is empty.
+        self._family: WeakSet[Table] | None = None
         self._views: list[TableView] = []  # the open ones, which must hear of each change before it is made
         self.count = 0  # of keys
         self.bytes = 0  # lengths of all keys and values
@@ -85,7 +88,7 @@ class Table:
         the reader of a past revision, and would block the loop otherwise."""
         release(self._blocks, self.count)
 
-    def count_extra_bytes(self, extra_bytes: ExtraBytes) -> None:
+    def set_extra_bytes(self, extra_bytes: ExtraBytes) -> None:
         """Makes later reads count more than a value's length, for values that refer to larger ones.
 
         That costs a call for each value, so the owner turns it on only once such values can occur.
@@ -167,8 +170,8 @@ class Table:
             return self._blocks[at + 1]
         half = len(keys) // 2
         middle = keys[half]
-        self._blocks[at] = untracked({key: block[key] for key in keys[:half]})
-        self._blocks.insert(at + 1, untracked({key: block[key] for key in keys[half:]}))
+        self._blocks[at] = untracked({lower: block[lower] for lower in keys[:half]})
+        self._blocks.insert(at + 1, untracked({upper: block[upper] for upper in keys[half:]}))
         self._lows.insert(at + 1, middle)
         return self._blocks[at] if key < middle else self._blocks[at + 1]
 
@@ -234,12 +237,13 @@ class Table:
         last = len(blocks) if end is None else bisect_left(lows, end) - 1
         if first == last:
             return len(keys_within(blocks[first], start, end))
-        below_end = 0 if end is None else _count_below(end, blocks[last])
-        return sum(map(len, blocks[first:last])) + below_end - _count_below(start, blocks[first])
+        before_last = sum(map(len, blocks[first:last])) - _count_below(start, blocks[first])
+        return before_last if end is None else before_last + _count_below(end, blocks[last])
 
-    def end_of(self, start: bytes, end: bytes | None, count: int) -> bytes | None:
-        """Returns a bound above the first `count` keys of the range, which is at most a block too far."""
-        at = bisect_right(self._lows, start)
+    def bound_after(self, start: bytes, end: bytes | None, count: int) -> bytes | None:
+        """Returns a bound above the first `count` keys of [start, end), and not above `end`. It counts only
+        whole blocks, so up to two blocks of further keys may lie below the bound."""
+        at = bisect_right(self._lows, start)  # The block of `start` may have no key in the range, so skip it.
         while count > 0 and self._begins_below(at, end):
             count -= len(self._blocks[at])
             at += 1
@@ -265,7 +269,7 @@ class Table:
     def delete_first(self, start: bytes, end: bytes | None, count: int) -> tuple[list[bytes], list[bytes]]:
         """Deletes the first `count` keys in [start, end). Returns them, in order, and their values.
 
-        It detaches the blocks that lie wholly within the range.
+        A block that loses all its keys is detached unchanged, so it needs no copy even if it is shared.
         """
         keys: list[bytes] = []
         values: list[bytes] = []
@@ -297,7 +301,7 @@ class Table:
                 view.keep_old(key, old)
         if self._changes is not None:
             deletions = [_ABSENT] * (2 * len(keys))
-            deletions[::2] = keys
+            deletions[::2] = keys  # Keys and values alternate in the list of changes.
             self._changes += deletions
         self.count -= len(keys)
         self.bytes -= sum(map(len, keys)) + sum(map(len, olds))
@@ -356,8 +360,7 @@ class Table:
         return list(self._blocks)
 
     @property
-    def viewed(self) -> bool:
-        """Whether a view is open."""
+    def has_views(self) -> bool:
         return bool(self._views)
 
     def view(self, start: bytes = b"", end: bytes | None = None) -> TableView:
@@ -468,7 +471,7 @@ class TableView:
             self._next = max(self._next, key)
 
     def close(self) -> None:
-        """Idempotent."""
+        """Frees the old values, and stops collecting them. Idempotent."""
         self._next = None
         self._kept = Table()
         self._table.forget_view(self)
@@ -510,6 +513,6 @@ def _count_below(bound: bytes, block: Block) -> int:
 
 def _lower(one: bytes | None, other: bytes | None) -> bytes | None:
     """Returns the lower of two upper bounds, where None is unbounded."""
-    if one is None or other is None:
-        return other if one is None else one
-    return min(one, other)
+    if one is None:
+        return other
+    return one if other is None else min(one, other)

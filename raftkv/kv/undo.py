@@ -20,7 +20,7 @@ class UndoLog:
 
     def __init__(self) -> None:
         self.changes = Changes()
-        self.created_leases: list[int] = []  # by `Machine.own_lease`; they have no keys before the commit
+        self.created_leases: list[int] = []  # by `Machine.add_own_lease`; they have no keys before the commit
 
     def roll_back(self, items: Table, leases: LeaseTable) -> None:
         """Restores the old records. It goes backwards, because a key may have changed more than once."""

@@ -118,7 +118,7 @@ class Applier:
             machine = self._machine()
             items = machine.items
             machine.items = DiscardedTable(items)
-            if not items.viewed:  # Otherwise its last reader frees it.
+            if not items.has_views:  # Otherwise its last reader frees it.
                 self._ports.run("snapshot", items.clear, lambda _: None)
             on_done()
 

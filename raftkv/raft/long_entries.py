@@ -77,5 +77,5 @@ class LongEntries:
                 self.running, self._prepared = False, outcome
 
         self.running = True
-        machine.freeze()
+        machine.expect_swap()
         self._ports.run("snapshot", work, lambda outcome: self._handle(lambda: finish(outcome)))

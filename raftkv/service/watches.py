@@ -227,7 +227,7 @@ class Watches:
 
     def check_freshness(self) -> None:
         """Starts the read barrier that is due at every tick."""
-        if self._machine().frozen:
+        if self._machine().awaits_swap:
             return  # every node is busy with the same long entry, so no other one is further ahead
         self._unconfirmed_ticks += 1
         try:

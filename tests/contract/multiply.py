@@ -43,7 +43,7 @@ class Multiply(KeyWrite, frozen=True, tag="m"):
         if old is None or not record.value(old).isdigit():
             return NotANumber("only numbers can be multiplied")
         product = int(record.value(old)) * self.factor
-        machine.store(block, self.key, old, revision, record.replaced(old, revision, b"%d" % product))
+        machine.write(block, self.key, old, revision, record.replaced(old, revision, b"%d" % product))
         return Multiplied(revision, product)
 
     def size_after(self, before: int | None) -> int | None:

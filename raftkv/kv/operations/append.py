@@ -65,7 +65,7 @@ class Append(KeyWrite, frozen=True, tag="a"):
             new = record.pack(revision, revision, 1, self.content_type, self.value)
         else:
             new = record.replaced(old, revision, machine.value(old) + self.value)
-        machine.store(block, self.key, old, revision, new)
+        machine.write(block, self.key, old, revision, new)
         return Appended(revision, size)
 
     def needs(self, machine: Machine) -> list[Reference]:

@@ -29,7 +29,7 @@ class LockLost(Refused, frozen=True, gc=False, tag="k!"):
 
 
 class Fenced(Operation, frozen=True, tag="f"):
-    """Applies `command` only if `token` is the fencing token of the lock's holder. See `Machine.holder`."""
+    """Applies `command` only if `token` is the fencing token of the lock's holder. See `Machine.fencing_token`."""
 
     since: ClassVar[int] = WITH_LEASES
 
@@ -39,7 +39,7 @@ class Fenced(Operation, frozen=True, tag="f"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> Result:
-        holder = machine.holder(self.lock)
+        holder = machine.fencing_token(self.lock)
         if not holder or holder != self.token:
             return LockLost(holder)
         return self.command.apply(machine, revision)

@@ -68,7 +68,7 @@ class Increment(KeyWrite, frozen=True, tag="i"):
             new = record.pack(revision, revision, 1, DEFAULT_CONTENT_TYPE, text)
         else:
             new = record.replaced(old, revision, text)
-        machine.store(block, self.key, old, revision, new)
+        machine.write(block, self.key, old, revision, new)
         return Incremented(revision, total)
 
     def needs(self, machine: Machine) -> list[Reference]:

@@ -120,7 +120,7 @@ class Incoming(dict[Key, int]):
         if self.machine.level < WITH_UNLIMITED_KEYS:
             return TOO_MUCH
         # Measuring whole blocks needs no sorting, and counts at most a few hundred keys too many.
-        rounded_end = items.end_of(start, end, limit)
+        rounded_end = items.bound_after(start, end, limit)
         return items.bytes_within(start, rounded_end, COUNTED_BYTES_MAX, keys_only=keys_only) + noted
 
     def _noted_within(self, start: Key, end: Key | None) -> int:
@@ -295,7 +295,7 @@ class KeyWrite(KeyOperation, frozen=True):
 
     def write(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Result:
         """Does the write once the condition holds. `old` is the key's record, or None if it is absent.
-        `block` is for `Machine.store`.
+        `block` is for `Machine.write`.
         """
         raise NotImplementedError
 

@@ -55,11 +55,11 @@ class Put(KeyWrite, frozen=True, tag="p"):
         key = self.key
         if old is None:
             new = record.pack(revision, revision, 1, self.content_type, self.value)
-            machine.store(block, key, None, revision, new)
+            machine.write(block, key, None, revision, new)
             return Written(revision, True)
         created, _, version, _ = record.unpack_head(old)
         new = record.pack(created, revision, version + 1, self.content_type, self.value)
-        machine.store(block, key, old, revision, new)
+        machine.write(block, key, old, revision, new)
         return Written(revision, False, record.item(key, old) if self.return_previous else None)
 
     def size_after(self, before: int | None) -> int:
@@ -85,9 +85,9 @@ class LeasedPut(Put, frozen=True, tag="P"):
         refused = refusal(machine, self.lease)
         if refused is not None:
             return refused
-        lease = self.lease or machine.own_lease(self.ttl_ms)
+        lease = self.lease or machine.add_own_lease(self.ttl_ms)
         new = record.successor(old, revision, self.content_type, self.value, lease)
-        machine.store(block, self.key, old, revision, new)
+        machine.write(block, self.key, old, revision, new)
         previous = record.item(self.key, old) if old is not None and self.return_previous else None
         return Written(revision, old is None, previous)
 

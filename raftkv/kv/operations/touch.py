@@ -60,12 +60,12 @@ class Touch(KeyWrite, frozen=True, tag="u"):
             return refused
         lease = self.lease
         if self.ttl_ms and not lease:
-            lease = machine.own_lease(self.ttl_ms)
+            lease = machine.add_own_lease(self.ttl_ms)
         item = record.item(self.key, old)
         new = record.successor(old, revision, item.content_type, item.value, lease)
         if item.reference is not None:
             new = record.with_reference(new, item.reference)
-        machine.store(block, self.key, old, revision, new)
+        machine.write(block, self.key, old, revision, new)
         return Written(revision, created=False)
 
     def size_after(self, before: int | None) -> int | None:

@@ -194,7 +194,7 @@ def test_the_first_waiter_holds_the_lock_and_fencing_tokens_are_never_reused(log
         assert isinstance(written, Written)
         tokens.append(written.revision)
     first, second = tokens
-    assert log.machine.holder(b"jobs/") == first
+    assert log.machine.fencing_token(b"jobs/") == first
     assert log(Fenced(b"jobs/", second, Put(b"x", b"2"))) == LockLost(first)
     assert isinstance(log(Fenced(b"jobs/", first, Put(b"x", b"1"))), Written)
     log(EndLease(second_lease, expired=True))

@@ -239,10 +239,10 @@ def test_a_long_entry_is_applied_in_a_thread_and_becomes_visible_atomically(
     later, reads = propose(leader, Put(b"later", b"")), leader.read()
     trio.wait(3)
     assert (outcome, later, reads, machine.keys, leader.engine.core.term) == ([], [], [], 6, term)
-    assert machine.frozen
+    assert machine.awaits_swap
     leader.held_lanes.clear()
     trio.wait(0.1)
-    assert not machine.frozen
+    assert not machine.awaits_swap
     monkeypatch.undo()
     assert applied(outcome).result == expected.apply(applied(outcome).index, 0, command).result
     assert (reads, machine.items.count_within(b"p/", b"p0"), len(view.read(9)[0])) == ([None], 0, 6)

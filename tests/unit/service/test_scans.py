@@ -73,7 +73,7 @@ def test_concatenated_pages_equal_the_range(stored, wanted, limit, bytes_max, in
         assert len(page.keys) == limit or sum(page.sizes()) >= bytes_max
         cursor = wanted.cursor(page.following)
     assert collected == rows_of(stored, wanted)
-    assert not machine.items.viewed
+    assert not machine.items.has_views
 
 
 @given(st.sets(KEYS, max_size=25), RANGES, st.lists(KEYS, max_size=10))

@@ -373,7 +373,7 @@ def test_a_watch_survives_an_election() -> None:
 def test_a_watch_waits_for_an_entry_that_takes_long_to_apply() -> None:
     machine, loop, node = start_watches()
     reader = Reader(node, (prefix(b""),), 1)
-    machine.frozen, loop.barrier_error = True, NotReady("the barrier waits for that entry")
+    machine.awaits_swap, loop.barrier_error = True, NotReady("the barrier waits for that entry")
     loop.pass_seconds(2 * watches.STALE_S)
     assert (reader.error, reader.progressed) == (None, [])
 

@@ -168,9 +168,9 @@ class PutReference(KeyWrite, frozen=True, tag="Vp"):
             refused = refusal(machine, self.lease)
             if refused is not None:
                 return refused
-            lease = self.lease or machine.own_lease(self.ttl_ms)
+            lease = self.lease or machine.add_own_lease(self.ttl_ms)
         head = record.successor(old, revision, self.content_type, value=b"", lease=lease)
-        machine.store(block, self.key, old, revision, record.with_reference(head, self.reference))
+        machine.write(block, self.key, old, revision, record.with_reference(head, self.reference))
         machine.objects.set(
             StoredObject(number, "live", size, live=size, first_index=machine.applied_index, large=True)
         )
