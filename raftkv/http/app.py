@@ -65,7 +65,7 @@ TOKEN_REFRESH_S = 1.0  # to ask the leader about a token that this node doesn't 
 
 
 class ApiServer:
-    """The listeners and their connections. `route` is what a follower does with writes by default.
+    """The listeners and their connections.
 
     Start the server with `open`. It stops in steps, so that clients can move to other nodes without an error:
 
@@ -73,11 +73,13 @@ class ApiServer:
         see_off         the listeners close, and connected clients are asked to leave
         drain           new writes are rejected, and requests in flight complete
         close           whatever is left is cut off
+
+    Each of the last three calls `retire`, so a caller in a hurry may skip the steps before it.
     """
 
     __slots__ = (  # Connections use several of these for each request.
         "__dict__",
-        "_operations",
+        "_snapshot_operations",
         "_tasks",
         "_timeout_check",
         "admission",
@@ -135,13 +137,15 @@ class ApiServer:
     ) -> None:
         """Builds the pipeline, but opens no socket.
 
+        route              what a follower does with writes by default: forward, redirect or local
         node_samples       further metrics to export
         tasks_only         turns off the fast path of HTTP/1.1, which changes no response
         security           TLS and `--auth`. Its API credentials are also used to call older nodes.
         issuers            verifies the identities of clients
         notes              lets members vouch for a client's certificate when they relay a request
-        away_s             see `wire/pause_detector.py`
-        other              a second API on the same port
+        requests           logs and traces requests that have ended
+        away_s             a pause of the process that lasts this long drops all connections
+        other              a second API on the same port, such as etcd's
         hosts, origins     this node's names, and the other sites whose pages may use it
         """
         self.service = service
@@ -157,24 +161,28 @@ class ApiServer:
         # State shared by all connections.
         self.connections: MutableSet[AnyConnection] = set()
         self.watch_streams: set[WatchStream] = set()
-        # `wire.carrier.BodyServer` says what each budget is for.
-        self.slots = Budget(limits.connections_max)
+        self.slots = Budget(limits.connections_max)  # for connections, streams and watches
         self.ops_slots = Budget(OPS_CONNECTIONS_MAX)
-        self.memory = Budget(limits.buffered_body_bytes_max)
+        self.memory = Budget(limits.buffered_body_bytes_max)  # for incomplete requests and unread responses
+        # Large values may use half of `memory`. Downloads get only a part of that half, so that stalled ones
+        # leave room for uploads.
         self.transfer_memory = Budget(limits.buffered_body_bytes_max // 2)
         self.download_memory = Budget(self.transfer_memory.capacity * 3 // 4)
         self.pauses = PauseDetector(away_s, self._on_pause_ended)
         self.response_heads = ResponseHeads(service)
-        self.last_client: str | None = None  # the client of the last fast-path request, for the scheduler
-        self.connections_accepted = self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
+        self.connections_accepted = 0
         self.new_request_id = _request_ids()
         self.flusher = Flusher()
-        self._tasks: set[asyncio.Task[None]] = set()  # those from `start` that still run
+        self._tasks: set[asyncio.Task[None]] = set()  # those from `_spawn` that still run
         self._timeout_check: asyncio.TimerHandle | None = None  # the next `check_timeouts`, once it is open
 
+        # Connections update these directly, since a method would cost each request a call.
+        self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
+        self.last_client: str | None = None  # the client of the last fast-path request, for the scheduler
+
         self.hasher = Hasher()
-        required = self.security.auth == "tokens"
-        sites = AllowedSites(hosts, origins, any_host=required or self.security.api is not None)
+        needs_tokens = self.security.auth == "tokens"
+        sites = AllowedSites(hosts, origins, any_host=needs_tokens or self.security.api is not None)
         self.guard = Guard(
             lambda: service.machine.tokens,
             self.hasher,
@@ -183,11 +191,11 @@ class ApiServer:
             notes=notes,
             sign_ins=sign_ins,
         )
-        self.admission = Admission(self.guard, service, sites, audit, notes, required=required)
+        self.admission = Admission(self.guard, service, sites, audit, notes, required=needs_tokens)
         self.heads = Heads(limits, sites)
-        self._operations = Operations()
+        self._snapshot_operations = Operations()
         self.pipeline = self._make_pipeline(route, other)
-        self.planned = {} if tasks_only else self.pipeline.router.planned()
+        self.planned = {} if tasks_only else self.pipeline.router.planned()  # the endpoints of the fast path
         self.grpc = Grpc() if other is None else other.grpc(self)
 
         _register_metrics(self, node_samples)
@@ -201,20 +209,15 @@ class ApiServer:
             soon=lambda callback: asyncio.get_running_loop().call_soon(callback),
             later=lambda seconds, callback: asyncio.get_running_loop().call_later(seconds, callback),
         )
+        native_handlers = handlers(node_handlers, self._snapshot_operations, self)
         return Pipeline(
             self.service,
             self.admission,
-            Router(
-                handlers(node_handlers, self._operations, self),
-                other,
-                self.limits,
-                self.metrics,
-                routing=route,
-            ),
+            Router(native_handlers, other, self.limits, self.metrics, routing=route),
             limits=self.limits,
             turns=turns,
             requests=self.requests,
-            spawn=self.start,
+            spawn=self._spawn,
             credentials=self.security.api,
         )
 
@@ -245,7 +248,7 @@ class ApiServer:
         if ops is not None:
             with explain_bind_errors("--ops-listen", *ops):
                 self.ops_port = await self.listeners.listen(*ops, partial(self.connect, ops=True), None)
-        self.service.consensus.on_tunnel(self.connect)
+        self.service.consensus.on_tunnel(self.connect)  # Members relay requests through the peer port.
         self.check_timeouts()
 
     def connect(self, *, ops: bool = False) -> asyncio.Protocol:
@@ -281,25 +284,22 @@ class ApiServer:
         self.retire()
         deadline = time.monotonic() + timeout_s
         received: int | None = None  # `bytes_received` before the last wait
-        while (self.connections or self.watch_streams) and time.monotonic() < deadline:
+        while self._count_clients() and time.monotonic() < deadline:
             is_silent = received == self.bytes_received
             if is_silent and not self._has_work():
                 return
             received = self.bytes_received
-            await _until_zero(lambda: len(self.connections) + len(self.watch_streams), SILENCE_S)
+            await _until_zero(self._count_clients, SILENCE_S)
             for connection in list(self.connections):
                 connection.leave()
 
+    def _count_clients(self) -> int:
+        return len(self.connections) + len(self.watch_streams)
+
     def _has_work(self) -> bool:
         service = self.service
-        return any(
-            (
-                self.requests_in_flight,
-                service.writes.in_flight,
-                service.reads.in_flight,
-                service.watches.count,
-            )
-        )
+        in_flight = (self.requests_in_flight, service.writes.in_flight, service.reads.in_flight)
+        return any(in_flight) or service.watches.count > 0
 
     async def drain(self, timeout_s: float = 5.0) -> None:
         """Rejects new writes, and waits for in-flight requests to complete."""
@@ -316,7 +316,7 @@ class ApiServer:
         await self._end_tasks()
         await self.admission.close()
         self.hasher.close()
-        await self._operations.close()
+        await self._snapshot_operations.close()
         await self.pipeline.relay.close()
 
     def abort(self) -> None:
@@ -331,21 +331,21 @@ class ApiServer:
         """Returns how many connections and watches are left."""
         for connection in list(self.connections):
             connection.close_if_idle()
-        return len(self.connections) + len(self.watch_streams)
+        return self._count_clients()
 
     def _stop_listening(self) -> None:
         self.retire()
         if self._timeout_check is not None:
             self._timeout_check.cancel()
         self.listeners.close()
-        self.service.consensus.on_tunnel(lambda: None)
+        self.service.consensus.on_tunnel(lambda: None)  # No protocol means that a tunnel is refused.
 
     def _take_last_client(self) -> str | None:
         """Returns who has sent the last fast-path request, if there was one since the previous call."""
         client_id, self.last_client = self.last_client, None
         return client_id
 
-    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs `work` in a task. It is cancelled if it still runs when the server closes."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
@@ -403,7 +403,7 @@ async def _refresh_tokens(service: KVService) -> None:
 
 
 async def _until_zero(remaining: Callable[[], int], timeout_s: float) -> None:
-    """Polls, so that requests don't have to report their end."""
+    """Waits until `remaining` returns 0, or the time is up."""
     deadline = time.monotonic() + timeout_s
-    while remaining() and time.monotonic() < deadline:  # noqa: ASYNC110  # see the docstring
+    while remaining() and time.monotonic() < deadline:  # noqa: ASYNC110  # An event would tax every request.
         await asyncio.sleep(DRAIN_POLL_S)
