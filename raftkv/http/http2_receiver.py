@@ -197,8 +197,7 @@ class Receiver:
             raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame is on a stream that is not open")
         stream = session.streams.get(stream_id)
         if stream is not None:
-            stream.send_window += increment
-            if stream.send_window > WINDOW_MAX:
+            if not stream.adjust_send_window(increment):
                 raise Broken(FLOW_CONTROL_ERROR, "the window of the stream is too large", stream_id)
             stream.push()
 

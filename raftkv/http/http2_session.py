@@ -167,8 +167,7 @@ class Session(Link):
         self.initial_send_window = size
         self.control_credit -= len(self.streams) // STREAMS_PER_CREDIT
         for stream in self.streams.values():
-            stream.send_window += increment
-            if stream.send_window > WINDOW_MAX:
+            if not stream.adjust_send_window(increment):
                 raise Broken(FLOW_CONTROL_ERROR, "the window of a stream is too large")
 
     def widen_send_window(self, increment: int) -> None:

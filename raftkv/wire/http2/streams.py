@@ -32,6 +32,7 @@ from raftkv.wire.http2.frames import (
     END_STREAM,
     ENHANCE_YOUR_CALM,
     PAYLOAD_BYTES_MAX,
+    WINDOW_MAX,
     data_frames,
     frame,
     header_frames,
@@ -96,14 +97,20 @@ class Link(Protocol):
         """Tells the client to send further requests elsewhere."""
         ...
 
-    def reset(self, number: int, code: int) -> None: ...
+    def reset(self, number: int, code: int) -> None:
+        """Sends RST_STREAM with this error code."""
+        ...
+
     def finished(self, stream: Stream) -> None:
         """Called when the response has ended. The client may still be sending."""
         ...
 
 
 class Stream:
-    """One request and its response. Header names are in lower case."""
+    """One request and its response. Header names are in lower case.
+
+    Subclasses that hold more resources release them by extending `_on_end`.
+    """
 
     __slots__ = (
         "_held_bytes",
@@ -133,12 +140,13 @@ class Stream:
 
     def __init__(self, link: Link, number: int, received: RequestHeaders) -> None:
         self.link = link
-        self.number = number
+        self.number = number  # the stream identifier (§5.1.1)
         self.received = received
         self.began = link.active_at  # when the request's headers arrived
 
         # The request's body. Its bytes go from `receive_window` to `_incoming` as they arrive, on to
         # `_unreported_bytes` as the handler consumes them, and back to the window with a WINDOW_UPDATE.
+        # The connection subtracts each DATA frame from the window, since the frame's padding counts too.
         self.receive_window = STREAM_WINDOW_BYTES
         self._incoming: list[bytes] = []
         self._unreported_bytes = 0
@@ -162,8 +170,8 @@ class Stream:
         self._memory: Part | None = None
         self._held_bytes = 0  # the part of the response that the handler has in memory, and has yet to write
 
-        # The connection gives these to a stream that needs them. A unary gRPC call usually needs neither.
-        self.task: asyncio.Task[None] | None = None
+        # These belong to the connection, which sets and releases them. A unary gRPC call usually has neither.
+        self.task: asyncio.Task[None] | None = None  # the handler's, while it runs
         self.slot: Part | None = None  # in the budget of connections
 
     @property
@@ -296,6 +304,11 @@ class Stream:
             self.send(prefix + data)
         self.end(trailers)
 
+    def adjust_send_window(self, increment: int) -> bool:
+        """Applies a WINDOW_UPDATE or a new setting. Returns False if the window overflows (§6.9.1)."""
+        self.send_window += increment
+        return self.send_window <= WINDOW_MAX
+
     def push(self) -> None:
         """Sends as much of the waiting data as flow control allows. Call this whenever a window opens."""
         link, unsent = self.link, self._unsent
@@ -402,5 +415,6 @@ class Stream:
         return self.has_unsent and monotonic() - self.moved_at > EVICTION_GRACE_S
 
     def evict(self) -> bool:
+        """A budget calls this to make room for another client. A stream never refuses."""
         self.reset_and_notify(ENHANCE_YOUR_CALM)
         return True

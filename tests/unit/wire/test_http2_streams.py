@@ -26,7 +26,7 @@ class Client:
 
     def open_window(self, size: int) -> None:
         self.send_window += size
-        self.stream.send_window += size
+        self.stream.adjust_send_window(size)
         self.stream.push()
 
     def send(self, *parts: bytes) -> None:
