@@ -18,7 +18,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Protocol, Any, Final, cast
+from typing import Any, Final, Protocol, cast
 
 from raftkv.api import costs, write_access, writes
 from raftkv.api.admission import Admission

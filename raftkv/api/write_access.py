@@ -42,7 +42,10 @@ def permit_renewal(request: Request, ids: Iterable[int]) -> None:
     if request.admission.guard is not None:
         for lease in ids:
             _check_lease_keys(
-                request.service, request.caller, lease, partial(request.admission.check_operation, request.caller)
+                request.service,
+                request.caller,
+                lease,
+                partial(request.admission.check_operation, request.caller),
             )
 
 

@@ -291,7 +291,9 @@ def _transferring(request: Request, size: int, *shares: Budget) -> Iterator[None
     finally:
         for part in parts:
             part.release()
-        request.exclude_from_latency(monotonic() - began)  # The latency metrics leave out the time of transfers.
+        request.exclude_from_latency(
+            monotonic() - began
+        )  # The latency metrics leave out the time of transfers.
 
 
 class _Transfer:

@@ -157,7 +157,10 @@ class CoordinationWorld(World):
                 self.ended[operation.lease] = self.scheduler.now
                 self.counts["leases ended"] += 1
                 self._check_promise(operation.lease)
-        if isinstance(operation, operations.Fenced) and machine.fencing_token(operation.lock) == operation.token:
+        if (
+            isinstance(operation, operations.Fenced)
+            and machine.fencing_token(operation.lock) == operation.token
+        ):
             if operation.token < self._token:
                 raise Violation("fencing", f"token {operation.token} writes after {self._token}")
             self._token = operation.token

@@ -29,7 +29,7 @@ class LockLost(Refused, frozen=True, gc=False, tag="k!"):
 
 
 class Fenced(Operation, frozen=True, tag="f"):
-    """Applies `command` only if `token` is the fencing token of the lock's holder. See `Machine.fencing_token`."""
+    """Applies `command` only if `token` is that of the lock's holder (`Machine.fencing_token`)."""
 
     since: ClassVar[int] = WITH_LEASES
 

@@ -61,7 +61,9 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
         is_attached = machine.leases.waiter(self.lease, self.key) is not None
         if is_attached:
             # An earlier request may have told the client that it holds the lock. Then no request abandons it.
-            held_before = old is not None and machine.fencing_token(self._prefix) == record.create_revision(old)
+            held_before = old is not None and machine.fencing_token(self._prefix) == record.create_revision(
+                old
+            )
             machine.leases.set_waiter(self.lease, self.key, NO_WAITER if held_before else self.waiter)
 
     @property

@@ -170,7 +170,7 @@ class Stream:
         self._memory: Part | None = None
         self._held_bytes = 0  # the part of the response that the handler has in memory, and has yet to write
 
-        # These belong to the connection, which sets and releases them. A unary gRPC call usually has neither.
+        # The connection gives these to a stream that needs them. A unary gRPC call usually needs neither.
         self.task: asyncio.Task[None] | None = None  # the handler's, while it runs
         self.slot: Part | None = None  # in the budget of connections
 
