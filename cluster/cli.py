@@ -188,7 +188,7 @@ def _check_compat() -> None:
 
 
 def main(**settings: Any) -> None:
-    """The console script's entry point. Files that commands write hold keys, values or secrets, so the umask
+    """Runs the command line. Files that commands write hold keys, values or secrets, so the umask
     makes them private. The context's `obj` is the original umask, for the user's subprocesses."""
     _open_standard_files()
     try:

@@ -23,7 +23,7 @@ COMMAND = """\
 #!/usr/bin/python3
 import sys
 
-from cluster.cli import main
+from raftkv.__main__ import main
 
 sys.exit(main())
 """
