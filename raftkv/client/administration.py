@@ -353,8 +353,8 @@ class Administration(Mixin):
 def _grant(grant: tuple[str, str] | str) -> dict[str, str]:
     if isinstance(grant, str):
         return {"role": grant}
-    role, prefix = grant
-    return {"role": role, "prefix": prefix}
+    # Unpacking would accept a dict too, and grant its two keys.
+    return {"role": grant[0], "prefix": grant[1]}
 
 
 def _dry_run_query(dry_run: bool) -> dict[str, str]:
