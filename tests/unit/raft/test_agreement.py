@@ -93,3 +93,14 @@ def test_leader_snapshot_clears_the_divergence_alarm() -> None:
     write(trio, leader)
     assert agreement.checks
     assert agreement.mismatches == 0
+
+
+def test_an_overtaken_hash_does_not_make_a_later_one_compare_early() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    write(trio, leader)
+    engine = trio.follower_of(leader).engine
+    term, applied, own = engine.core.term, engine.core.last_applied, engine.machine.state_hash
+    engine.agreement.on_message(leader.name, StateHash(term, applied + 1, own[::-1]))
+    engine.agreement.on_message(leader.name, StateHash(term, applied, own))
+    assert engine.agreement.divergence is None
