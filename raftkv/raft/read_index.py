@@ -41,15 +41,17 @@ FIRST_REQUEST_ID_BITS = 48  # This leaves ample room to count up within the 63 b
 BACKOFF_MAX = 2  # A request is tiny, so the pause between two repeats grows only this much.
 
 Done = Callable[[RaftkvError | None], None]
-IndexDone = Callable[[int], None]
+IndexDone = Callable[[int], None]  # Sends a follower the read index, or `NO_READ_INDEX` as a refusal.
 
 
 class _Read:
+    """A client's read on this node."""
+
     __slots__ = ("deadline", "done", "timeout_s")
 
     def __init__(self, deadline: float, timeout_s: float, done: Done) -> None:
         self.deadline = deadline  # on the engine's clock
-        self.timeout_s = timeout_s
+        self.timeout_s = timeout_s  # for the error message
         self.done = done
 
 
@@ -57,12 +59,20 @@ class _Read:
 class _Round:
     """Reads that share one confirmation. All of them arrived before `started`."""
 
-    index: int  # What must be applied before they are served. A follower learns it from the confirmation.
-    sequence: int  # What a majority must echo or, on a follower, the ID of its request.
+    # The read index, which must be applied before the reads are served. On a follower it is `NO_READ_INDEX`
+    # until the leader's reply confirms the round.
+    index: int
+    # The number of the message that began the round: a leader's broadcast, or a follower's request. An answer
+    # to that message, or to any later one, confirms the round.
+    sequence: int
     term: int
     started: float
     reads: list[_Read]
     follower_requests: list[IndexDone]  # They need only the index.
+
+    def is_abandoned(self) -> bool:
+        """Whether nobody waits for this round any more."""
+        return not self.reads and not self.follower_requests
 
 
 class ReadIndex:
@@ -72,17 +82,17 @@ class ReadIndex:
         self._core = core
         self._clock = clock
         self._lease = ReadLease(core, clock)
-        # A read moves from `_new` through `_rounds` to `_confirmed`. A follower's request waits for the next
-        # round like a new read, but is done once that round is confirmed.
+        # A read moves from `_new` through `_unconfirmed` to `_confirmed`. A follower's request waits for the
+        # next round like a new read, but is done once that round is confirmed.
         self._new: list[_Read] = []
         self._follower_requests: list[IndexDone] = []
-        self._rounds: deque[_Round] = deque()  # Unconfirmed, oldest first, and of the current role and term.
+        self._unconfirmed: deque[_Round] = deque()  # Oldest first, and of the current role and term.
         self._confirmed: deque[_Round] = deque()  # They wait until their index is applied.
         # IDs start at random, so that a response to a request from before a restart does not match.
         self._request_id = rng.getrandbits(FIRST_REQUEST_ID_BITS)
-        self._waiting = 0  # The number of reads in `_new`, `_rounds` and `_confirmed`.
+        self._read_count = 0  # The number of reads in `_new`, `_unconfirmed` and `_confirmed`.
         self.rounds = 0  # confirmation rounds, or requests to the leader, since startup
-        self._next_expiry_at = float("-inf")
+        self._next_expiry_at = -math.inf  # when `tick` next looks for overdue reads
 
     def add(self, done: Done, timeout_s: float = math.inf) -> None:
         """Calls `done(None)` once a read of this node's state is linearizable, or `done(error)`.
@@ -91,9 +101,9 @@ class ReadIndex:
         """
         if not self._core.standing.expects_leader:
             raise NoLeader(self._core.liveness.why_no_leader())
-        if self._waiting >= READS_MAX:
+        if self._read_count >= READS_MAX:
             raise Overloaded(f"{READS_MAX} reads are already waiting for confirmation")
-        self._waiting += 1
+        self._read_count += 1
         self._new.append(_Read(self._clock() + timeout_s, timeout_s, done))
 
     def confirmed_now(self) -> bool:
@@ -111,17 +121,19 @@ class ReadIndex:
         if not core.standing.expects_leader:
             reads, self._new = self._new, []
             self._finish(reads, NoLeader(core.liveness.why_no_leader()))
-        for reads in [self._new, *[each.reads for each in (*self._rounds, *self._confirmed)]]:
-            self._expire(reads, now)
-        while self._rounds and not (self._rounds[0].reads or self._rounds[0].follower_requests):
-            self._rounds.popleft()  # Nobody waits for it any more.
+        rounds = (*self._unconfirmed, *self._confirmed)
+        self._expire(self._new, now)
+        for each in rounds:
+            self._expire(each.reads, now)
+        while self._unconfirmed and self._unconfirmed[0].is_abandoned():
+            self._unconfirmed.popleft()
 
     def _expire(self, reads: list[_Read], now: float) -> None:
         """Removes the overdue reads from the list, and fails them."""
         late = [read for read in reads if read.deadline <= now]
         if late:
             reads[:] = [read for read in reads if read.deadline > now]
-            self._waiting -= len(late)
+            self._read_count -= len(late)
             for read in late:
                 read.done(self._timed_out(read.timeout_s))
 
@@ -143,25 +155,25 @@ class ReadIndex:
         if not core.is_leader or message.term != core.term:
             respond(NO_READ_INDEX)
         elif core.members.is_majority_with(peer, instance) and core.last_applied >= core.noop_index:
-            respond(core.commit_index)
+            respond(core.commit_index)  # The request itself confirms this leader.
         else:
             self._follower_requests.append(respond)
 
     def on_reply(self, peer: str, message: ReadIndexReply) -> None:
         """Handles the leader's response. A request ID is used in one term only."""
-        rounds = self._rounds
+        rounds = self._unconfirmed
         if not rounds or peer != self._core.leader or message.request > self._request_id:
-            return
+            return  # The reply is late, or answers a request from before a restart.
         if message.term != rounds[0].term or message.index == NO_READ_INDEX:
-            return  # It no longer leads. The reads start over with the next leader.
+            return  # The peer no longer leads. The reads start over with the next leader.
         while rounds and rounds[0].sequence <= message.request:
             rounds[0].index = message.index
             self._confirm(rounds.popleft())
 
     def role_changed(self) -> None:
         """Restarts the pending reads, because a round of another role or term proves nothing."""
-        while self._rounds:
-            current = self._rounds.pop()
+        while self._unconfirmed:
+            current = self._unconfirmed.pop()
             self._new[:0] = current.reads
             self._follower_requests[:0] = current.follower_requests
         if not self._core.is_leader:
@@ -171,15 +183,15 @@ class ReadIndex:
 
     def advance(self) -> None:
         """Moves every read as far as it can go. Call it after each input of the engine."""
-        if not (self._new or self._follower_requests or self._rounds or self._confirmed):
+        if not (self._new or self._follower_requests or self._unconfirmed or self._confirmed):
             return
         if self._core.is_leader:
-            self._confirm_round()
+            self._confirm_echoed()
             self._start_round()
             if len(self._core.members.voters) == 1:  # Otherwise the new round needs an echo first.
-                self._confirm_round()
+                self._confirm_echoed()
         elif self._core.leader is not None:
-            self._request_index()
+            self._request_index(self._core.leader)
         self._complete_applied()
 
     def _start_round(self) -> None:
@@ -188,43 +200,43 @@ class ReadIndex:
         if not (self._new or self._follower_requests):
             return
         if self._lease.holds():
-            self._confirm(self._new_round(core.commit_index, core.replication.sequence))
+            self._confirm(self._gather_round(core.commit_index, core.replication.sequence))
             return
         if self._has_started_within(core.timing.heartbeat_s):
-            return
+            return  # The reads that arrive meanwhile share the next round.
         if core.last_applied < core.noop_index:
-            return
+            return  # The commit index may still lack writes of earlier terms.
         core.replication.request_echoes()
         self.rounds += 1
-        self._rounds.append(self._new_round(core.commit_index, core.replication.sequence))
+        self._unconfirmed.append(self._gather_round(core.commit_index, core.replication.sequence))
 
-    def _confirm_round(self) -> None:
-        rounds = self._rounds
+    def _confirm_echoed(self) -> None:
+        """Confirms a leader's rounds whose sequence number a majority has echoed."""
+        rounds = self._unconfirmed
         while rounds and rounds[0].sequence <= self._core.replication.confirmed_sequence():
             self._confirm(rounds.popleft())
 
-    def _request_index(self) -> None:
+    def _request_index(self, leader: str) -> None:
         """Starts a follower's round. Without new reads, the request is repeated in case a message was
         lost."""
         core = self._core
         if self._new:
             pause_s = core.timing.heartbeat_s
-        elif self._rounds:
-            pause_s = core.timing.election_timeout_s_min * min(len(self._rounds), BACKOFF_MAX)
+        elif self._unconfirmed:  # Each repeat adds a round, and so lengthens the pause.
+            pause_s = core.timing.election_timeout_s_min * min(len(self._unconfirmed), BACKOFF_MAX)
         else:
             return
         if not self._has_started_within(pause_s):
             self._request_id += 1
             self.rounds += 1
-            self._rounds.append(self._new_round(index=0, sequence=self._request_id))
-            assert core.leader is not None
-            core.send(core.leader, ReadIndexRequest(core.term, self._request_id), AT_ONCE)
+            self._unconfirmed.append(self._gather_round(index=NO_READ_INDEX, sequence=self._request_id))
+            core.send(leader, ReadIndexRequest(core.term, self._request_id), AT_ONCE)
 
     def _has_started_within(self, seconds: float) -> bool:
         """Whether a round that is still unconfirmed began less than `seconds` ago."""
-        return bool(self._rounds) and self._clock() - self._rounds[-1].started < seconds
+        return bool(self._unconfirmed) and self._clock() - self._unconfirmed[-1].started < seconds
 
-    def _new_round(self, index: int, sequence: int) -> _Round:
+    def _gather_round(self, index: int, sequence: int) -> _Round:
         """Moves all new reads and requests into a round."""
         started = _Round(index, sequence, self._core.term, self._clock(), self._new, self._follower_requests)
         self._new, self._follower_requests = [], []
@@ -240,6 +252,6 @@ class ReadIndex:
             self._finish(self._confirmed.popleft().reads, None)
 
     def _finish(self, reads: list[_Read], error: RaftkvError | None) -> None:
-        self._waiting -= len(reads)
+        self._read_count -= len(reads)
         for read in reads:
             read.done(error)

@@ -303,7 +303,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             Edit(
                 read_index.ReadIndex,
-                "_confirm_round",
+                "_confirm_echoed",
                 "and rounds[0].sequence <= self._core.replication.confirmed_sequence()",
                 "",
             ),

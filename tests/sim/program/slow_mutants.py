@@ -79,7 +79,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "entries fill the link's buffers, and only the response to the latest read request counts",
         (
             Edit(read_index.ReadIndex, "on_reply", "message.request > self", "message.request != self"),
-            Edit(read_index.ReadIndex, "_request_index", "min(len(self._rounds), BACKOFF_MAX)", "1"),
+            Edit(read_index.ReadIndex, "_request_index", "min(len(self._unconfirmed), BACKOFF_MAX)", "1"),
             Edit(
                 progress.Progress,
                 "_update_window",
