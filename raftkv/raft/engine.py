@@ -9,7 +9,8 @@ that and starts the sync. Acknowledgements and the end of the sync advance the c
 has the entry applied (`applier.py`), and reports the results.
 
 The rules themselves are in the engine's parts. This module builds those parts, passes each input to the one
-that handles it, and tells the others what has changed. The node may query a part directly.
+that handles it, and tells the others what has changed. The node, which runs the engine, learns of changes
+through `Hooks`, and may query a public part directly.
 
     core                    elections, replication and commits
     syncs                   writes the journal
@@ -19,6 +20,10 @@ that handles it, and tells the others what has changed. The node may query a par
     applier, agreement      applies committed entries, and compares the result with the leader's
     deadlines               ends leases
     compaction, catch_up    takes this member's snapshots, and installs the leader's
+    log_catch_up            sends a lagging follower the entries that are only in the journal
+    snapshot_sender         sends a snapshot to a follower that is further behind
+    tenure                  starts and ends a leader's writes and lease timers
+    first_commands          logs a new leader's settings and clock
     changes                 changes the membership
     fitness, transfer       judges who should lead, and hands over
     transitions             logs changes of the role, the quorum and the membership
@@ -97,7 +102,8 @@ class Engine:
     queued, and `_advance` follows in the loop's next round, so that requests which arrive together share it.
 
     A member *is the leader* once it has won an election. It is *leading* once it has also applied the no-op
-    with which its term begins, and so every earlier write.
+    with which its term begins, and so every earlier write. During a *handover*, `transfer.to` names its
+    successor, and it accepts no new writes.
     """
 
     def __init__(
@@ -137,12 +143,13 @@ class Engine:
             send=gate.send,
             apply=self._apply_entry,
             offer_snapshot=self._catch_up_peer,
-            on_role=self._on_role,
-            on_membership=self._on_membership,
+            on_role=self._note_role_change,
+            on_membership=self._note_membership_change,
             round_trip_s=hooks.round_trip_s,
         )
         self.core.start_from(FOUNDED_INDEX if state.snapshot is None else state.snapshot.index)
         self.machine.advance(self.core.last_applied)
+        # Each group of parts is built from the core and the groups before it.
         self._build_journal_parts(gate)
         self._build_request_parts(settings, rng)
         self._build_cluster_parts()
@@ -180,7 +187,9 @@ class Engine:
             core, self.syncs.timer, core.clock, self._hooks.condition, self._hooks.on_room
         )
         self.transfer = Transfer(core, self.fitness, self.syncs.timer)
-        self.changes = MembershipChanges(core, self.proposals, self._check_leads, self._hooks.awaiting_move)
+        self.changes = MembershipChanges(
+            core, self.proposals, self._check_accepts_writes, self._hooks.awaiting_move
+        )
 
     def _build_snapshot_parts(
         self, state: InitialState, settings: EngineSettings, backup_store: ChunkSource | None
@@ -246,7 +255,7 @@ class Engine:
     def part_received(self, peer: str) -> None:
         """Reports that a piece of a long message has arrived, behind which heartbeats may be queued.
 
-        This is no input: it only shows that the peer is alive, which gives `_advance` nothing to do.
+        This is not an input: it only shows that the peer is alive, which gives `_advance` nothing to do.
         """
         if not self._stopped:
             self.core.part_received(peer)
@@ -271,7 +280,7 @@ class Engine:
 
         Raises NotLeader, NoLeader, Draining or Overloaded, in which case nothing was proposed.
         """
-        self._check_leads()
+        self._check_accepts_writes()
         self.proposals.add(commands, done, timeout_s)
         self._advance_soon()
 
@@ -369,7 +378,7 @@ class Engine:
         replaced, self.machine = self.machine, machine
         self._ports.run("snapshot", replaced.discard, lambda _: None)  # freeing a million keys is slow
 
-        # As after a batch of entries, the parts and the owner learn of the new state before the writers.
+        # As after a batch of entries, the parts and the node learn of the new state before the writers.
         self.deadlines.restart(leads=False)
         self.applier.state_replaced()
         self._first_commands.entries_applied()
@@ -416,7 +425,7 @@ class Engine:
             return reason
         return "" if self.core.is_leader else self.syncs.why_stalled()
 
-    def _check_leads(self) -> None:
+    def _check_accepts_writes(self) -> None:
         """Raises Draining, NotLeader or NoLeader if this node does not accept writes."""
         if self._stopped or self._draining:
             raise Draining(f"{self.name} is stopping and accepts no new writes")
@@ -449,8 +458,8 @@ class Engine:
             if core.last_applied < core.commit_index and not self.applier.suspended:
                 self._apply_batch()
 
-            # 3. Act on those two. A member that is now leading starts its timers, and logs its settings and
-            # its clock, which must precede every write of its term.
+            # 3. Once per term, a member that is now leading starts its timers, and logs its settings and its
+            # clock, which must precede its writes. Both parts remember the term in which they last did so.
             leading = core.leading
             if leading and self._tenure.term != core.term:
                 self._tenure.begin()
@@ -479,7 +488,7 @@ class Engine:
                 core.replication.broadcast_commit()
 
             # 7. A leader's sync starts last, so that it covers all new entries. The followers write theirs in
-            # parallel (thesis §10.2.1).
+            # parallel (thesis §10.2.1). A follower's sync may have started in step 2.
             self.syncs.start()
         except Exception as error:  # noqa: BLE001 (as in `handle`)
             self.fail(error)
@@ -544,7 +553,7 @@ class Engine:
                 self._snapshot_sender.rescue_if_full(peer, message, self.machine.image_bytes)
             case StateHash():
                 self.agreement.on_message(peer, message)
-            case _:
+            case _:  # such as the messages of an election
                 self.core.receive(peer, instance, message)
 
     def _send_or_deliver(self, peer: str, message: Message) -> None:
@@ -554,7 +563,7 @@ class Engine:
         else:
             self._ports.send(peer, message)
 
-    def _on_role(self) -> None:
+    def _note_role_change(self) -> None:
         self._role_changed = True
         self.transitions.count_campaign()
 
@@ -565,7 +574,7 @@ class Engine:
         self.reads.role_changed()
         self._tenure.role_changed()
 
-    def _on_membership(self) -> None:
+    def _note_membership_change(self) -> None:
         self._membership_changed = True
 
     def _handle_membership_change(self) -> None:
@@ -578,7 +587,7 @@ class Engine:
         self._hooks.on_membership()
 
     def _apply_batch(self) -> None:
-        """Applies committed entries. The parts and the owner learn of that first, and then the writers."""
+        """Applies committed entries. The parts and the node learn of that first, and then the writers."""
         # A follower often gets the commit index together with new entries, so its disk can work while it
         # applies. Either order is safe; clusters at older levels apply first, as their releases did.
         if self.machine.level >= WITH_ANNOUNCEMENTS and not self.core.is_leader:
@@ -592,10 +601,11 @@ class Engine:
             self.forwarder.applied(entry.term, entry.results)
 
     def _apply_entry(self, index: int, term: int, payload: bytes) -> None:
+        """Called by the core for each committed entry, in order."""
         self.applier.apply(index, term, payload)
         if payload[:1] == MEMBERSHIP:
             self._membership_changed = True  # It is committed now.
-        if self.agreement.pending is not None:
+        if self.agreement.pending is not None:  # A hash of the leader's state waits to be compared.
             self.agreement.entry_applied(index)
 
     def _propose_for_leases(self, command: bytes) -> None:

@@ -48,7 +48,11 @@ _WHOLE_LOG = sys.maxsize  # as the last index that PySyncObj may see
 
 
 class Log(Protocol):
-    """The journal, as `raftkv.journal.wal.Wal` implements it."""
+    """The journal, as `raftkv.journal.wal.Wal` implements it. The core's parts use it too.
+
+    An *index* numbers the entries. A *position* numbers the changes to the journal, which include votes and
+    truncations. A change is visible at once, and durable only after a sync.
+    """
 
     term: int
     voted_for: str | None
@@ -59,7 +63,7 @@ class Log(Protocol):
 
     @property
     def position(self) -> int:
-        """The position of the latest change. The change is durable once a sync has reached it."""
+        """The position of the latest change."""
 
     @property
     def durable_position(self) -> int:
@@ -105,6 +109,8 @@ class RaftState:
 
 
 class AppendResult(msgspec.Struct, frozen=True, gc=False):
+    """A follower's verdict on the entries of one message."""
+
     success: bool  # The log matched the leader's before the entries, and now has them.
     index: int  # With `success`, the last entry that is known to match. Otherwise, the one to probe next.
 
@@ -152,23 +158,28 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         self.name = name
         self.log = log
         self._send_append = send_append
-        self.role: Role = "follower"  # `_state_changed` keeps this and the next equal to PySyncObj's state.
+        # `_state_changed` keeps these two equal to PySyncObj's state.
+        self.role: Role = "follower"
         self.is_leader = False
         # These two carry arguments of the current call to `_SyncObj__getEntries`, past PySyncObj's code.
         self._visible_index = _WHOLE_LOG
         self._message_bytes_max = APPEND_BYTES_MAX
         self._journal = _Journal(log, self._append_entry, self._truncate_log)
         self._response: dict[str, Any] | None = None  # PySyncObj's response to the message that it handles
+        self._init_pysyncobj()
+        self.noop_index = 0  # This member has not led yet.
+
+    def _init_pysyncobj(self) -> None:
+        """Runs PySyncObj's constructor so that it starts no thread and opens no socket."""
         settings = SyncObjConf(autoTick=False, onStateChanged=self._state_changed)
         transport = _Transport(self._route)
         # The constructor reconfigures a process-wide resolver, which belongs to the host program.
         resolver = vars(globalDnsResolver())
         host_settings = dict(resolver)
-        super().__init__(Node(name), [], settings, transport=transport)
+        super().__init__(Node(self.name), [], settings, transport=transport)
         resolver.update(host_settings)
         settings.appendEntriesPeriod = settings.leaderFallbackTimeout = inf  # The timers are ours.
         self._poller = transport
-        self.noop_index = 0
 
     def pysyncobj_start_election(self, visible_index: int) -> None:
         """Enters the next term, and votes for itself. A sole voter takes office, and commits, at once."""
@@ -232,6 +243,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         )
         self._visible_index = _WHOLE_LOG
         response = self._response
+        # PySyncObj names the entry that it wants next, and the result names the one before that.
         return None if response is None else AppendResult(response["success"], response["next_node_idx"] - 1)
 
     def pysyncobj_send_entries(self, peer: str, message_bytes_max: int) -> None:
@@ -322,19 +334,21 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
     # The rest of the `_SyncObj__` names override PySyncObj's. Its constructor creates a journal, and then
     # reads the term and the vote from it. This property ignores that assignment, and returns ours.
     _SyncObj__raftLog = property(attrgetter("_journal"), _skip)
-    _SyncObj__getCurrentLogIndex = vars()["last_index"].fget  # the same result in fewer calls
+
+    def _SyncObj__getCurrentLogIndex(self) -> int:
+        return self.log.entries[-1][INDEX]  # This saves the calls through `_Journal`.
 
     # The engine queues commands, takes snapshots and chooses when to apply, so the tick does not.
     _checkCommandsToApply = _SyncObj__tryLogCompaction = _SyncObj__applyLogEntries = _skip
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:
-        self._apply_entry(command)  # the original unpickles it
+        self._apply_entry(command)  # PySyncObj's own method would unpickle the command.
 
     def _SyncObj__generateRaftTimeout(self) -> float:
         return inf  # `election_timer.py` decides when to campaign.
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        return True  # an election follows a pre-vote or a leader's request
+        return True  # PySyncObj asks before it campaigns. A pre-vote or a handover has settled that.
 
     def _SyncObj__getEntries(
         self, index: int, count: int | None = None, batch_bytes: float | None = None
@@ -347,19 +361,20 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         entries = self.log.entries
         first_index = entries[0][INDEX]
         start = index - first_index
-        if start < 0:
+        if start < 0:  # The entry has left memory.
             return []
         if batch_bytes is not None:  # Our flow control decides the size instead.
             return entries[start : _end_of_batch(entries, start, self._message_bytes_max)]
         if count is not None and index + count <= self._visible_index:
             return entries[start : start + count]
-        return entries[start : self._visible_index + 1 - first_index]
+        return entries[start : self._visible_index + 1 - first_index]  # all that PySyncObj may see
 
-    def _state_changed(self, _: int, state: int) -> None:
+    def _state_changed(self, _previous_state: int, state: int) -> None:
+        """Called by PySyncObj when its role changes."""
         previous, self.role = self.role, ROLES[state]
         self.is_leader = self.role == "leader"
         if self.is_leader:
-            self.leader = self.name  # PySyncObj has stored its Node
+            self.leader = self.name  # PySyncObj has stored a `Node` here, but raftkv compares names.
         self._role_changed(previous)
 
     def _route(self, peer: str, message: dict[str, Any]) -> None:
