@@ -59,7 +59,7 @@ def open_state(
     checkpoint = Checkpoint(open_store, log_bytes_kept, disk.directory)
     wal = open_wal(disk, keys, checkpoint)
     try:
-        store, snapshot, machine = checkpoint.store, checkpoint.snapshot, checkpoint.machine
+        store, snapshot, machine = checkpoint.store, checkpoint.snapshot, checkpoint.load()
         if snapshot is not None:
             if wal.recovery.created:
                 raise JournalDamaged(
