@@ -33,22 +33,23 @@ from raftkv.snapshot.store import manifest_like
 from raftkv.values.copying import affects_keys, describe_lost, verify_values
 from raftkv.values.objects import Objects
 
-NICENESS: Final = 19
+MIB: Final = 1 << 20
+NICENESS: Final = 19  # the lowest priority
 OOM_SCORE_ADJUSTMENT: Final = "1000"  # the highest, so that the OOM killer picks this process first
 ARCHIVE_TIMEOUT_S: Final = 60.0  # how long the newest entries may take to reach the store
 POLL_INTERVAL_S: Final = 0.5
 # A restored state takes up to 2.5 times the size of the data. The base covers the interpreter.
 MEMORY_FACTOR: Final = 3
-MEMORY_BYTES_BASE: Final = 128 << 20
+MEMORY_BYTES_BASE: Final = 128 * MIB
 
 
 class Request(msgspec.Struct, frozen=True):
-    """`expected` is the node's own snapshot. The backup's `keys` go through the pipe to keep them private."""
+    """The node sends this through stdin, which unlike the command line keeps the keys private."""
 
-    url: str
-    expected: Manifest
-    memory_bytes: int
-    keys: tuple[bytes, ...] = ()
+    url: str  # of the backup store
+    expected: Manifest  # the node's own snapshot
+    memory_bytes: int  # the most that the drill may use
+    keys: tuple[bytes, ...] = ()  # They decrypt the backup.
     since_ms: int = 0  # the Unix time at which the last drill ended
 
 
@@ -57,12 +58,12 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
     _wait_for_log(store, expected, sleep)
     damage: list[str] = []
 
-    def report(message: str) -> None:
+    def note_damage(message: str) -> None:
         if message.startswith("DAMAGED"):
             damage.append(message)
 
     target = Target(cluster=expected.cluster, to_index=expected.index, tokens_index=expected.index)
-    recovered = recover(store, target, report)
+    recovered = recover(store, target, note_damage)
     restored = manifest_like(expected, recovered.machine)
     if difference := _difference(expected, restored):
         return difference
@@ -101,8 +102,8 @@ def new_losses(store: BackupStore, cluster: str, since_ms: int) -> str:
     return f"the newest state can be restored, but {store.url} has lost {', '.join(catalogue.losses)}{cause}"
 
 
-def _drill(store: BackupStore, expected: Manifest) -> str:
-    """Returns the problem, after recording any damage behind it for the leader to repair."""
+def _restore_and_record_damage(store: BackupStore, expected: Manifest) -> str:
+    """Returns the problem, or "". Any damage behind it is recorded in the store for the leader to repair."""
     try:
         problem = problem_of(store, expected)
     except RaftkvError as error:
@@ -128,27 +129,33 @@ def _exit_when_stdin_closes() -> None:
     os._exit(1)
 
 
+def _run(request: Request) -> str:
+    """Returns the drill's problem, or "" if it has passed."""
+    try:
+        store = BackupStore(open_bucket(request.url, os.environ, request.keys))
+        if problem := _restore_and_record_damage(store, request.expected):
+            return problem
+        return new_losses(store, request.expected.cluster, request.since_ms)
+    except MemoryError:
+        return f"a restore needs more than the {request.memory_bytes // MIB} MiB of memory that it may have"
+    except RaftkvError as error:
+        return str(error)
+
+
 def main() -> None:
     os.nice(NICENESS)
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError):  # Only Linux has this file.
         Path("/proc/self/oom_score_adj").write_text(OOM_SCORE_ADJUSTMENT)
     request = msgspec.json.decode(sys.stdin.buffer.readline(), type=Request)
     needed = MEMORY_BYTES_BASE + MEMORY_FACTOR * request.expected.raw_bytes
-    if needed > request.memory_bytes:
-        print(f"a restore needs {needed >> 20} MiB of memory, and may have {request.memory_bytes >> 20} MiB")
+    allowed = request.memory_bytes
+    if needed > allowed:
+        print(f"a restore needs {needed // MIB} MiB of memory, and may have {allowed // MIB} MiB")
         return
-    resource.setrlimit(resource.RLIMIT_DATA, (request.memory_bytes, request.memory_bytes))
+    resource.setrlimit(resource.RLIMIT_DATA, (allowed, allowed))
     threading.Thread(target=_exit_when_stdin_closes, daemon=True).start()
-    try:
-        store = BackupStore(open_bucket(request.url, os.environ, request.keys))
-        problem = _drill(store, request.expected)
-        if not problem:
-            problem = new_losses(store, request.expected.cluster, request.since_ms)
-    except MemoryError:
-        problem = f"a restore needs more than the {request.memory_bytes >> 20} MiB of memory that it may have"
-    except RaftkvError as error:
-        problem = str(error)
-    print(" ".join(problem.split()), flush=True)
+    problem = _run(request)
+    print(" ".join(problem.split()), flush=True)  # on one line
     os._exit(0)  # don't wait for threads that are blocked on the store
 
 
