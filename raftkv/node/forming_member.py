@@ -44,7 +44,7 @@ class FormingMember:
     def leadership(self) -> Leadership:
         return Leadership(role="follower", term=0, leader=None, leader_url=None)
 
-    def complete(self, status: NodeStatus) -> NodeStatus:
+    def add_status(self, status: NodeStatus) -> NodeStatus:
         return status
 
     def log_time_ms(self) -> int:

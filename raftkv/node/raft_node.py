@@ -3,7 +3,8 @@
 A node opens its disk and listens for peers. It is a `FormingMember` until that disk belongs to a cluster, and
 a `RunningMember` from then on. The API is open all the while, so that it can say what the node waits for.
 `RaftNode` is the object that stays the same across this change, and passes each call to the current member.
-A read or a write goes straight to the member's engine, which saves a call for each request.
+A read or a write goes straight to the member's engine, which saves a call for each request. A forming member
+has a stand-in for the engine, which rejects both with NotReady.
 
 A node stops in steps, of which only the last is required:
 
@@ -22,7 +23,7 @@ from contextlib import AsyncExitStack, ExitStack
 from enum import IntEnum, auto
 
 from raftkv.backup.store import BackupStore
-from raftkv.errors import Draining, Fatal, RaftkvError
+from raftkv.errors import Draining, Fatal, NotReady, RaftkvError
 from raftkv.journal.kernel_sync import KernelSync
 from raftkv.kv.command import encode
 from raftkv.kv.machine import Machine
@@ -56,7 +57,7 @@ from raftkv.system.supervisor import Supervisor
 
 log = logging.getLogger("raftkv.node")
 
-TICK_S = 0.02
+TICK_S = 0.02  # The resolution of the engine's timers, such as those for heartbeats and elections.
 READY_READ_S_MAX = 30.0  # The timeout of the first read doubles up to this, in case reads are merely slow.
 
 
@@ -125,7 +126,7 @@ class RaftNode:
 
         self.supervisor = Supervisor()  # for all background jobs of the node
         self._executors = Executors()
-        self._waiting = Waiting()
+        self._waiting = Waiting()  # the tasks that wait for a revision, or for a change of leadership
         self._measures = Measures()
         self._ticker = Ticker(TICK_S, self._tick, self._measures.late_seconds)
         self._stores = (
@@ -171,8 +172,9 @@ class RaftNode:
     async def _open_disk(self) -> DataDirectory:
         settings, limits = self._settings, self._settings.compaction
         kernel_sync = KernelSync.open(asyncio.get_running_loop())
-        # A restart keeps as much of the log as the backup may still need.
-        kept_bytes = limits.log_bytes_max + (0 if self._stores is None else limits.backlog_bytes_max)
+        kept_bytes = limits.log_bytes_max
+        if self._stores is not None:  # The backup may still need older entries.
+            kept_bytes += limits.backlog_bytes_max
 
         def open_directory() -> DataDirectory:
             disk = DataDirectory.open(
@@ -186,7 +188,8 @@ class RaftNode:
         finally:
             if kernel_sync is not None:  # It is closed before the journal, which it may still be syncing.
                 self._files.callback(kernel_sync.close)
-        disk.opened.wal.allow_spaced_frames(False)  # until a tick knows the protocol level
+        # The journal keeps to its older format until `RunningMember.tick` knows the cluster's protocol level.
+        disk.opened.wal.allow_spaced_frames(False)
         return disk
 
     def _start_engine(self, membership: Membership) -> None:
@@ -210,7 +213,7 @@ class RaftNode:
             ),
             on_fatal=self._on_fatal,
         )
-        if self._phase is not _Phase.SERVING:
+        if self._phase is not _Phase.SERVING:  # The node began to stop while it was forming.
             member.drain()
         self.machine = member.engine.machine
         member.start(membership)
@@ -226,6 +229,7 @@ class RaftNode:
         self._measures.note_leader(self.leadership.leader, self.leadership.term)
 
     def _entries_applied(self) -> None:
+        """Called after each batch of entries, and after a snapshot from the leader was installed."""
         assert isinstance(self._member, RunningMember)
         self.machine = self._member.engine.machine  # A snapshot from the leader replaces it.
         self._waiting.changed()
@@ -236,7 +240,8 @@ class RaftNode:
     async def wait_ready(self, on_waiting: Callable[[str], None] = lambda reason: None) -> None:
         """Returns once the node is ready and a linearizable read succeeds. Reports each new reason why it
         isn't to `on_waiting`."""
-        reported, timeout_s = "", self._settings.timing.election_timeout_s_max
+        last_reason = ""
+        timeout_s = self._settings.timing.election_timeout_s_max
         while True:
             reason = self._why_not_ready()
             if not reason:
@@ -245,8 +250,8 @@ class RaftNode:
                     member.note_ready()
                     return
                 timeout_s = min(2 * timeout_s, READY_READ_S_MAX)
-            elif reason != reported:
-                reported = reason
+            elif reason != last_reason:
+                last_reason = reason
                 on_waiting(reason)
             await asyncio.sleep(TICK_S)
 
@@ -296,12 +301,16 @@ class RaftNode:
         """For the metrics and the background jobs, which also run while the node is forming."""
         return self._member.engine if isinstance(self._member, RunningMember) else None
 
-    def _running(self) -> RunningMember:
-        """Returns the member. Raises NotReady while it is forming, and Draining once it has stopped."""
+    def check_formed(self) -> None:
         if self._phase is _STOPPED:
             raise Draining(f"{self._settings.name} is stopping")
         if isinstance(self._member, FormingMember):
-            self._member.engine.reject()
+            raise NotReady(self._member.why_not_ready())
+
+    def _running(self) -> RunningMember:
+        """Returns the member. Raises NotReady while it is forming, and Draining once it has stopped."""
+        self.check_formed()
+        assert isinstance(self._member, RunningMember)
         return self._member
 
     def note_client_url(self, error: str) -> None:
@@ -318,6 +327,7 @@ class RaftNode:
 
     @property
     def disk_space(self) -> DiskSpace | None:
+        """Keeps room on the disk for the next snapshot. None while the node is forming."""
         return self._member.disk_space
 
     def log_time_ms(self) -> int:
@@ -331,9 +341,6 @@ class RaftNode:
         yield from measures.membership_samples(self.status())
         yield from measures.disk_samples(self._settings.data_dir)
         yield from measures.link_samples(self._links.transport.links())
-
-    def check_formed(self) -> None:
-        self._running()
 
     @property
     def last_index(self) -> int:
@@ -407,9 +414,10 @@ class RaftNode:
 
     def status(self) -> NodeStatus:
         why_not_ready = self._why_not_ready()
-        if not why_not_ready:  # `wait_ready` may not have noticed yet, but a ready node has started.
+        if not why_not_ready:
+            # `wait_ready` only polls. Without this, a status could say "ready" but not yet "started".
             self._running().note_ready()
-        common = status.node_status(
+        report = status.node_status(
             self._settings,
             self._disk.opened.wal,
             self._links,
@@ -418,7 +426,9 @@ class RaftNode:
             client_url_error=self._client_url_error,
             draining=self._phase is not _Phase.SERVING,
         )
-        return self._member.complete(common if self._stores is None else self._stores.complete(common))
+        if self._stores is not None:
+            report = self._stores.add_status(report)
+        return self._member.add_status(report)
 
     def _why_not_ready(self) -> str:
         """Returns why the node is not ready, or "" if it is."""

@@ -189,7 +189,7 @@ class RunningMember:
             condition, space_bytes=self.disk_space.space_bytes, failing_jobs=failing_jobs
         )
         if self._stores is not None:
-            condition = self._stores.observe(condition)
+            condition = self._stores.add_condition(condition)
         elif self.engine.machine.objects.count:
             error = "the cluster has values there, but this node was started without --snapshots"
             condition = structs.replace(condition, store_silent_s=math.inf, store_error=error)
@@ -233,7 +233,7 @@ class RunningMember:
     def leadership(self) -> Leadership:
         return leadership_of(self.engine, self._links)
 
-    def complete(self, status: NodeStatus) -> NodeStatus:
+    def add_status(self, status: NodeStatus) -> NodeStatus:
         """Returns the status with what only a running member knows."""
         drill = None if self._drills is None else self._drills.status()
         return with_engine(status, self.engine, started=self._was_ready, drill=drill)

@@ -26,13 +26,16 @@ from raftkv.snapshot.loader import check, stored_chunk
 from raftkv.snapshot.store import Reader
 from raftkv.system.futures import callback_for
 
+NEWEST_FORMAT: Final = FORMATS[-1]
 CONVERSIONS_MAX: Final = 2  # Each holds a copy of the recent values. Two nightly jobs may overlap.
 CONVERSION_IDLE_S: Final = 300.0  # long enough for a job that has timed out to run again
 
 
 class Snapshots:
-    """`stores` is None on a node without a backup store. `running` returns the engine, or raises if there is
-    none yet. `cluster` returns the cluster id, or "".
+    """Implements `service.consensus.Snapshots`. A snapshot is *published* once it is in the backup store.
+
+    `stores` is None on a node without a backup store. `running` returns the engine, and `cluster` the cluster
+    id. While the node is forming, the first raises NotReady, and the second returns "".
     """
 
     def __init__(
@@ -46,7 +49,6 @@ class Snapshots:
     ) -> None:
         self._local = local
         self._stores = stores
-        self._values = None if stores is None else stores.values
         self._executors = executors
         self._running = running
         self._cluster = cluster
@@ -54,19 +56,20 @@ class Snapshots:
 
     @property
     def backup(self) -> Backup | None:
-        return None if self._values is None else self._values.backup
+        """None without a backup store, and while the node is forming."""
+        return None if self._stores is None else self._stores.values.backup
 
     @property
     def publishes(self) -> bool:
         """Whether the leader uploads snapshots to a backup store."""
-        return self._values is not None
+        return self._stores is not None
 
     def published(self) -> PublishedSnapshots | None:
         """Returns this cluster's snapshots in the backup store, or None without a store."""
-        values = self._values
-        return (
-            None if values is None else PublishedSnapshots(values.stores.of(values.recorded), self._cluster())
-        )
+        if self._stores is None:
+            return None
+        values = self._stores.values
+        return PublishedSnapshots(values.stores.of(values.recorded), self._cluster())
 
     def _reader(self) -> PublishedSnapshots | DirectoryStore:
         published = self.published()
@@ -83,10 +86,10 @@ class Snapshots:
         manifest = await created
         if self._stores is None or self.backup is None:
             return manifest
-        sent: asyncio.Future[Manifest] = asyncio.get_running_loop().create_future()
-        self.backup.request(manifest, callback_for(sent))
-        self._stores.advance(self._running(), self._local)
-        return await sent
+        uploaded: asyncio.Future[Manifest] = asyncio.get_running_loop().create_future()
+        self.backup.request(manifest, callback_for(uploaded))
+        self._stores.advance(self._running(), self._local)  # so that the upload need not wait for a tick
+        return await uploaded
 
     def progress(self) -> float:
         """Returns how far `create` has come, from 0 to 1. With a store, the upload is the second half."""
@@ -109,7 +112,7 @@ class Snapshots:
             return await self._executors.call_store(published.list)
         return [Listed(snapshot) for snapshot in await self._executors.call_store(self._local.list)]
 
-    async def manifest(self, name: str, format_max: int = FORMATS[-1]) -> Manifest:
+    async def manifest(self, name: str, format_max: int = NEWEST_FORMAT) -> Manifest:
         """`format_max` is the newest format that the client reads. Raises SnapshotMissing, SnapshotDamaged or
         StoreUnavailable."""
         reader = self._reader()
@@ -119,9 +122,9 @@ class Snapshots:
         return stored
 
     async def chunk(self, name: str, number: int, format_max: int) -> tuple[Chunk, bytes]:
-        """Returns a verified chunk of that `manifest`, and raises like it."""
+        """Returns a verified chunk of the snapshot that `manifest` describes. Raises the same errors."""
         reader = self._reader()
-        if format_max < FORMATS[-1]:
+        if format_max < NEWEST_FORMAT:
             stored = await self.manifest(name)
             if _needs_conversion(stored, format_max) and number < len(stored.chunks):
                 conversion = await self._converter.convert(reader, stored)
@@ -131,16 +134,7 @@ class Snapshots:
     async def verify(self, name: str) -> Manifest:
         """Reads back the whole snapshot. Raises SnapshotMissing, SnapshotDamaged or StoreUnavailable."""
         reader = self._reader()
-
-        def work() -> Manifest:
-            manifest = reader.manifest(name)
-            if not isinstance(reader, PublishedSnapshots):
-                check(reader, manifest)
-            elif damage := reader.verify(name):
-                raise SnapshotDamaged(damage)
-            return manifest
-
-        return await self._executors.call_store(work, timeout_s=None)
+        return await self._executors.call_store(lambda: _verify(reader, name), timeout_s=None)
 
     async def delete(self, name: str) -> None:
         """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned or the journal
@@ -157,6 +151,16 @@ class Snapshots:
                 "snapshot first"
             )
         await self._executors.call("snapshot", lambda: local.delete(name))
+
+
+def _verify(reader: PublishedSnapshots | DirectoryStore, name: str) -> Manifest:
+    manifest = reader.manifest(name)
+    if isinstance(reader, PublishedSnapshots):
+        if damage := reader.verify(name):
+            raise SnapshotDamaged(damage)
+    else:
+        check(reader, manifest)
+    return manifest
 
 
 def _needs_conversion(stored: Manifest, format_max: int) -> bool:
@@ -185,8 +189,12 @@ class _Converter:
         try:
             return await self._executors.call("conversion", work)
         finally:
-            if self._expiry is not None:
-                self._expiry.cancel()
-            self._expiry = asyncio.get_running_loop().call_later(
-                CONVERSION_IDLE_S, self._executors.run, "conversion", self._kept.clear, lambda _: None
-            )
+            self._postpone_expiry()
+
+    def _postpone_expiry(self) -> None:
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._expiry = asyncio.get_running_loop().call_later(CONVERSION_IDLE_S, self._expire)
+
+    def _expire(self) -> None:
+        self._executors.run("conversion", self._kept.clear, lambda _: None)

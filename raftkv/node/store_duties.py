@@ -44,7 +44,7 @@ class StoreDuties:
     ) -> None:
         self._settings = settings
         self._executors = executors
-        self.was_abandoned = False  # by `close`
+        self.was_abandoned = False  # Whether `close` has left threads behind that are blocked on a store.
         view = _EngineView(engine)
         self._backup: Backup | None = None  # None until `start`
         self.values = ValueStore(
@@ -62,23 +62,24 @@ class StoreDuties:
         self.maintenance = Maintenance(
             settings.maintenance, self.values, view, executors.run, name=settings.name
         )
-        self._probes = {
-            role: StoreProbe(store, executors, self._is_recorded, view.leads, f"{role}-probe")
-            for role, store in (("store", remote), ("mirror", settings.maintenance.mirror))
-            if store is not None
-        }
+        mirror = settings.maintenance.mirror
+        self._store_probe = StoreProbe(remote, executors, self._is_recorded, view.leads, "store-probe")
+        self._mirror_probe: StoreProbe | None = None
+        if mirror is not None:
+            self._mirror_probe = StoreProbe(mirror, executors, self._is_recorded, view.leads, "mirror-probe")
 
     def _is_recorded(self, store: BackupStore) -> bool:
-        """Whether this node expects the cluster's store there."""
+        """Whether `store` is the one that the membership names as the cluster's."""
         recorded = self.values.recorded
         return recorded is not None and self.values.stores.of(recorded) is store
 
     def start(self, engine: Engine, local: DirectoryStore, supervisor: Supervisor) -> None:
-        """`local` has the node's own snapshots, which the backup uploads."""
+        """Starts the background jobs. `local` has the node's own snapshots, which the backup uploads."""
         self._ensure_backup(engine, local)
         self.maintenance.start(supervisor)
-        for role, probe in self._probes.items():
-            supervisor.repeat(f"probe_{role}", probe.step)
+        supervisor.repeat("probe_store", self._store_probe.step)
+        if self._mirror_probe is not None:
+            supervisor.repeat("probe_mirror", self._mirror_probe.step)
 
     def advance(self, engine: Engine, local: DirectoryStore) -> None:
         """Tells the backup how far the log has come, and takes a snapshot if it needs one."""
@@ -87,16 +88,8 @@ class StoreDuties:
         backup = self._ensure_backup(engine, local)
         if core.leading:
             self.values.retention.update(engine.name, membership, engine.machine.objects)
-        position = Position(
-            term=core.term if core.leading else None,
-            journal=engine.wal,
-            applied=core.last_applied,
-            revision=engine.machine.revision,
-            log_time_ms=engine.proposals.log_time_ms if core.leading else 0,
-            urgent_index=engine.wal.memory.tail_start(WAITING_BYTES_MAX),
-        )
         wants_snapshot = backup.advance(
-            position,
+            _position_of(engine),
             engine.compaction.manifest,
             membership.store,
             level_1=membership.level == FIRST_LEVEL,
@@ -107,9 +100,10 @@ class StoreDuties:
             engine.compaction.request(lambda _: None)
 
     def _ensure_backup(self, engine: Engine, local: DirectoryStore) -> Backup:
-        """Returns the backup to the cluster's store. It begins anew when the cluster moves to another."""
+        """Returns the backup. Creates it at first, and again when the cluster has moved to another store."""
         settings, values = self._settings, self.values
-        before, store = self._backup, values.stores.of(engine.core.committed_membership.store)
+        before = self._backup
+        store = values.stores.of(engine.core.committed_membership.store)
         if before is not None and before.store is store:
             return before
         self._backup = Backup(
@@ -134,20 +128,20 @@ class StoreDuties:
         """Returns the last index that is backed up. The journal keeps the entries after it."""
         return 0 if self._backup is None else self._backup.archived()
 
-    def observe(self, condition: Condition) -> Condition:
+    def add_condition(self, condition: Condition) -> Condition:
         """Adds whether this node can reach the stores."""
-        store, mirror = self._probes["store"], self._probes.get("mirror")
+        store, mirror = self._store_probe, self._mirror_probe
         if mirror is not None:
             condition = structs.replace(condition, mirror_silent_s=mirror.silent_s, mirror_error=mirror.error)
         return structs.replace(
             condition,
-            stores=len(self._probes),
+            stores=1 if mirror is None else 2,
             agreed_store=self.maintenance.other_agreed_store(),
             store_silent_s=store.silent_s,
             store_error=store.error,
         )
 
-    def complete(self, status: NodeStatus) -> NodeStatus:
+    def add_status(self, status: NodeStatus) -> NodeStatus:
         """Adds the status of the backup and of the maintenance jobs."""
         backup, maintenance = self._backup, self.maintenance
         return replace(
@@ -167,6 +161,19 @@ class StoreDuties:
         self.was_abandoned = not await self._executors.leave_store()
         if not self.was_abandoned:
             await asyncio.to_thread(self.values.stores.close)
+
+
+def _position_of(engine: Engine) -> Position:
+    """Returns how far the log has come. Only a leading member has a term and a log time to back up with."""
+    core = engine.core
+    return Position(
+        term=core.term if core.leading else None,
+        journal=engine.wal,
+        applied=core.last_applied,
+        revision=engine.machine.revision,
+        log_time_ms=engine.proposals.log_time_ms if core.leading else 0,
+        urgent_index=engine.wal.memory.tail_start(WAITING_BYTES_MAX),
+    )
 
 
 class _EngineView:
@@ -197,7 +204,4 @@ class _EngineView:
 
     def first_index(self) -> int:
         engine = self._engine()
-        if engine is None:
-            return 0
-        _, index, _ = engine.wal.entries[0]
-        return index
+        return 0 if engine is None else engine.core.first_index
