@@ -13,6 +13,7 @@ import json
 import os
 import random
 import socket
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import count, islice
@@ -36,6 +37,9 @@ RATIO_MAX: Final = 1.03
 TURNS: Final = 40  # of each cluster, in each case and round
 VALUE_BYTES: Final = 128
 CLIENTS_PER_CHANNEL: Final = 8
+IDLE_CHECK_S: Final = 7.0  # longer than the lull that starts a snapshot
+IDLE_CHECKS_MAX: Final = 100
+IDLE_CPU_SHARE_MAX: Final = 0.1  # Ticks and heartbeats take less of a core, even on a slow machine.
 
 Operation = Literal["put", "get", "compare-and-put"]
 
@@ -79,6 +83,7 @@ def compare(ours: Raftkv, release: Raftkv, keys: int, rounds: int, directory: Pa
         with running([ours, release], directory):
             _fill(ours, keys)
             _fill(release, keys)
+            _wait_until_idle([*ours.pids, *release.pids])
             for case, pairs in turns.items():
                 with (
                     _on_one_core([0, *ours.pids, *release.pids]),
@@ -106,6 +111,16 @@ def _fill(cluster: Raftkv, keys: int) -> None:
         results = http_request(cluster.address, "POST", "/v1/batch", "\n".join(lines), "application/x-ndjson")
         if results.count(b'"revision"') != len(lines):
             raise Refused(f"a batch ended with {results[-300:]!r}")
+
+
+def _wait_until_idle(pids: Sequence[int]) -> None:
+    """Filling a cluster starts snapshots, whose CPU time would otherwise count as that of the requests."""
+    for _ in range(IDLE_CHECKS_MAX):
+        before = {pid: cpu_seconds([pid]) for pid in pids}
+        time.sleep(IDLE_CHECK_S)
+        if all(cpu_seconds([pid]) - before[pid] < IDLE_CHECK_S * IDLE_CPU_SHARE_MAX for pid in pids):
+            return
+    raise Refused("the nodes stay busy, although they get no requests")
 
 
 @contextmanager
