@@ -1,4 +1,7 @@
-"""Every error that a node raises, and whether the write may have happened.
+"""The errors that a node's layers share, and whether the write may have happened.
+
+Errors that concern only one protocol derive from `RaftkvError` too, but live with it, as in
+`wire/problems.py`.
 
 Normal results of a command, such as a false condition or a missing key, are values in `model.py`. An error
 here means that something was rejected or interrupted, or that the process must stop. Its `outcome` tells the
@@ -144,7 +147,7 @@ class Unavailable(RaftkvError):
 
 
 class NoLeader(Unavailable):
-    """No leader is known. Writes are never queued until one is elected."""
+    """No leader is known. A request may first have waited for an election that was under way."""
 
     code = "no_leader"
 
@@ -407,8 +410,8 @@ class InternalErrorOnWrite(InternalError):
 
 
 class Fatal(RaftkvError):
-    """The node must stop, because it can't trust its data or its identity. The process exits with 1 and this
-    message."""
+    """The node must stop, usually because it can't trust its data or its identity. The process logs this
+    message, and exits with the code that `server/main.py` chooses."""
 
 
 class ConfigError(Fatal):
