@@ -3,6 +3,10 @@
 An exception in a method is an outcome like any other, because every replica gets the same one. But some
 exceptions show that this process is not like the others: its code has changed, or it is out of memory. Going
 on would make it diverge, so these become a ReplicaError, which stops it.
+
+A method may call other replicated methods. Such a *nested* call runs at once, in every replica. But a call
+that comes from a *hook*, which is a callback that only some processes may have, goes through the log.
+`origins.py` names those calls, so that each takes effect once.
 """
 
 from __future__ import annotations
@@ -39,6 +43,7 @@ class CodeVersion(NamedTuple):
 
     @classmethod
     def of(cls, methods: Collection[ReplicatedMethod], requested: int) -> CodeVersion:
+        """`chosen` is never negative, although PySyncObj accepts any integer: entry IDs have no sign."""
         return cls(
             chosen=max((method.ver for method in methods if 0 <= method.ver <= requested), default=0),
             newest=max((method.ver for method in methods), default=0),
@@ -64,6 +69,12 @@ class Applying:
 
 
 class Applier:
+    """Runs one call at a time, on the thread that calls `apply`.
+
+    Any thread may call `current` without a lock. It reads `_applying` once, and uses the value only if that
+    same thread has stored it.
+    """
+
     def __init__(self, consumers: Mapping[str, Consumer], codec: Codec, version: CodeVersion) -> None:
         self.version = version
         self._consumers = consumers
@@ -82,11 +93,14 @@ class Applier:
     def apply(
         self, encoded: bytes, version: int | None, origins: Origins | None = None, *, is_replay: bool = False
     ) -> CallOutcome:
-        """Runs a call from an entry with that code version. Without `origins`, all calls that it makes are
-        nested. Raises ReplicaError if the call can't be run."""
+        """Runs a call from an entry with that code version. Raises ReplicaError if the call can't be run.
+
+        `version` is None if the writer's release recorded none, and this process's own is assumed. Without
+        `origins`, all calls that the method makes are nested."""
         call = decode_call(self._codec, encoded)
         method = self._method_of(call)
         writer_version = self.version.chosen if version is None else version
+        # Whatever was assumed, the writer had at least the version of the method that it called.
         applying = Applying(threading.get_ident(), max(method.ver, writer_version), origins, is_replay)
         result, error = self._run(call, method, applying)
         if applying.missing_version is not None:
@@ -104,7 +118,9 @@ class Applier:
         """Returns the version of a method that the writer of the current call would have run."""
         version = applying.version
         method = versions.at(version)
-        # PySyncObj's own ReplList has a method that only ever had version 1.
+        # `at` returns a newer version only if no older one is left. If this process has moved on to it, the
+        # writer's version is taken to be removed. Otherwise the writer got the same method from `at`.
+        # PySyncObj's batteries are exempt: ReplList has a method that only ever had version 1.
         was_removed = version < method.ver <= self.version.chosen and not is_of_battery(method)
         if was_removed or version > self.version.newest:
             applying.missing_version = ReplicaError(
