@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv.access.audit import Touched
 from raftkv.api.inputs import key_of
 from raftkv.api.request import Request
 from raftkv.kv.operations import Command, Get, GetRange
@@ -60,7 +61,29 @@ def audit_request(request: Request, status: int) -> None:
 def audit_keys(request: Request, status: int) -> None:
     """Records which keys the request has used."""
     touched, request.touched = request.touched, None
-    if touched is None or request.went_to_leader or status in DENIED:
+    if touched is not None:
+        _record(request, touched, status)
+
+
+def check_auditable(request: Request, operation: Command | Get) -> None:
+    """Raises NotAudited if `audit_operation` would have to record the operation, and could not."""
+    request.admission.audit.check_touched(_keys_of(operation))
+
+
+def audit_operation(request: Request, operation: Command | Get, status: int) -> None:
+    """Records an operation that has a status of its own, such as a line of a batch."""
+    if request.admission.audit.writes:
+        _record(request, _keys_of(operation), status)
+
+
+def _keys_of(operation: Command | Get) -> Touched:
+    touched = Touched()
+    operation.permit(touched)
+    return touched
+
+
+def _record(request: Request, touched: Touched, status: int) -> None:
+    if request.went_to_leader or status in DENIED:
         return
     request.admission.audit.touched(
         request.caller.who,

@@ -25,9 +25,8 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from raftkv.access.audit import Touched
 from raftkv.api import costs
-from raftkv.api.authorization import audit_keys, permit
+from raftkv.api.authorization import audit_operation, check_auditable, permit
 from raftkv.api.inputs import refuse_media_type
 from raftkv.api.request import Request, Streamed
 from raftkv.api.writes import fence_of, prepare
@@ -55,7 +54,9 @@ from raftkv.wire.results import envelope
 PART_LINES_MAX = 256
 PART_BYTES_MAX = 256 << 10
 
-NOT_WRITES = (Get, type(None))  # the types of `Line.operation` that are not proposed
+# The types of `Line.operation` that are not proposed. It is None in the last line of an export, which is
+# accepted so that an export can be sent as a batch.
+NOT_WRITES = (Get, type(None))
 
 
 async def batch(request: Request) -> Streamed:
@@ -138,20 +139,22 @@ class Batch:
         for parsed_line in _parse(lines, self._request.limits):
             line = self._admit(parsed_line, number=self._window.lines_added + len(together) + 1)
             if isinstance(line, RaftkvError) or isinstance(line.operation, NOT_WRITES):
-                self._write(together)
+                self._write_and_clear(together)
                 self._window.add_response(await self._respond_without_write(line))
             elif may_be_overtaken(line.operation, self._service.machine):
-                self._write(together)
+                self._write_and_clear(together)
                 self._write([line], pipelined=False)
                 await self._window.wait_for_responses()
             elif isinstance(line.operation, Fenced) and costs.many_range_keys(self._request, line.operation):
-                self._write(together)
+                self._write_and_clear(together)
                 await self._write_in_turn(line, line.operation)
             else:
                 together.append(line)
-                continue
-            together = []
-        self._write(together)
+        self._write_and_clear(together)
+
+    def _write_and_clear(self, lines: list[Line]) -> None:
+        self._write(lines.copy())
+        lines.clear()
 
     async def _write_in_turn(self, line: Line, operation: Fenced) -> None:
         """Writes a line whose lock has many keys. Every node scans them all, so it waits for the caller's
@@ -170,27 +173,24 @@ class Batch:
         lock and idempotency key applied, or else the error that rejects it."""
         if isinstance(line, RaftkvError) or line.operation is None:
             return line
-        request, operation = self._request, line.operation
-        admission = request.admission
+        request, admission = self._request, self._request.admission
+        operation: Command | Get = line.operation
         try:
             if request.caller.bucket is not None:
                 admission.check_rate(request.caller)
-            if admission.audit.writes:
-                # This makes `permit` reject a line that can't be audited. `_audit` writes the record later.
-                request.touched = Touched()
             if isinstance(operation, Get):
                 permit(request, operation)
-                return line
-            key = line.idempotency_key
-            if key is None and self._idempotency_key is not None:
-                key = _key_of_line(self._idempotency_key, number)
-            command = prepare(request, operation, key)
-            return line if command is operation else replace(line, operation=command)
+            else:
+                key = line.idempotency_key
+                if key is None and self._idempotency_key is not None:
+                    key = _key_of_line(self._idempotency_key, number)
+                operation = prepare(request, operation, key)
+            if admission.audit.writes:
+                check_auditable(request, operation)
+            return line if operation is line.operation else replace(line, operation=operation)
         except RaftkvError as error:
             admission.audit_denial(request.caller, request.log_name, error, request.request_id)
             return error
-        finally:
-            request.touched = None
 
     def _check_deadline(self) -> Deadline:
         """Returns the deadline of the lines that are being started. Raises Overloaded if it has passed."""
@@ -218,7 +218,7 @@ class Batch:
             await service.read_barrier(LINEARIZABLE, deadline=self._check_deadline())
             self._request.admission.recheck_token(self._request.caller)
             stored = await service.queries.lookup(key, self._request.deadline)
-            self._audit(Get(key), 404 if stored is None else 200)
+            audit_operation(self._request, Get(key), 404 if stored is None else 200)
             if stored is None:
                 raise KeyNotFound(f"no key {quoted(key)} at revision {service.machine.revision}")
             return encode_line({"status": 200, **envelope(record.item(key, stored))})
@@ -258,7 +258,10 @@ class Batch:
         if self._request.admission.audit.writes:
             for index, line in enumerate(lines):
                 error = outcome if isinstance(outcome, RaftkvError) else refusal(outcome[index].result)
-                self._audit(line.operation, 200 if error is None else status_of(error).status)
+                assert line.operation is not None
+                audit_operation(
+                    self._request, line.operation, 200 if error is None else status_of(error).status
+                )
         try:
             if isinstance(outcome, RaftkvError):
                 responses = error_line(self._request, outcome) * count
@@ -267,14 +270,6 @@ class Batch:
         except Exception as bug:  # noqa: BLE001  # a bug must not end the other lines
             responses = bug_line(self._request, bug, part.first_line_number + start) * count
         self._window.respond(part, start, count, responses)
-
-    def _audit(self, operation: Command | Get | None, status: int) -> None:
-        """Writes one line's audit record."""
-        request = self._request
-        request.touched = request.admission.begin_audit(request.route, key=None, query={})
-        if request.touched is not None and operation is not None:
-            operation.permit(request.touched)
-            audit_keys(request, status)
 
 
 def _key_of_line(batch_key: bytes, number: int) -> bytes:
