@@ -18,6 +18,7 @@ from raftkv.api import turns
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.api.steps import error_response
+from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, NoLeader, Overloaded, RaftkvError
 from raftkv.etcd.error_responses import response_status
 from raftkv.etcd.errors import Code, Status, grpc_status
@@ -32,7 +33,7 @@ from raftkv.wire.carrier import BodyServer, no_room
 from raftkv.wire.headers import as_bearer, collect_headers
 from raftkv.wire.http2.frames import INTERNAL_ERROR
 from raftkv.wire.http2.grpc_calls import Unary
-from raftkv.wire.http2.streams import GRPC_HEADERS, GRPC_OK, Stream
+from raftkv.wire.http2.streams import GRPC_CONTENT_HEADERS, GRPC_OK, Stream
 from raftkv.wire.parsing import body_too_large
 from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import Response
@@ -43,7 +44,6 @@ STREAMED_BYTES_MAX: Final = 16 << 10  # of a message in a stream of requests: tw
 TIMEOUT_S_MIN: Final = 0.001  # A relayed call has its timeout in whole milliseconds.
 OK: Final = Status(Code.OK, "")
 CANCELLED: Final = Status(Code.CANCELLED, "")
-CONTENT: Final = GRPC_HEADERS[1:]  # a response's headers without its HTTP status
 _CODE_OK: Final = Code.OK  # looking up a member of an enum is slow
 
 
@@ -81,7 +81,7 @@ class Call:
         assert response is not None
         if response.status == 200:
             self.stream.respond(response.body, GRPC_OK, grpc.PREFIX.pack(0, len(response.body)))
-            self.calls.metrics.handled[request.endpoint.label, _CODE_OK] += 1  # `end`, without the call
+            self.calls.metrics.end(request.endpoint.label, _CODE_OK)
         else:
             self.calls.end(self.stream, response_status(request, response))
         self.server.pipeline.measure(request, response, monotonic())
@@ -183,7 +183,7 @@ class UnaryCalls:
             await stream.write(chunk if is_one_message else grpc.framed(chunk))
 
         stream.hold(response.holds)
-        stream.begin(200, CONTENT)
+        stream.begin(200, GRPC_CONTENT_HEADERS)
         try:
             if is_one_message:
                 await stream.write(grpc.PREFIX.pack(0, response.size_bytes))
@@ -204,16 +204,12 @@ class UnaryCalls:
         limits, target = pipeline.limits, received.path
         timeout_s = float(limits.timeout_seconds)
         if received.timeout is None:
-            due = monotonic() + timeout_s
+            deadline = monotonic() + timeout_s
         else:  # The client's own deadline includes the transfer of its message.
-            timeout_s = grpc.timeout_s(received.timeout)
-            if timeout_s < TIMEOUT_S_MIN:  # Interpreted, `min` and `max` would cost two calls.
-                timeout_s = TIMEOUT_S_MIN
-            elif timeout_s > limits.timeout_seconds_max:
-                timeout_s = float(limits.timeout_seconds_max)
-            due = began + timeout_s
+            timeout_s = _within_limits(grpc.timeout_s(received.timeout), limits)
+            deadline = began + timeout_s
             target = b"%b?timeout=%dms" % (target, timeout_s * 1000)  # in case the call is relayed
-        return Request(
+        return Request(  # Keywords would be slower.
             pipeline,
             call,
             endpoint,
@@ -223,9 +219,16 @@ class UnaryCalls:
             self.server.new_request_id(),
             began,
             timeout_s,
-            due,
+            deadline,
             message,
         )
+
+
+def _within_limits(timeout_s: float, limits: Limits) -> float:
+    """A client's timeout is adjusted, not rejected, because it is only what remains of a deadline."""
+    if timeout_s > limits.timeout_seconds_max:
+        return float(limits.timeout_seconds_max)
+    return timeout_s if timeout_s > TIMEOUT_S_MIN else TIMEOUT_S_MIN
 
 
 class _Heads:

@@ -13,9 +13,10 @@ from raftkv.api.request import Endpoint, Request
 from raftkv.errors import RaftkvError
 from raftkv.etcd.error_responses import response_status
 from raftkv.etcd.errors import Status
-from raftkv.etcd.grpc import CANCELLED, CONTENT, OK, STREAMED_BYTES_MAX, Call, UnaryCalls
+from raftkv.etcd.grpc import CANCELLED, OK, STREAMED_BYTES_MAX, Call, UnaryCalls
 from raftkv.wire import grpc
 from raftkv.wire.http2.grpc_calls import LazyStream
+from raftkv.wire.http2.streams import GRPC_CONTENT_HEADERS
 
 
 def open_keepalive(calls: UnaryCalls, endpoint: Endpoint, stream: LazyStream) -> None:
@@ -74,7 +75,7 @@ class _KeepAliveCall(Call):
             return
         self._is_renewing = False
         if not stream.has_begun:
-            stream.begin(200, CONTENT)
+            stream.begin(200, GRPC_CONTENT_HEADERS)
         stream.send(grpc.framed(response.body))
         if not stream.ended and (stream.client_ended or stream.peek()):
             self.advance()

@@ -24,7 +24,6 @@ from raftkv.etcd.error_responses import response_status
 from raftkv.etcd.errors import Code, Status, grpc_status
 from raftkv.etcd.grpc import (
     CANCELLED,
-    CONTENT,
     OK,
     STREAMED_BYTES_MAX,
     Call,
@@ -40,7 +39,7 @@ from raftkv.kv.operations import GetRange
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire import grpc
 from raftkv.wire.http2.frames import PAYLOAD_BYTES_MAX
-from raftkv.wire.http2.streams import Stream
+from raftkv.wire.http2.streams import GRPC_CONTENT_HEADERS, Stream
 from raftkv.wire.problems import StreamEnded
 from raftkv.wire.responses import Response
 
@@ -116,7 +115,7 @@ class StreamingCalls:
             while batch:
                 request, response = await self._exchange(stream, batch.pop(0))
                 if not stream.has_begun:  # as in etcd, the headers come with the first response
-                    stream.begin(200, CONTENT)
+                    stream.begin(200, GRPC_CONTENT_HEADERS)
                 await stream.write(grpc.framed(response.body))
                 if batch and not request.went_to_leader:
                     responses = await _renew_batch(request, batch[:RENEWALS_MAX])
@@ -126,7 +125,7 @@ class StreamingCalls:
     async def _open(self, stream: Stream) -> Request:
         """Begins the response if the caller may open the stream. Raises _Rejected."""
         request, _ = await self._exchange(stream, b"")
-        stream.begin(200, CONTENT)
+        stream.begin(200, GRPC_CONTENT_HEADERS)
         return request
 
     async def _watch(self, stream: Stream) -> None:

@@ -41,8 +41,8 @@ from raftkv.wire.http2.frames import (
 from raftkv.wire.http2.header_blocks import Headers, RequestHeaders, encoded, encoded_once
 from raftkv.wire.problems import StreamEnded
 
-_GRPC_TYPE: Final[Headers] = (("content-type", "application/grpc"),)
-GRPC_HEADERS: Final[Headers] = ((":status", "200"), *_GRPC_TYPE)
+GRPC_CONTENT_HEADERS: Final[Headers] = (("content-type", "application/grpc"),)
+GRPC_HEADERS: Final[Headers] = ((":status", "200"), *GRPC_CONTENT_HEADERS)
 GRPC_OK: Final[Headers] = (("grpc-status", "0"),)
 
 STREAM_WINDOW_BYTES: Final = 128 << 10  # the receive window of a stream
@@ -287,7 +287,7 @@ class Stream:
     def end(self, trailers: Iterable[tuple[str, str]] = ()) -> None:
         """Ends the response after all that was written. Sends gRPC's usual head if there is none yet."""
         if not self.has_begun:
-            self.begin(200, _GRPC_TYPE)
+            self.begin(200, GRPC_CONTENT_HEADERS)
         if self.state is OPEN:
             self.state = CLOSING
             self._trailers = tuple(trailers)
@@ -296,7 +296,7 @@ class Stream:
 
     def respond(self, data: bytes, trailers: Headers = GRPC_OK, prefix: bytes = b"") -> None:
         """Sends a whole gRPC response, whose body is `prefix + data`."""
-        self.begin(200, _GRPC_TYPE)
+        self.begin(200, GRPC_CONTENT_HEADERS)
         if len(prefix) + len(data) > PAYLOAD_BYTES_MAX:  # Joining the two would copy a large body.
             self.send(prefix)
             self.send(data)
