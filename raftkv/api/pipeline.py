@@ -166,7 +166,8 @@ class Pipeline(RequestPipeline):
 
     def measure(self, request: Request, response: Response, now: float, *, streamed: bool = False) -> None:
         """Call this once for each request, when its response has been written."""
-        endpoint, status, seconds = request.endpoint, response.status, now - request.measured_from
+        endpoint, status = request.endpoint, response.status
+        seconds = now - request.arrived_at - request.excluded_s
         endpoint.times.add(status, seconds)
         if seconds >= self.requests.observe_s or status >= 500:
             ended = Ended(

@@ -55,7 +55,7 @@ class Streamed:
     # Returns a protocol that takes the connection over after the last chunk, as a watch does. The argument
     # says whether the protocol must frame its output as HTTP/1.1 chunks.
     then: Callable[[bool], asyncio.Protocol] | None = None
-    holds: int = 0  # the bytes that `chunks` keeps in memory until they are sent
+    held_bytes: int = 0  # what `chunks` keeps in memory until it is sent
     size_bytes: int | None = None  # the length of the body, if gRPC is to send it as one message
 
     @property
@@ -234,6 +234,7 @@ class Request:
     """
 
     __slots__ = (
+        "arrived_at",
         "audit_target",
         "base_deadline",
         "body_reader",
@@ -242,10 +243,10 @@ class Request:
         "deferred",
         "ending",
         "endpoint",
+        "excluded_s",
         "extra_headers",
         "head",
         "lease_to_revoke",
-        "measured_from",
         "parsed",
         "path_argument",
         "pipeline",
@@ -272,7 +273,7 @@ class Request:
         target: bytes,
         parsed: Query,
         request_id: str,
-        measured_from: float,
+        arrived_at: float,
         timeout_s: float = 0.0,
         base_deadline: float = inf,
         whole_body: bytes = b"",
@@ -294,7 +295,8 @@ class Request:
         self.path_argument = path_argument  # the key or the id in the path, still percent-encoded
 
         # Times, on the monotonic clock.
-        self.measured_from = measured_from  # its arrival, moved later by `exclude_from_latency`
+        self.arrived_at = arrived_at
+        self.excluded_s = 0.0  # the sum of `exclude_from_latency`
         self.timeout_s = timeout_s  # as the client has asked for it. Steps take `deadline`, never this.
         # `deadline` adds the time spent waiting for the body, so the two are equal on the fast path.
         self.base_deadline: Deadline = base_deadline  # type: ignore[assignment]  # `Deadline()` costs a call.
@@ -432,7 +434,7 @@ class Request:
     def replace_timeout(self, seconds: float) -> None:
         """Applies a timeout that the handler has found in the request. It counts from the arrival."""
         self.timeout_s = seconds
-        self.base_deadline = Deadline(self.measured_from + seconds)
+        self.base_deadline = Deadline(self.arrived_at + seconds)
 
     def extend_deadline(self, seconds: float) -> None:
         """Moves the deadline later, for a wait that should not count against the request's timeout."""
@@ -445,7 +447,7 @@ class Request:
 
     def exclude_from_latency(self, seconds: float) -> None:
         """Leaves a wait that is not the server's fault, such as a long poll, out of the measured duration."""
-        self.measured_from += seconds
+        self.excluded_s += seconds
 
     def add_header(self, name: str, value: str) -> None:
         """Adds a header to the response, even if that is an error response."""

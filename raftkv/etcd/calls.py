@@ -38,5 +38,5 @@ async def _respond(method: Method, request: Request, message: Message) -> Respon
     response = await method.handler(request, message)
     if isinstance(response, LargeMessage):
         head = Response(200, content_type=MESSAGE)
-        return Streamed(head, response.chunks, holds=response.holds, size_bytes=response.size_bytes)
+        return Streamed(head, response.chunks, held_bytes=response.held_bytes, size_bytes=response.size_bytes)
     return Response(200, serialized(response), MESSAGE)

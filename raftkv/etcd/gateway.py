@@ -102,7 +102,7 @@ async def _respond_in_json(method: Method, request: Request) -> Response | Strea
             body = json_responses.large_range(chunks)
         else:
             body = json_responses.lines(method.response, chunks)
-        return Streamed(Response(200, content_type=JSON), body, holds=response.holds)
+        return Streamed(Response(200, content_type=JSON), body, held_bytes=response.held_bytes)
     if response.status != 200:
         return response
     return Response(200, await json_responses.message(method.response, response.body), JSON)

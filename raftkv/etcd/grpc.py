@@ -182,7 +182,7 @@ class UnaryCalls:
         async def send(chunk: bytes) -> None:
             await stream.write(chunk if is_one_message else grpc.framed(chunk))
 
-        stream.hold(response.holds)
+        stream.hold(response.held_bytes)
         stream.begin(200, GRPC_CONTENT_HEADERS)
         try:
             if is_one_message:

@@ -15,11 +15,11 @@ MESSAGE: Final = "application/x-protobuf"
 
 @dataclass(frozen=True, slots=True)
 class LargeMessage:
-    """One message that is encoded while it is sent. `holds` is the memory that it pins meanwhile."""
+    """One message that is encoded while it is sent. `held_bytes` is the memory that it pins meanwhile."""
 
     size_bytes: int
     chunks: AsyncIterator[bytes]
-    holds: int = 0
+    held_bytes: int = 0
 
 
 # The header without its revision, and the leadership that it was encoded for.

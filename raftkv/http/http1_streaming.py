@@ -19,12 +19,12 @@ async def write_streamed(
 ) -> None:
     """Writes the head and the body. With `chunked`, the body is framed as in RFC 9112 §7.1, but not ended if
     another protocol will continue it. Raises ConnectionError if the response is cut off."""
-    socket.hold_for_stream(response.holds)
+    socket.hold_for_stream(response.held_bytes)
     try:
         send = partial(_send, server, socket, request, response, chunked=chunked)
         await send_streamed(server.pipeline, request, response, send)
     finally:
-        socket.release_for_stream(response.holds)
+        socket.release_for_stream(response.held_bytes)
 
 
 async def _send(

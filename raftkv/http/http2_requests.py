@@ -110,7 +110,7 @@ class RequestStream(Stream):
 
     async def _stream(self, request: Request, response: Streamed) -> None:
         """Streams a body. With `then`, that protocol sends the rest of the body."""
-        self.hold(response.holds)
+        self.hold(response.held_bytes)
         try:
             send = partial(self._send_chunks, request, response)
             await send_streamed(self.server.pipeline, request, response, send)

@@ -85,7 +85,7 @@ async def upload(request: Request, put: Put, conditions: WriteConditions) -> Upl
     """Stores the request's body, and applies `put` with that value. Raises like `writes.write`."""
     request.body.check_length(request.limits.large_value_bytes_max, partial(_too_large, request))
     if request.body.length is None:  # The node has waited for enough of the body to know that it is large.
-        request.exclude_from_latency(monotonic() - request.measured_from)
+        request.exclude_from_latency(monotonic() - request.arrived_at - request.excluded_s)
     if request.routing != "forward":
         return await _upload(request, put, conditions)
     # An upload is never relayed to the leader, which would buffer its body. A token that this node doesn't

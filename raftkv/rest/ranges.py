@@ -82,7 +82,7 @@ def _page_response(
         parts = _json_parts(page, cursor, keys_only, folds=folds)
     size_bytes = sum(page.sizes())
     if size_bytes >= STREAMED_BYTES_MIN:
-        return Streamed(head, _scheduled(request, parts), holds=size_bytes)
+        return Streamed(head, _scheduled(request, parts), held_bytes=size_bytes)
     return Response(200, b"".join(parts), head.content_type, head.headers)
 
 
