@@ -7,7 +7,8 @@ needs to know something from the other:
 - The log is sealed where the newest stored snapshot ends, so that retention can cut it there.
 - No snapshot is sent to a store whose log has another history, because a restore would mix the two.
 
-Both wait until the cluster has recorded the store (`enrolment.py`), and pause when it is about to leave it.
+Both wait until the cluster has recorded the store, except in store format 1 (`enrolment.py`). They pause when
+the cluster is about to leave the store.
 """
 
 from __future__ import annotations
@@ -56,6 +57,10 @@ class Backup:
 
     `run` uses two independent executor threads, "archive" and "log-archive". An `interval_s` of 0 disables
     log archiving. `lease_s` is an election timeout. `clock` is monotonic, and `wall_clock` is Unix time.
+
+    `keep` returns the retention that the members agree on. Without it, `policy.keep` applies.
+
+    Call the public methods on the event loop. The results of jobs arrive there too, so there is no lock.
     """
 
     def __init__(
@@ -76,7 +81,7 @@ class Backup:
         self.store = store
         self._enrolment = Enrolment(store, cluster, clock)
         self._pause: _Pause | None = None
-        self.released_index = 0  # The moments before it have lost a value. It never decreases.
+        self.released_index = 0  # The highest index given to `release_before`, or 0.
         stored_log = CompatibleLog(store, cluster)
         self._snapshot_shipper = SnapshotShipper(
             PublishedSnapshots(store, cluster),
@@ -103,7 +108,10 @@ class Backup:
             )
 
     def archived(self) -> int:
-        """Returns the index up to which the store has the log, so that the journal may drop it."""
+        """Returns the index up to which the store has the log, so that the journal may drop it.
+
+        If log archiving is disabled, the result is above every index.
+        """
         return self._log_shipper.archived
 
     @property

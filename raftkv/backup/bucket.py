@@ -1,7 +1,8 @@
 """The storage interface of a backup store, implemented by `directory.py`, `rados.py` and `s3.py`.
 
-A bucket maps names to bytes. An *object* is immutable. A *register* changes only by compare-and-swap, so
-writers can't undo each other's work, and a delayed write is rejected. `encrypted.py` adds encryption.
+A bucket maps names to bytes. An *object* is normally written once, though a repair or a change of keys may
+replace it. A *register* changes only by compare-and-swap, so writers can't undo each other's work, and a
+delayed write is rejected. `encrypted.py` adds encryption.
 
 After StoreUnavailable with the reason "timed_out", a write may have happened, or may still happen. Every
 write is safe to repeat.
@@ -31,7 +32,9 @@ class Register:
 
 
 class Bucket(Protocol):
-    """Every method blocks, and raises StoreUnavailable if the backend does not respond. A hung backend may
+    """A flat namespace of objects and registers. `load` returns None for a name that doesn't exist.
+
+    Every method blocks, and raises StoreUnavailable if the backend does not respond. A hung backend may
     block a call forever, so use daemon threads.
     """
 
@@ -40,7 +43,7 @@ class Bucket(Protocol):
         """The URL for messages and status. It contains no secrets."""
 
     def prepare(self) -> None:
-        """Creates the storage location if it is missing. Called only for a new store."""
+        """Creates the storage location if it is missing. It does no harm to an existing store."""
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
         """Writes the objects, overwriting any that exist, and returns once they are durable. Writes may run
@@ -51,7 +54,8 @@ class Bucket(Protocol):
         """Durably creates an object. Raises FileExistsError if the name is taken."""
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
-        """Raises SnapshotMissing, or SnapshotDamaged if an encrypted object was altered."""
+        """Returns up to `size` bytes from `offset` on, or all the rest if `size` is None. Raises
+        SnapshotMissing, or SnapshotDamaged if an encrypted object was altered."""
 
     def remove(self, names: Iterable[str]) -> None:
         """Ignores names that don't exist."""

@@ -106,7 +106,7 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     rebuilt: bool = False  # it was rebuilt from the remaining objects, and nothing was published since
     values_floor: int = 0  # before this log index, only snapshots still have their values (`restorable.py`)
     lost: tuple[Extent, ...] = ()  # the entries that are known to be unreadable or missing; sorted, disjoint
-    damaged_ms: int = 0  # the Unix time at which new damage was last found
+    damaged_ms: int = 0  # the Unix time at which new damage was last found, or 0 if none was
     scrubbed_ms: int = 0  # the scrub has read everything that was due by this Unix time
 
     @property

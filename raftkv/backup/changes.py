@@ -31,7 +31,10 @@ class Changed:
 
 
 class Changes:
-    """The last `count` revisions that changed a key in [start, end). With `deletes`, only deletions count."""
+    """The last `count` revisions that changed a key in [start, end). With `deletes`, only deletions count.
+
+    An `end` of None means no upper bound.
+    """
 
     def __init__(self, start: Key, end: Key | None, count: int, *, deletes: bool = False) -> None:
         self._start = start

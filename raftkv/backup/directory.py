@@ -40,7 +40,9 @@ _REASONS: Mapping[int | None, str] = {
 
 
 class DirectoryBucket:
-    """Every change is synced, with its directory, before the method returns. A register's version is a hash
+    """Stores each name as a file. Threads may share it, since it keeps no state in memory.
+
+    Every change is synced, with its directory, before the method returns. A register's version is a hash
     of its content."""
 
     def __init__(self, directory: Path) -> None:

@@ -31,19 +31,23 @@ LEVEL_WAIT_S: Final = 5.0
 class Committed:
     """What the cluster's committed state says about its store."""
 
-    recorded: StoreIdentity | None = None
+    recorded: StoreIdentity | None = None  # None until a leader has recorded a store
     level_1: bool = False  # whether the protocol level is 1
     has_values: bool = False  # If so, a restored cluster may record only the store that they are in.
 
 
 class Standing(Enum):
+    """Whether the cluster may use the store, as `Enrolment.enrol` finds it."""
+
     WAITING = auto()  # for the cluster to record the store, or to raise its level
     FORMAT_1 = auto()  # The store is used without being recorded.
     RECORDED = auto()
 
 
 class Enrolment:
-    """`enrol` blocks, and runs on a job's thread. Call the other methods on the event loop."""
+    """Tracks whether one cluster may write to one store.
+
+    `enrol` blocks, and runs on a job's thread. Call the other methods on the event loop."""
 
     def __init__(self, store: BackupStore, cluster: str, clock: Callable[[], float]) -> None:
         self._store = store

@@ -40,6 +40,8 @@ class HistoryCheck:
         """Compares the end of the stored log with the journal. A follower must first have applied that entry.
 
         If the journal begins after that entry, there is nothing to compare, and an earlier proof stands.
+
+        `newest` is None if the store has no log. That contradicts no history, so it clears an earlier proof.
         """
         if newest is None:
             self._differing_index = self._suspect_index = None

@@ -132,7 +132,7 @@ class LogReader:
         return None
 
     def _sealed_end(self) -> int:
-        """Returns the last entry before the newest range. No writer touches the ranges up to there."""
+        """Returns the index up to which the log is sealed, or 0 if there is no log."""
         newest = self.newest()
         return 0 if newest is None else newest.first - 1
 

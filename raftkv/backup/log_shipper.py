@@ -60,7 +60,7 @@ class _Stage(Enum):
 class _Poll(NamedTuple):
     """The end of the stored log as a follower has read it."""
 
-    newest: Newest | None
+    newest: Newest | None  # None if the store has no log
     started_at: float
 
 
@@ -99,6 +99,9 @@ class LogShipper:
     """Follows the end of the log in one store, and on the leader, extends it.
 
     `clock` is monotonic and `wall_clock` is Unix time, in seconds. `lease_s` is an election timeout.
+
+    It belongs to the event loop, and needs no lock: a job only calls `stored_log` on the worker's thread, and
+    its result is handled on the loop.
     """
 
     def __init__(
@@ -127,13 +130,13 @@ class LogShipper:
 
         self._due_at = LONG_AGO  # No job starts earlier, unless it is urgent.
         # Since when the store has lacked an applied entry. A follower may be elected during an outage, so it
-        # tracks this too.
+        # tracks this too. It is None while the store has them all.
         self._behind_since: float | None = None
         self._conflicts = 0  # The writes in a row that another writer has preempted.
         self._stopped = False
 
         self.archived = 0  # The store was seen to have the log up to this index. It never decreases.
-        self.gap = 0  # The stored log is contiguous after this index. A snapshot must cover the rest.
+        self.gap = 0  # The last index that the stored log lacks, or 0. A snapshot must cover it.
         self.setbacks = 0  # How often the stored log was found to end before `archived`.
         self.failures = Failures(stored_log.url, RETRY_S, self._log_failure)
         self._totals = _Totals()

@@ -8,8 +8,8 @@ works on it. One round is:
     3  `copy`     appends the new log entries, and publishes the snapshots that the mirror lacks
     4  `prune`    removes what the mirror's own retention and pins no longer need
 
-So the mirror never offers a state before it has its data. `copy` only ever adds. What the store has lost,
-or what somebody has deleted there, stays in the mirror until it expires.
+So the mirror never offers a state before it has its data. `copy` removes no snapshot and no entry. What the
+store has lost, or what somebody has deleted there, stays in the mirror until it expires.
 """
 
 from __future__ import annotations

@@ -57,8 +57,8 @@ class Block:
     last: int
     earliest_ms: int
     latest_ms: int
-    revision: int  # after entry `last`
-    after: int  # the last stored index before the block
+    revision: int  # after entry `last`, or 0 if unknown
+    after: int  # the last stored index before the block, or 0 for the first block
     raw_bytes: int = 0
 
     @property

@@ -21,7 +21,7 @@ from raftkv.backup.snapshots import PublishedSnapshots
 @dataclass(frozen=True, slots=True)
 class Pruned:
     snapshots: tuple[str, ...]  # the ids of the removed snapshots
-    unfinished: tuple[str, ...]  # the names of the removed uploads that were no snapshots, or no longer
+    unfinished: tuple[str, ...]  # the names of the uploads that were aborted, or deleted before this prune
     log_index: int = 0  # Retention needs no log entry up to this one.
 
 

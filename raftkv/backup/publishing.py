@@ -2,7 +2,7 @@
 
 A snapshot is published in three steps:
 
-    1  claim      rejected if a later leader has published; aborts earlier leaders' unfinished uploads
+    1  claim      rejected if a later leader has published; aborts all other unfinished uploads
     2  upload     the chunks, concurrently, each verified as it is read; then the manifest
     3  commit     rejected if the upload was aborted meanwhile; from now on the snapshot is listed
 

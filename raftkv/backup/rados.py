@@ -6,15 +6,15 @@
 
 The binding is Debian's `python3-rados`, tested with 16.2 and 18.2. Its pitfalls, and the workarounds:
 
-- `list_objects` hides errors and returns nothing. No decision depends on a listing.
+- `list_objects` hides errors and returns nothing. So `Bucket.names` does not promise a complete list.
 - `aio_flush` doesn't report failed writes. The result of each completion is checked.
 - `read` returns 8192 bytes unless it gets a length.
 - An omap read returns at most `osd_max_omap_entries_per_request` entries, and does not say that there are
   more. Only an empty page marks the end.
 - An ioctx is bound to its pool's id. Once the pool is deleted, every object seems missing, even if a new pool
   has that name. So a missing object is believed only while the pool exists.
-- A write that timed out may happen later. Object names are unique to an attempt, and registers use
-  compare-and-swap, so late writes do no harm.
+- A write that timed out may happen later. Each attempt to upload a snapshot has its own object names, log
+  ranges are created exclusively, and registers use compare-and-swap, so such late writes do no harm.
 
 `rados_connection.py` has the pitfalls of connecting.
 """
@@ -44,7 +44,7 @@ OMAP_PAGE_ENTRIES: Final = 1024
 # itself blocks only at 100 MB.
 IN_FLIGHT_MAX: Final = 6
 IN_FLIGHT_BYTES_MAX: Final = 32 << 20
-READ_BYTES: Final = (8 << 20) + 1  # larger than any object that raftkv writes
+READ_BYTES: Final = (8 << 20) + 1  # so that one read gets an object of 8 MiB, and shows that it ends there
 
 
 class _Job(NamedTuple):

@@ -12,7 +12,9 @@ from raftkv.backup.rados_location import DEFAULT_CONF, Location, has_new_key_typ
 
 
 class Handling(NamedTuple):
-    """After most errors, including a timeout, the handle is replaced. An old one keeps its blocklisted
+    """How to report an error, and whether to reconnect.
+
+    After most errors, including a timeout, the handle is replaced. An old one keeps its blocklisted
     address and its former capabilities. If all daemons have new addresses, it never finds them."""
 
     reason: str  # of the StoreUnavailable

@@ -82,7 +82,9 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     # The latest leaders that wrote to the store. A later one needs their offsets to date the entries that
     # they never sent. A term whose clock stepped appears twice, with its lowest and highest offset.
     leaders: tuple[LeaderOffset, ...] = ()
-    as_of_ms: int = 0  # only in the newest range: a Unix time by which nothing after `last` was committed
+    # A Unix time by which nothing after `last` was committed. It is 0 in a sealed range, and while the leader
+    # has a backlog.
+    as_of_ms: int = 0
     times: tuple[AppliedBy, ...] = ()  # only in format 1, in place of `clocks`
     format: int = FORMAT
 

@@ -6,7 +6,8 @@
 state machine replays the log, one command at a time, so that a restore can stop at a revision inside an
 entry. An alternative that an error names has itself been restored, so the advice is known to work.
 
-Tokens always come from the latest state in the store (`stored_tokens.py`).
+`recover` takes the tokens from the latest state in the store (`stored_tokens.py`). `History.state` keeps
+those of the restored moment.
 """
 
 from __future__ import annotations

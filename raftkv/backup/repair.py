@@ -27,7 +27,7 @@ from raftkv.backup.store import BackupStore
 from raftkv.backup.uploads import OBJECT_BYTES_MAX, Upload, encode_with_locations
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
-ROUND_BYTES_MAX: Final = 64 << 20  # The mirror gets nothing new while it is being read.
+ROUND_BYTES_MAX: Final = 64 << 20  # Keeps a scrub of the mirror short, since it delays copying there.
 _UNSECTIONED: Final = 0  # the scrub's number for the ranges that are in no section
 
 

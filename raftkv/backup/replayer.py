@@ -32,7 +32,8 @@ class _Choice(NamedTuple):
 class Replayer:
     """Reaches the moments of one timeline.
 
-    Its methods block, and return a finished replay or raise NotRestorable.
+    Its methods block, and return a finished replay or raise NotRestorable, unless they say otherwise. Errors
+    of the store pass through.
 
     `earlier` is a state that is in memory already, and may save loading a snapshot. Only the first replay can
     continue from it, because that changes its machine. `changes` collects what each replay changes.

@@ -1,6 +1,6 @@
 """Decides whether a backup still needs an object of values (`raftkv/values`). No I/O.
 
-An object can be referenced from the log entry that reserves it until the entry that retires it. A backup
+An object can be referenced from the log entry that makes it live until the entry that retires it. A backup
 needs it if the state after any entry in that interval can be restored:
 
     pinned snapshot            floor
@@ -9,9 +9,8 @@ needs it if the state after any entry in that interval can be restored:
 
 The *floor* is the oldest log index from which every moment must be restorable.
 
-The log is pruned in large sections, so it usually begins long before the floor. A cluster with large values
-has a small log, and would never free anything if that log counted. The catalogue therefore records the floor,
-and `raftkv backup status` does not offer earlier moments.
+The log is pruned only in whole ranges, so it may begin before the floor. The values of those moments may be
+gone. The catalogue therefore records the floor, and `raftkv backup status` does not offer earlier moments.
 
 The floor rises when a newer snapshot is in the store, and a full store takes none. So there, an object also
 expires by its age: once it was retired before the backup window began, only a pin keeps it.

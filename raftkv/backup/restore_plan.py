@@ -43,7 +43,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """`host` and `directory` are only for error messages."""
+    """`claimant` is the id of the restore that has created a member. The other fields are for messages."""
 
     claimant: str
     host: str

@@ -75,7 +75,7 @@ class Superseded:
 
 class Prunable(NamedTuple):
     snapshots: list[Superseded]
-    log_index: int  # The entries up to this one may be removed.
+    log_index: int  # The entries up to this one may be removed. With 0, the whole log stays.
 
 
 def prunable(catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int = 0) -> Prunable:

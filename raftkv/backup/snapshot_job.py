@@ -56,7 +56,7 @@ class Outcome:
     uploaded: Uploaded | None = None
     decided: bool = False  # a new snapshot was uploaded or deliberately skipped
     publish_error: StoreUnavailable | None = None  # the store is full
-    pruned: Pruned | None = None
+    pruned: Pruned | None = None  # None if pruning has failed
     prune_error: RaftkvError | None = None
 
     @property
@@ -77,7 +77,7 @@ class SnapshotJob:
     local: DirectoryStore
     node: str
     term: int  # in which the node leads
-    target: Manifest | None  # the newest local snapshot
+    target: Manifest | None  # the local snapshot to publish; with None, the job only prunes
     is_requested: bool  # Somebody waits for `target`, so it is sent even if the log would do.
     restorable: Restorable  # as the previous job left it
     expiry: Callable[[], Expiry]  # asked at each decision, because an upload may take long

@@ -29,7 +29,10 @@ HOUSEKEEPING_S: Final = 600.0  # between clean-ups (retention, abandoned uploads
 
 @dataclass(frozen=True, slots=True)
 class ArchivePolicy:
-    """With `interval_s` 0, only snapshots that compaction made are published."""
+    """How often snapshots are taken and sent, as the module describes.
+
+    With an `interval_s` of 0, age alone never causes a snapshot. A gap, damage or a request still does.
+    """
 
     interval_s: float = 600.0
     spacing_s: float = 60.0
@@ -52,7 +55,9 @@ class ShipperInput:
 
 
 class SnapshotSchedule:
-    """Call `observe` on every tick, before any question. `keep` returns the retention that the members agree
+    """What one shipper knows about its store's snapshots. Only the event loop changes it.
+
+    Call `observe` on every tick, before any question. `keep` returns the retention that the members agree
     on. `clock` is monotonic, in seconds."""
 
     def __init__(

@@ -70,6 +70,9 @@ class SnapshotShipper:
     `prepare` runs on the executor thread before each job. It returns False if the store isn't ready yet,
     which is not a failure. `keep` returns the retention that the members agree on, in any thread.
     `clock` is monotonic, in seconds.
+
+    Call the public methods on the event loop. No lock is needed, because a job returns its results as an
+    `Outcome`. Meanwhile it reports progress, and reads fields that the loop replaces as a whole.
     """
 
     def __init__(

@@ -63,6 +63,8 @@ class _Findings:
     """The findings that a full store had no room to record. Several threads may use this at once.
 
     A *finding* says whether its subject, a snapshot or a part of the log, could be read back.
+
+    Each step is a single operation on a dict, and readers get a copy, so there is no lock.
     """
 
     def __init__(self) -> None:

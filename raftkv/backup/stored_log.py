@@ -5,15 +5,15 @@
 
 The newest range is a register. The leader rewrites it at every interval, until it holds `SEAL_BYTES`. Then
 the range is sealed: it becomes an object that never changes, and the next one begins. So a store has few
-objects, however short the interval is. Each write also records a time up to which the stored log is
-complete.
+objects, however short the interval is. A write that leaves no backlog also records a time up to which the
+stored log is complete.
 
-A range also ends where a snapshot was taken. Retention always cuts the log at a snapshot, so it can remove
-all older entries, however few a cluster writes.
+The newest range is also sealed at the last entry of a new snapshot, if it has that entry. Retention always
+cuts the log at a snapshot, so it can remove old entries even if a cluster writes too few to fill a range.
 
 A range is sealed before the register continues. If the leader dies in between, the next one finds the sealed
 range, checks that it has the same entries, and continues after it. A deposed leader can only seal committed
-entries, which does no harm. Its `swap` of the register fails.
+entries, which does no harm. Its `swap` fails if its successor has rewritten the register meanwhile.
 """
 
 from __future__ import annotations
@@ -67,7 +67,10 @@ class StoredLog(LogReader):
 
     def begin(self, newest: Newest | None, index: int, term: int, log_time_ms: int = 0) -> Newest:
         """Starts the log after (index, term), for the first time or after a gap. Seals the newest range
-        first."""
+        first.
+
+        `newest` is None if the store has no log yet.
+        """
         if newest is not None:
             head, entries = newest.range.head, newest.range.entries
             while entries:  # An earlier leader may have sealed only the first of them.

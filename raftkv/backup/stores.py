@@ -39,6 +39,8 @@ class Stores:
 
     `own` is the node's `--snapshots`, and `mirror` its `--mirror`. For further routes, `addresses` completes
     a recorded URL, and `open_bucket` opens each result.
+
+    The event loop and the jobs' threads share it. Methods that block say so, and must not run on the loop.
     """
 
     def __init__(

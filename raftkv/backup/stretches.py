@@ -58,7 +58,10 @@ def add_section(catalogue: Catalogue, section: Section) -> Catalogue:
 
 def drop_log(catalogue: Catalogue, first: int, pruned_ms: int = 0, rest: Section | None = None) -> Catalogue:
     """Drops the log before `first`, which must not lie inside a readable range. If it lies inside a
-    section, `rest` summarizes what is left of that."""
+    section, `rest` summarizes what is left of that.
+
+    `pruned_ms` is as in `Stretch`.
+    """
     kept = []
     for stretch in catalogue.log:
         if stretch.first >= first:

@@ -1,7 +1,8 @@
 """Which moments of a cluster's past a store has, and which log index belongs to a time.
 
-The answers come from the catalogue and the heads of the ranges. No snapshot is loaded and no entry is
-applied, so a moment that is offered here can still turn out to be damaged. `recovery.py` restores it.
+Most answers come from the catalogue and the heads of the ranges. `index_at` and `last_level` also read
+entries. No snapshot is loaded and no entry is applied, so a moment that is offered here can still turn out to
+be damaged. `recovery.py` restores it.
 """
 
 from __future__ import annotations
