@@ -1,5 +1,7 @@
 """This node's cache of cold values, and the reads that fill it.
 
+A *cold* value is one that was moved from memory into the store (`mover.py`).
+
 Values are cached by their digest. So an entry can never be stale, nothing has to be invalidated, and a value
 stays cached when it moves to another object. Concurrent misses of one value share one read, and values that
 lie close together in an object, as those of a list do, are fetched with one read.
@@ -34,7 +36,11 @@ PENDING_MAX: Final = 50_000  # values; reached only while the store hangs
 
 
 class Cache:
-    """A least-recently-used cache. `submit` runs a job in a thread. `hits` and `misses` count values."""
+    """A least-recently-used cache. `submit` runs a job in a thread. `hits` and `misses` count values.
+
+    It belongs to the event loop, and needs no lock: threads only read the store, and their results are added
+    on the loop.
+    """
 
     def __init__(self, submit: Submit, bytes_max: int) -> None:
         self.bytes_max = bytes_max
@@ -156,7 +162,7 @@ def store_timed_out() -> StoreUnavailable:
 
 
 def _runs(references: list[Reference]) -> Iterator[list[Reference]]:
-    """Groups the references that one ranged read can fetch."""
+    """Groups the references into *runs*, each of which one ranged read can fetch."""
     first, *others = sorted(references, key=attrgetter("object", "offset"))
     run = [first]
     for each in others:

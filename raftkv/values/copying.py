@@ -3,6 +3,8 @@
 A state has only references, so a backup is complete only together with its objects. Clusters share no
 objects, because each deletes its own garbage. A restore therefore copies them to the new cluster's names.
 Their numbers stay the same, and so does every record.
+
+A running node's jobs use `supply_part` too.
 """
 
 from __future__ import annotations

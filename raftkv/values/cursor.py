@@ -52,7 +52,7 @@ class Cursor:
         self._batch_start: Key | None = b""  # where the latest batch began
         self.moved_bytes = 0
         # If the history were trimmed up to this revision, the values that had to be skipped could move.
-        self.blocked_revision = 0
+        self.blocked_revision = 0  # 0 if no value waits for that
 
     @property
     def has_ended(self) -> bool:

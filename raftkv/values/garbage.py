@@ -75,7 +75,11 @@ async def scan_objects(machine: Callable[[], Machine]) -> AsyncIterator[list[Sto
 
 
 class Holds:
-    """Keeps the objects that this node's long readers may still use."""
+    """Keeps the objects that this node's long readers may still use. It belongs to the event loop.
+
+    A *hold* is a log index in the replicated table. Until it expires, no object is condemned that a state
+    from that index on may refer to.
+    """
 
     def __init__(self, member: str, machine: Callable[[], Machine], propose: Propose) -> None:
         self._member = member
@@ -99,6 +103,7 @@ class Holds:
     async def renew(self) -> float:
         """Renews the hold of this node's oldest reader. Returns the seconds until that is due again."""
         oldest = min(self._readers, default=None)
+        # A reader needs no hold until an object is retired after its start.
         if oldest is not None and oldest < self._machine().objects.retired_index:
             with suppress(RaftkvError):
                 await self._propose(HoldObjects(self._member, oldest, GRACE_MS))
@@ -109,6 +114,9 @@ class Collector:
     """Takes each unneeded object from live to retired to condemned, and then deletes it. Runs on the leader.
 
     `log_time_ms` returns the current log time, not the last entry's.
+
+    It runs on the event loop. Only the listing, `_remove` and `_remove_orphans` run in a pool's thread, and
+    they change no field, so there is no lock.
     """
 
     def __init__(

@@ -34,13 +34,14 @@ class _Attempt(NamedTuple):
 
 
 class Healer:
-    """Remembers what earlier rounds have tried. `step` aborts a round by raising."""
+    """Remembers what earlier rounds have tried. `step` aborts a round by raising. Only one job's thread uses
+    it."""
 
     def __init__(self, store: BackupStore, cluster: str, step: Step) -> None:
         self._store = store
         self._cluster = cluster
         self._repair = Repair(store, cluster, step)
-        self._listed_for_ms: int | None = None  # `Catalogue.damaged_ms` as of the last listing
+        self._listed_for_ms: int | None = None  # `Catalogue.damaged_ms` at the last listing, if there was one
         # A repair is not repeated while nothing has changed that could help it.
         self._beyond_repair: _Attempt | None = None
         # The catalogue at the last repair, if the store had no room for that. Once the catalogue differs, the

@@ -55,7 +55,11 @@ class Member(Protocol):
 
 
 class Job:
-    """A job's thread and its health."""
+    """A job's thread and its health.
+
+    Threads only read `leads` and call `step`, which stores one timestamp. Everything else runs on the
+    event loop, so there is no lock.
+    """
 
     def __init__(self, name: str, run: Run, member: Member) -> None:
         self._name = name

@@ -48,7 +48,7 @@ class MaintenanceSettings:
 
 
 class Maintenance:
-    """The three jobs of the node called `name`."""
+    """The three jobs of the node called `name`. Call its methods on the event loop."""
 
     def __init__(
         self,

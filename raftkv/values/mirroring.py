@@ -58,7 +58,11 @@ class _Known:
 
 
 class Mirroring:
-    """Every member with a mirror has one, but a round does nothing unless the member leads."""
+    """Runs the rounds for one mirror. Each member with `--mirror` has one, which works only while it leads.
+
+    It runs on the event loop, but the scrub's thread also calls `is_copy_of`, which only reads. A round
+    awaits each call to the job's thread, so that thread and the loop never change `_Known` at the same time.
+    """
 
     def __init__(
         self, mirror: BackupStore, scrub_interval_s: float, values: ValueStore, member: Member, job: Job

@@ -41,7 +41,7 @@ from raftkv.values.store_votes import Votes
 
 class Move:
     """Decides which step is next for the node called `name`. Call `round` regularly, also on followers: they
-    take no steps, but must find the stores."""
+    take no steps, but must find the stores. Call its methods on the event loop."""
 
     def __init__(self, name: str, values: ValueStore, member: Member, job: Job) -> None:
         self._name = name

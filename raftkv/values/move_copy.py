@@ -57,7 +57,10 @@ class Copier:
         *,
         backups_from: BackupStore | None = None,
     ) -> list[int]:
-        """Copies the values that `target` lacks. Returns the numbers of the objects that no source has."""
+        """Copies the values that `target` lacks. Returns the numbers of the objects that no source has.
+
+        With `backups_from`, it also copies the backups of that store.
+        """
         job, stores = self._job, self._values.stores
         replica = self._replica_of(cluster, target, backups_from)
         point = None if backups_from is None else await replica.point()

@@ -92,6 +92,8 @@ class Mover:
     """Chooses the values to move, one batch in each `step`.
 
     `memory_is_low` tells whether the node is short of memory, whatever the size of the data.
+
+    It runs on the event loop. The pools' threads change none of its fields, so it needs no lock.
     """
 
     def __init__(
@@ -195,7 +197,7 @@ class Mover:
             raise
 
     def _begin_rest(self) -> None:
-        """Pauses the search, which costs time for each key, until enough was written to fill a pack."""
+        """Pauses the search for a time that grows with the number of keys, or until the data has grown."""
         machine = self._machine()
         until = asyncio.get_running_loop().time() + REST_S_MIN + machine.keys * REST_S_PER_KEY
         growth_bytes = min(PACK_BYTES, self.marks.move // 8)  # A small quota has no room to wait for a pack.

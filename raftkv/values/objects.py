@@ -58,8 +58,8 @@ class _Span(NamedTuple):
 
 
 class Objects:
-    """One cluster's objects. Every method blocks, and raises StoreUnavailable if the store fails. Reads raise
-    ValueLost if a part is missing or damaged, or if a working store can't deliver it."""
+    """One cluster's objects. The methods that use the store block, and raise StoreUnavailable if it fails.
+    Reads raise ValueLost if a part is missing or damaged, or if a working store can't deliver it."""
 
     def __init__(self, bucket: Bucket, cluster: str) -> None:
         self.bucket = bucket

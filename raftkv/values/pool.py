@@ -23,12 +23,15 @@ Run = Callable[[str, Callable[[], Any], Callable[[Any], None]], None]
 # Gives a job its argument. It is called on the event loop, when the job is submitted.
 Bind = Callable[[Callable[[Copies], Any]], Callable[[], Any]]
 
-CALL_S: Final = 20.0  # longer than any store's own timeout
+CALL_S: Final = 20.0  # longer than one request to a store may take, though S3's retries can outlast it
 
 
 class Pool:
     """A fixed number of threads, which start on demand. Jobs start in the order of their submission. Callers
-    bound the queue, since each of them waits for its jobs."""
+    bound the queue, since each of them waits for its jobs.
+
+    Call `submit` on the event loop. Results arrive there too, so the queue needs no lock.
+    """
 
     def __init__(self, name: str, threads: int, run: Run, bind: Bind) -> None:
         # A stack of the threads' names, so that a new thread starts only while all others are busy.

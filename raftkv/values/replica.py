@@ -1,4 +1,4 @@
-"""The one job that gives a store what it should have, from any other store.
+"""Gives a store the values and backups that it lacks, from other stores.
 
 The cluster's store, its mirror and the target of a move are all replicas. One that is new, was lost or went
 back to an older copy is simply behind. `catch_up` copies the values first, and then the snapshots and the log

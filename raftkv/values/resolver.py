@@ -70,7 +70,10 @@ class Resolver:
     """Fetches the cold values that records, changes or results refer to.
 
     `cache` is None on a node without a store. The coroutines raise StoreUnavailable at their deadline, and
-    ValueLost. With `keep=False`, the values that are read are not added to the cache."""
+    ValueLost. With `keep=False`, the values that are read are not added to the cache.
+
+    Like the cache, it belongs to the event loop.
+    """
 
     def __init__(self, cache: Cache | None = None) -> None:
         self.cache = cache
@@ -89,7 +92,8 @@ class Resolver:
         return await self.cache.fetch(references, deadline=deadline, keep=keep)
 
     def cached(self, found: Record, bytes_max: int) -> Record | None:
-        """Resolves a reference without waiting. Returns None if its value is not cached, or is longer."""
+        """Resolves a reference without waiting. Returns None if its value is not cached, or is longer than
+        `bytes_max`. The record of a large value is returned as it is."""
         _, _, length, digest, large = record.reference_fields(found)
         if large:
             return found

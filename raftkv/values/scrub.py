@@ -49,7 +49,7 @@ class Plan:
     until_ms: int  # the progress once they have been read
     has_more_due: bool
     before: _State  # the register that the plan is based on
-    version: str | None
+    version: str | None  # of that register, or None if the store has none
 
 
 @dataclass(frozen=True, slots=True)

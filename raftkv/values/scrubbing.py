@@ -46,7 +46,7 @@ class _Listing:
 class Scrubbing:
     """Keeps what the rounds have found, for the status and for the next round.
 
-    Call `round` regularly, on every node. `mirroring` is None without `--mirror`.
+    Call `round` regularly, on every node's event loop. `mirroring` is None without `--mirror`.
     """
 
     def __init__(

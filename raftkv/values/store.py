@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 READ_THREADS: Final = 8
 TRANSFER_THREADS: Final = 4  # Each holds up to three copies of a part.
-BACKGROUND_THREADS: Final = 3  # One each to pack values, collect garbage and scrub.
+BACKGROUND_THREADS: Final = 3  # For the mover, the garbage collector, and checks of the store's identity.
 
 
 class ValueStore:
@@ -49,6 +49,8 @@ class ValueStore:
     `store`, `mirror` and `enabled` are this node's `--snapshots`, `--mirror` and `--values-in-store`. A node
     reads references even if it is not enabled. `membership` returns the committed membership, and `backup`
     the backup to the store that is recorded there. Both return None until the cluster has formed.
+
+    Use it on the event loop, except where a method says that it is for a thread or a pool.
     """
 
     def __init__(
@@ -71,7 +73,7 @@ class ValueStore:
         self._membership = membership
         self._backup = backup
         # The membership when the latest job was submitted. Threads use this copy, because they must not read
-        # the engine's state.
+        # the engine's membership. It is None until a job is submitted in a cluster that has formed.
         self._known: Membership | None = None
         # The scrub's inbox: the numbers of objects that were found missing or damaged. Any thread may add
         # one. Only the scrub removes them.
