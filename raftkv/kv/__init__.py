@@ -2,7 +2,7 @@
 
 **The problem.** Every node applies the same log and must end up with the same data, for years and across
 releases. So a command's effect depends on the log alone, never on the order of a set or on a node's settings.
-Time comes with the entries. One thread does all the work, so a command's cost must not grow with the store.
+Time comes with the entries. Commands run one at a time, so a command's cost must not grow with the store.
 
 **Where to start.**
 
@@ -31,8 +31,8 @@ Time comes with the entries. One thread does all the work, so a command's cost m
 
 **Concepts.**
 
-- Each write that changes something gets the next **revision**. A transaction's writes share one.
+- Each write that changes a key gets the next **revision**. A transaction's writes share one.
 - **Log time** is the only time here: a monotonic count of milliseconds, carried in each entry.
 - `apply` never raises. "Not a number" or "the condition is false" are results, and the same on every node.
-- The **state hash** covers every change ever made. Nodes compare it to detect divergence.
+- The **state hash** covers every change to the data. Nodes compare it to detect divergence.
 """

@@ -69,8 +69,8 @@ class _Compaction(NamedTuple):
 
 
 class Bounds:
-    """The base of `History`, with all that needs none of its changes. The subclass decides when the floor
-    rises and which clock marks are obsolete, and this class stores that.
+    """The base class of `History`: its state other than the changes themselves. The subclass decides when the
+    floor rises and which clock marks are obsolete, and this class stores that.
 
     The attributes are decoded copies of the rows in `table`, so only this class may set them.
     """
@@ -139,7 +139,7 @@ class Bounds:
             self.table.set(_CLUSTER, _SHORT.encode())
 
     def adoption_point(self, revision: int, clock_ms: int) -> int:
-        """Returns the point at which a restored state continues. `clock_ms` is the Unix time.
+        """Returns the point (`adoption.py`) at which a restored state continues. `clock_ms` is Unix time.
 
         Releases up to 0.3.0 used the long scale, and may have restored this very state. So that scale applies
         unless the restore has ruled that out (`allow_short_revisions`).
@@ -172,7 +172,7 @@ class Bounds:
         return None if stored is None else msgspec.msgpack.decode(stored, type=_Compaction)
 
     def compact(self, revision: int) -> None:
-        """Raises the floor at a client's request."""
+        """Raises the floor for `Compact` or `TrimHistory`. The history is then no longer whole."""
         if revision <= 1:
             self.table.set(_COMPACTED, b"1")  # the floor alone does not record this
         self.raise_floor(revision)

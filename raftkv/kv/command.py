@@ -47,7 +47,7 @@ def meaning(command: Command) -> bytes:
 
 
 def encode_entry(log_time_ms: int, commands: Iterable[bytes], kind: bytes = b"") -> bytes:
-    """Builds a log entry's payload from encoded commands, prefixed with `kind`."""
+    """Builds a log entry's payload from encoded commands. `kind`, the entry's type, goes in front."""
     parts = [kind, _HEAD.pack(ENTRY_VERSION, log_time_ms)]
     for command in commands:
         parts += (_pack_length(len(command)), command)
@@ -55,7 +55,7 @@ def encode_entry(log_time_ms: int, commands: Iterable[bytes], kind: bytes = b"")
 
 
 def log_time_of(payload: bytes) -> int:
-    """Returns the log time, in ms, of a payload from `encode_entry`."""
+    """Returns the log time, in ms, of a payload from `encode_entry` without its `kind`."""
     _, log_time_ms = _HEAD.unpack_from(payload)
     return int(log_time_ms)
 

@@ -47,7 +47,7 @@ _ABOVE_ALL_REVISIONS: Final = 1 << 64
 
 
 class Change(NamedTuple):
-    """If the key was removed, `new` is DELETED or EXPIRED; see `changes.is_gone`."""
+    """`old` is None for a new key. For a removed one, `new` is DELETED or EXPIRED (`changes.is_gone`)."""
 
     revision: int
     key: Key
@@ -70,7 +70,8 @@ class History(Bounds):
     """The changes after `floor`, oldest first.
 
     The machine appends changes to `new`, and `settle` moves them into the history at the end of each log
-    entry. Use everything else only between entries.
+    entry. Read the changes only between entries. Commands may use `begin` and the methods of `Bounds` within
+    one. A history belongs to the thread of its machine, so it has no lock.
     """
 
     __slots__ = (

@@ -30,11 +30,11 @@ The queue drives expiry. It is first in, first out, and its head is due once it 
 - A plain entry is removed, together with its outcome.
 - A client entry goes to the end of the queue if the client has written in the last 120 s. Otherwise the
   client is forgotten, and the entry turns into a dropping entry.
-- A dropping entry deletes the session's outcomes one in each step, because no command may pay for a thousand
+- A dropping entry deletes the session's outcomes one in each step, so that expiry costs no command a thousand
   deletions. A client that returns meanwhile gets a new session, so old and new outcomes never mix.
 
-Expiry is part of applying commands, so it is the same on every node. Each command deletes more than it can
-add.
+Expiry is part of applying commands, so it is the same on every node. A command adds at most one outcome, and
+takes up to `STEPS_PER_COMMAND` steps of expiry.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class IdempotencyTable:
         self.outcomes = Table(changes)
         self.queue = Table(changes)
         self.sequence = 0  # numbers queue entries and sessions
-        self.due_ms = _NEVER  # log time at which `expire` has something to do
+        self.due_ms = _NEVER  # the log time from which `expire` has work; `_NEVER` if the queue is empty
 
     @property
     def records(self) -> int:

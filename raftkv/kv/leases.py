@@ -145,7 +145,7 @@ class LeaseTable:
         self.news.append(TimerUpdate(lease, remaining_ms))
 
     def waiter(self, lease: int, key: bytes) -> bytes | None:
-        """Returns what `set_waiter` noted for the key, or None if the key is not attached to the lease."""
+        """Returns the waiting request's id or `_NO_WAITER`, or None if the key is not on this lease."""
         return self.keys.get(_ID.pack(lease) + key) if is_id(lease) else None
 
     def set_waiter(self, lease: int, key: bytes, waiter: bytes) -> None:

@@ -1,13 +1,13 @@
-"""The replicated state machine: items in key order, their latest changes, stored outcomes, and tokens.
+"""The replicated state machine: items in key order, their history, leases, stored outcomes, and tokens.
 
 - It is deterministic: no clock, no randomness, nothing that depends on hash order. Time comes with the
   entries.
 - `apply` never raises for a decoded command. Failures are results, such as `PreconditionFailed` or
   `NotANumber`.
-- Every write that changes something gets the next revision. All writes of a transaction share one. Failed
+- Every write that changes a key gets the next revision. All writes of a transaction share one. Failed
   conditions and deletions of missing keys get none.
 - A command's cost depends only on the keys that it touches. `raft/long_entries.py` handles those with many.
-- `state_hash` covers every change ever made, so that nodes can compare their data.
+- `state_hash` covers every change to the data (`state_hash.py`), so that nodes can compare it.
 
 A command takes three steps:
 
@@ -66,7 +66,8 @@ class Command(Protocol):
 class Machine:
     """The state that the log produces, and the primitives with which operations change it.
 
-    One thread applies and reads. `load` may run on another one, before the machine is handed over.
+    A machine has no lock, because it belongs to one thread at a time. A node's current machine belongs to the
+    event loop. Another thread may `load` a new one, work on a `copy`, or `discard` a replaced one.
     """
 
     __slots__ = (
@@ -326,7 +327,7 @@ class Machine:
 
     @property
     def bytes(self) -> int:
-        """The size in memory of keys, values, and content types other than the default."""
+        """The size in memory of the keys and their records, without each record's fixed head."""
         return self.items.bytes - record.HEAD_BYTES * self.items.count
 
     @property

@@ -69,7 +69,8 @@ class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.state == "live" and not self.live and self.revision <= floor
 
     def is_garbage(self, retired_by_ms: int, needed_index: int | None) -> bool:
-        """Whether it was retired by that log time, and no state from `needed_index` on refers to it."""
+        """Whether it was retired by that log time, and no state from `needed_index` on refers to it. None
+        means that no past state is needed."""
         unneeded = needed_index is None or self.retired_index <= needed_index
         return self.state == "retired" and self.time_ms <= retired_by_ms and unneeded
 
@@ -106,7 +107,8 @@ _decode_mode = msgspec.msgpack.Decoder(Mode).decode
 class ObjectTable:
     """The table of the module docstring, with totals over its objects.
 
-    Only commands change it. Live bytes are settled at the end of each log entry (`release`).
+    Only commands change it. A lookup of what a member has not announced returns None or "". Live bytes are
+    settled at the end of each log entry (`release`).
     """
 
     __slots__ = ("count", "large_count", "live_bytes", "mode", "retired_index", "stored_bytes", "table")
@@ -119,7 +121,7 @@ class ObjectTable:
         self.stored_bytes = 0  # the size of all objects that are past their reservation
         self.live_bytes = 0  # the part of that which keys refer to
         self.large_count = 0  # the number of large values that keys refer to
-        self.retired_index = 0  # at least the highest one in the table
+        self.retired_index = 0  # an upper bound on the `retired_index` of every object
 
     @property
     def garbage_bytes(self) -> int:

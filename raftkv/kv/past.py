@@ -26,7 +26,8 @@ class Past:
     """The state at a `revision` in the history. It is in `items` once `steps` is exhausted.
 
     `rows` is the number of items wanted, at least one. Of the keys that `fold` maps to the same prefix, only
-    the first is kept.
+    the first is kept. `fold` returns None for a key that stands for itself. Run the steps on the machine's
+    thread, between log entries.
     """
 
     __slots__ = (

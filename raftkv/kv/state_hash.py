@@ -6,9 +6,9 @@
                 of the next log entry that changed anything; little endian
 
 `parts` are the keys and new values of every change in the entry, in order: items, outcomes under idempotency
-keys, and tokens. An empty value is a deletion. Equal hashes at the same index mean the same changes in the
-same order, so the same data. A snapshot has the hash at its index, and a node that loads it continues from
-there.
+keys, tokens, leases and objects. An empty value is a deletion. Of the history's bounds (`bounds.py`), only a
+rise of the floor is hashed. Equal hashes at the same index mean the same changes in the same order, so the
+same data. A snapshot has the hash at its index, and a node that loads it continues from there.
 
 Why a chain over entries, and not a sum over all records? A sum needs two hashes for each write, 2.6 µs. The
 chain hashes all changes of an entry in one call: 0.4 µs for a write of 128 bytes if an entry has 16 or more,

@@ -17,9 +17,9 @@ needs, and how much it can grow the data.
     values/         move values into the store and back, and collect its garbage
     forwarded.py    marks the commands that a follower has forwarded
 
-To add one, write its file (`increment.py` is a short example) and name it in one of the unions below. It is
-then available on its own, in transactions and in batches, and appears in the OpenAPI document. Finally, add a
-method to the client. Older releases stop at a log entry that they don't know: see `Operation.since`.
+To add one, write its file (`increment.py` is a short example) and name it in one of the unions below. One in
+`KeyWrites` is then available on its own, in transactions and in batches, and appears in the OpenAPI document.
+Finally, add a method to the client. Older releases stop at an unknown log entry: see `Operation.since`.
 """
 
 from raftkv.kv.operations.append import Append

@@ -23,7 +23,7 @@ from raftkv.model import Reference, Refused, Result
 
 
 class LockLost(Refused, frozen=True, gc=False, tag="k!"):
-    """`holder` is the fencing token of the current holder, or 0 if the lock is free."""
+    """`holder` is the fencing token of the holder, or 0 if the lock is free or has too many keys to scan."""
 
     holder: int
 

@@ -30,7 +30,7 @@ class NotInHistory(Refused, frozen=True, gc=False, tag="o"):
 
 
 class KeepHistory(ClusterOperation, frozen=True, tag="h"):
-    """Each leader's first command. It sets the history's `Window`, and records the leader's clock in Unix ms.
+    """A leader's first command at levels 2 to 4. It sets the `Window`, and records the clock in Unix ms.
     The first one starts the history, and moves an empty store to revision 1.
     """
 

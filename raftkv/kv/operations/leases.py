@@ -33,8 +33,8 @@ class LeasesRenewed(Result, frozen=True, gc=False, tag="l~"):
 
 
 class LeaseRefused(Refused, frozen=True, gc=False, tag="l!"):
-    """`missing`: there is no such lease. `exists`: there is one with this id. `too_many`: the limit of
-    leases, or of keys on this lease, is reached."""
+    """`missing`: there is no such lease. `exists`: there is one with this id or, for an expiry, it has time
+    left. `too_many`: the limit of leases, or of keys on this lease, is reached."""
 
     reason: Literal["missing", "exists", "too_many"]
 

@@ -92,7 +92,7 @@ class RepeatableClaim(ClaimLock, frozen=True, tag="Lr"):
 
 
 class ReleaseLock(Operation, frozen=True, tag="L-"):
-    """Deletes the claim `key` if its fencing token is `token`, and its lease if that has no other key.
+    """Deletes the claim `key` if its fencing token is `token`, and its lease too if `has_own_lease`.
 
     Both are decided here, because a client may use the lease for another lock, or claim this one again, while
     the release is on its way."""

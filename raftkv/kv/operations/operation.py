@@ -160,8 +160,8 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
     since: ClassVar[int] = FIRST_LEVEL  # the first protocol level that has it
 
     def apply(self, machine: Machine, revision: int) -> Result:
-        """Applies the operation. Any change gets `revision`, which becomes the store's revision. It never
-        raises: a failure is a `Refused` result, and changes nothing.
+        """Applies the operation. A change of a key gets `revision`, which becomes the store's revision. It
+        never raises: a failure is a `Refused` result, and changes no key.
         """
         raise NotImplementedError
 
@@ -174,7 +174,8 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
         return ()
 
     def growth(self, sizes: Sizes) -> int:
-        """Returns an upper bound on the bytes added to the state, if all conditions hold. May be <= 0."""
+        """Returns an upper bound on the bytes added to the state, if all conditions hold. It is negative if
+        the operation frees space."""
         return 0
 
     def response_bytes(self, incoming: Incoming) -> int:

@@ -33,7 +33,7 @@ class TokenRevoked(Result, frozen=True, gc=False, tag="r"):
 
 class TokenRefused(Refused, frozen=True, gc=False, tag="f"):
     reason: Literal[
-        "exists",  # There is a token with this id.
+        "exists",  # There is a token with this id, or the id is in the range of keys that roles use.
         "too_many",  # The limit on tokens is reached.
         "not_first",  # The command was `only_first`, and there are other tokens.
         "missing",  # There is no token with this id.

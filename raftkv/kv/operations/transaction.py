@@ -39,14 +39,14 @@ from raftkv.kv.operations.put import Written
 from raftkv.levels import WITH_RANGES, WITH_UNLIMITED_KEYS
 from raftkv.model import Reference, Refused, Result
 
-RESPONSE_BYTES_MAX: Final = 256 << 20  # the total size of the values in one response
+RESPONSE_BYTES_MAX: Final = 256 << 20  # the total size of the values that one transaction's ranges return
 VALUE_BYTES_MAX_BEFORE: Final = 1 << 20  # the default limit in releases of level 1: see `_as_requested`
 
 
 class TransactionDone(Result, frozen=True, gc=False, tag="t"):
     """`responses` has one result per operation of the branch that ran, in order.
 
-    A branch in which an operation failed (`NotANumber`, `ResultTooLarge`) was not applied at all: the
+    A branch in which an operation was `Refused`, for example as `NotANumber`, was not applied at all: the
     transaction's result is then that failure itself, not a `TransactionDone`.
     """
 
