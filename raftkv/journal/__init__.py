@@ -23,7 +23,7 @@ leaves nothing in doubt, so then the journal waits.
     in_place.py     the startup on a disk that is full
     reader.py       reads entries that have left memory, for a follower that is behind
     reserve.py      disk space that the node holds, so that it can recover from a full disk
-    disk.py         the only access to the file system; tests replace it to inject faults
+    disk.py         a running journal's access to files; tests replace it to inject faults
 
 **Concepts.**
 

@@ -50,8 +50,8 @@ class Batch:
 
 
 class Staging:
-    """The next batch, while it grows. Each `add_*` method encodes one record. The public fields mean
-    the same as in `Batch`."""
+    """The next batch, while it grows on the event loop. Each `add_*` method encodes one record. The public
+    fields mean the same as in `Batch`."""
 
     __slots__ = ("_parts", "before", "last_index", "record_count", "released", "truncated_from")
 

@@ -1,8 +1,8 @@
-"""The journal's only access to a file system.
+"""The file system as the journal, its reserve and the local snapshots use it.
 
 A `Disk` is one directory with the guarantees of POSIX: written bytes are durable after `File.sync`, names
-after `sync_directory`. Before that, a power cut may keep any part of them. Every method blocks and may raise
-OSError. Nothing is retried.
+after `sync_directory`. Before that, a power cut may keep any part of them. The methods may raise OSError, and
+all but `File.begin_sync` may block. Nothing is retried.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ Verdict = Literal["whole", "torn", "damaged", "absent"]
 
 @dataclass(frozen=True, slots=True)
 class RecordReport:
-    """A record's `kind` and its numeric fields. `bytes` is the size of the payload."""
+    """A record's `kind` and its fields. A payload is replaced by its size, in the field `bytes`."""
 
     kind: str
     fields: tuple[tuple[str, int | str | None], ...]
@@ -44,7 +44,7 @@ class SegmentReport:
     anew: bool
     first_sequence: int
     settled_sequence: int
-    key: str | None  # the id of the key that encrypts it
+    key: str | None  # the id of the key that encrypts it, or None if it is not encrypted
     frames: list[FrameReport] = field(default_factory=list)
 
 

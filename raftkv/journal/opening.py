@@ -1,8 +1,8 @@
 """Opens a journal at startup: recovers its log, and makes that durable before anything relies on it. Blocks.
 
-Startup can't trust what it reads: after a failed sync, the page cache may differ from the disk. So every
-startup copies the log into a new segment and syncs it. A clean-shutdown marker could avoid the copy, but it
-would add a second recovery path.
+Startup can't trust what it reads: after a failed sync, the page cache may differ from the disk. So startup
+copies the log into a new segment and syncs it. A clean-shutdown marker could avoid the copy, but it would add
+a second recovery path.
 
 Only the end of a long log is copied, and the rest becomes a snapshot (`replay.Overflow`). If the disk has
 no room for that, the last segment is rewritten in place (`in_place.py`).

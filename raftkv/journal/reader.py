@@ -74,6 +74,9 @@ class EntriesRead:
 
 @dataclass(frozen=True, slots=True)
 class Reader:
+    """Reads on an executor thread while the writer appends. It has no state to lock: each read opens the
+    files anew, and returns only entries that were durable before it began."""
+
     disk: Disk
     keys: DiskKeys
 

@@ -113,7 +113,7 @@ class Carry:
     term: int
     voted_for: str | None
     commit_index: int
-    next_index: int
+    next_index: int  # the index after the log's last entry, or 0 if the log is empty
     base: LogEntry | None  # the log's first entry, or None if the log is empty
 
 

@@ -8,7 +8,7 @@ Any other damage may concern acknowledged writes, so it is an error. Three facts
 - A disk writes a sector of 512 bytes completely or not at all, and frames go into preallocated zeros. So an
   incomplete frame lacks whole sectors or its end. A complete frame with a wrong checksum was changed later.
   (etcd's WAL decides in the same way: `isTornEntry` in server/storage/wal/decoder.go.) "Spaced bodies" in
-  `frame.py` makes sure that no written sector is all zeros.
+  `frame.py` makes sure, from protocol level 2 on, that no sector of an appended frame is all zeros.
 - A segment gets its name once its first frames are synced. So its header and these frames are always
   complete.
 
@@ -208,7 +208,7 @@ def _used_bytes(data: bytes) -> int:
 
 def classify(data: bytes, at: int, used: int, seed: int, expected: int) -> Finding:
     """Returns what is at the offset `at`, where the frame with the sequence `expected` should begin. From
-    `used` on, all bytes are zero. Raises Unreadable for an intact frame of another version."""
+    `used` on, all bytes are zero. Raises Unreadable for an intact head of another version."""
     if used <= at:
         return Finding(Found.NOTHING, "only zeros follow")
     head = decode_frame_head(data, at, seed)

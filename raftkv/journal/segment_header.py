@@ -24,9 +24,10 @@ header, then consecutive frames (`frame.py`), and then the zeros that it was pre
 
     encrypted body: in the format of `raftkv/encryption.py`
      The context is the whole header, the number is the frame's sequence. The pieces also authenticate the
-     record count u32 and the size of the records u32. Startup never writes to an older segment, and a failed
-     write is never repeated, so each number is used once. Everything around the body is as in other segments,
-     and checksums cover the ciphertext, so torn frames are distinguished from damage in the same way.
+     record count u32 and the size of the records u32. Startup never adds a frame to an older encrypted
+     segment, and a failed write is never repeated, so each number is used once. Everything around the body is
+     as in other segments, and checksums cover the ciphertext, so torn frames are distinguished from damage in
+     the same way.
 """
 
 from __future__ import annotations

@@ -5,11 +5,12 @@ that are staged while a batch is being written form the next batch:
 
     staged on the loop ──cut()──> Batch ──write() in a thread──> disk ──synced() on the loop──> durable
 
-Everything but `write` runs on the event loop. Most batches need no thread at all: `begin_write` starts them
-on the loop, and the kernel reports their sync.
+`write` and the job from `evicted_reader` run on executor threads. Everything else on an open log runs on the
+event loop. Most batches need no thread at all: `begin_write` starts them on the loop, and the kernel reports
+their sync.
 
 Invariants:
-- Durability is counted in *positions*, which grow by one with each record. Raft's indexes can't be used for
+- Durability is counted in *positions*, which grow by one with each staged change. Raft's indexes can't count
   it, because they are reused after a truncation.
 - One batch is written at a time, as one frame.
 - After a crash, everything that `synced` reported is there. Of the rest, there may be a prefix of whole
@@ -45,7 +46,10 @@ RELEASED_PER_STEP = 1000  # entries freed before yielding to other threads: abou
 
 
 class Wal:
-    """Create one with `Wal.open`. As a sequence, it is the entries in memory.
+    """A node's log, term and vote. Create one with `Wal.open`. As a sequence, it is the entries in memory.
+
+    It needs no lock. `write` gets a batch that the loop no longer changes, and `cut` hands out no other
+    until `synced`.
 
     Its public fields are for reading. A change is durable once `durable_position` has reached the value that
     `position` had just after the change.
