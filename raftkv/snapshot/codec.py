@@ -83,7 +83,8 @@ class Chunk(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """`index` and `term` are those of the last entry in the snapshot. `bytes` is the stored size;
-    `data_bytes` counts keys and values. Unknown fields are ignored, so that a newer release may add some."""
+    `data_bytes` counts the items' keys and whole records. Unknown fields are ignored, so that a newer release
+    may add some."""
 
     id: str
     cluster: str

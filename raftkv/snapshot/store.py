@@ -6,7 +6,7 @@ A `Destination` begins a publication, and a `Reader` reads the finished snapshot
 records into pages and chunks by the rules of `codec.py`. So the result depends only on the state, and not on
 how many records the caller has read at a time. The writer holds one chunk in memory.
 
-Every method blocks, so call it on an executor thread.
+Writing and reading block, so do them on an executor thread.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class HistoryDisagrees(Exception):
 
 
 class Publication(Protocol):
-    """A snapshot that is being written. It is invisible until `commit` returns."""
+    """A snapshot that is being written. Readers don't see it before `commit`."""
 
     def write_chunk(self, number: int, data: bytes) -> None:
         """Returns once the chunk is durable. Each number may be written only once."""
@@ -64,7 +64,7 @@ class Publication(Protocol):
         """Makes the snapshot visible, atomically and durably. If it raises, call `abort`."""
 
     def abort(self) -> None:
-        """Removes what was written. Idempotent."""
+        """Removes what was written, unless `commit` has succeeded. Idempotent."""
 
 
 class Destination(Protocol):
@@ -88,8 +88,8 @@ class Reader(Protocol):
         """Raises SnapshotMissing, SnapshotDamaged."""
 
     def read_chunk(self, snapshot: str, number: int, offset: int = 0, size: int | None = None) -> bytes:
-        """Returns the stored bytes, unverified. Raises SnapshotMissing if there is no such snapshot or
-        chunk."""
+        """Returns the stored bytes, unverified. A `size` of None reads to the end. Raises SnapshotMissing if
+        there is no such snapshot or chunk."""
 
     def location(self, name: str) -> str:
         """Describes where the file is, for error messages."""
@@ -165,8 +165,8 @@ class _Begun(NamedTuple):
 
 
 class SnapshotWriter:
-    """Writes one snapshot from an image's pages. Only the constructor may run on the event loop. After any
-    exception, call `abort`."""
+    """Writes one snapshot from an image's pages. Only the constructor may run on the event loop. It has no
+    lock, so its calls must not overlap. After any exception, call `abort`."""
 
     def __init__(
         self, store: Destination, *, cluster: str, index: int, term: int, membership: Membership, image: Image
