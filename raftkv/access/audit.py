@@ -68,7 +68,7 @@ class Touched:
 
 
 class Audit:
-    """The audit log of one node.
+    """The audit log of one node. It is used on the event loop, so its counters need no lock.
 
     `recorded` selects which keys go to `file`: none, those written, or those read as well. With a `key`, only
     their HMAC-SHA256 is written. With `required`, a request that can't be recorded is rejected."""

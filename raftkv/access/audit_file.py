@@ -40,7 +40,8 @@ class AccessFormatter(Protocol):
 
 
 class AuditFile(logging.Handler):
-    """`failure` says why the last write failed, or is empty. Call `stop` on shutdown."""
+    """A queue of lines, which the event loop fills and a thread of its own appends to `path`. `failure` says
+    why the last write failed, or is empty. Call `stop` on shutdown."""
 
     def __init__(self, path: Path, formatter: logging.Formatter, access_line: AccessFormatter) -> None:
         """Opens the file, and starts the thread. Raises OSError."""
@@ -79,7 +80,7 @@ class AuditFile(logging.Handler):
         self._wake.set()
 
     def stop(self) -> None:
-        """Flushes the remaining lines, if the disk accepts them."""
+        """Has the thread write the remaining lines and end. Waits for that for at most `RETRY_S`."""
         self._stopping.set()
         self._wake.set()
         self._thread.join(timeout=RETRY_S)

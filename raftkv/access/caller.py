@@ -40,7 +40,7 @@ from raftkv.kv.tokens import BUILT_IN, OPERATOR, ROOT, Grant, Permission, Role, 
 
 NEVER = math.inf  # the expiry of a token that has none
 EVERY_KEY = b""  # the prefix that all keys have
-QUOTED_BYTES_MAX = 80  # of a prefix in an error
+QUOTED_BYTES_MAX = 80  # characters of a decoded prefix in an error
 
 
 @dataclass(slots=True)

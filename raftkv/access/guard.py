@@ -48,7 +48,7 @@ class Superseded(Unauthenticated):
 
 
 class Guard:
-    """The authentication of one node.
+    """The authentication of one node. It and its cache are used on the event loop, so they need no lock.
 
     - `tokens` returns the token table of this node's applied state.
     - `refresh` is a read barrier, which brings that state up to date. It may raise RaftkvError.

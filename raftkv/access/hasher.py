@@ -1,7 +1,7 @@
 """Runs slow hashes in one thread, in a bounded queue with a share for each caller.
 
-After each wrong secret, callers that have failed before are throttled, so that guessed secrets cost a node at
-most a tenth of a core.
+After each wrong secret, all callers whose last secret was wrong wait for nine times as long as that check
+took. Their guesses thus cost about a tenth of a core. A caller's first guess is not throttled.
 
 A *caller* here is not a `Caller`, since nobody is authenticated yet. It is any string that tells clients
 apart, such as an address together with a token's id.
@@ -47,7 +47,8 @@ class _Job:
 
 class Hasher:
     """Runs scrypt in one executor thread. Callers share its queue slots (`raftkv/budget.py`), and the one
-    with the fewest goes next, so guessed secrets can't lock others out. Call `close` on shutdown."""
+    with the fewest goes next, so guessed secrets can't lock others out. Only the jobs run in that thread: the
+    queue belongs to the event loop, and needs no lock. Call `close` on shutdown."""
 
     def __init__(self) -> None:
         self._executor = DaemonExecutor(1, "raftkv-token")

@@ -1,8 +1,8 @@
 """Fetches and caches the public keys of an OpenID Connect provider, for `issuers.py`.
 
 The keys are fetched at startup, again after `KEYS_SECONDS_MAX`, and earlier if a token names an unknown
-key. Anyone can invent key ids, so fetches are at least `PAUSE_S` apart. If a fetch fails, the cached
-keys stay in use, and requests don't wait for the issuer.
+key. Anyone can invent key ids, so the fetches that tokens cause are at least `PAUSE_S` apart. If a fetch
+fails, the cached keys stay in use, and tokens that match one of them don't wait for the issuer.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ DISCOVERY: Final = "/.well-known/openid-configuration"  # OpenID Connect Discove
 
 
 class Keys:
-    """The cached public keys of one issuer. `location` is their file or URL, or "" for discovery."""
+    """The cached public keys of one issuer. `location` is their file or URL, or "" for discovery. It belongs
+    to the event loop. Only `_load`, which changes no field, runs in a thread."""
 
     def __init__(self, issuer: str, location: str, read: Reader, monotonic: Callable[[], float]) -> None:
         self._issuer = issuer
@@ -58,7 +59,7 @@ class Keys:
         self._tried_at = float("-inf")  # when a client's token last caused a fetch
         self._fetching: asyncio.Task[None] | None = None  # All callers share one fetch.
         self._is_unreachable = False  # the last fetch failed, or is taking too long
-        self.error = ""  # why the last fetch failed
+        self.error = ""  # why the last fetch failed; empty if it did not
 
     async def refresh(self) -> None:
         """Fetches the keys now, or joins the fetch in progress. A failure shows in `error`."""

@@ -19,11 +19,12 @@ from raftkv.kv.tokens import CERTIFICATE, IdentityToken, Token, TokenTable, User
 
 T = TypeVar("T")
 
-REMEMBERED_MAX = 4_096  # valid tokens, and as many invalid ones; a cluster can't have this many tokens
+REMEMBERED_MAX = 4_096  # valid verdicts, and as many invalid ones; an evicted token is verified again
 
 
 class TokenCache:
-    """`tokens` returns the table of the applied state. Each lookup of a caller first catches up with it."""
+    """The callers and verdicts of one `Guard`. `tokens` returns the table of the applied state. Each lookup
+    of a caller first catches up with it."""
 
     def __init__(self, tokens: Callable[[], TokenTable]) -> None:
         self._tokens = tokens

@@ -33,8 +33,8 @@ if TYPE_CHECKING:  # Importing PyJWT is slow, and most nodes have no issuer.
 
 
 class Verifier:
-    """Runs at most one check for each token. `refresh` is the read barrier. A node that lacks `issuers`,
-    `notes` or `sign_ins` rejects the tokens of that kind."""
+    """Runs at most one check at a time for each token, as a task on the event loop. `refresh` is the read
+    barrier. A node that lacks `issuers`, `notes` or `sign_ins` rejects the tokens of that kind."""
 
     def __init__(
         self,
