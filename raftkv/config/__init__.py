@@ -3,7 +3,7 @@
 **The problem.** A setting is a flag, an environment variable, a TOML key, a chart value and a line of the
 manual, and these must never disagree.
 
-    settings.py     declares every setting, and `limits.py` every limit, as one dataclass field
+    settings.py     declares every setting, and `limits.py` every configurable limit, as one dataclass field
     kinds.py        the kinds of values that they take; `durations.py` parses `30s` and `1h30m`
     setting.py      derives a setting's flag, variable and error messages
     load.py         reads flags, environment variables and a TOML file into a frozen `Config`

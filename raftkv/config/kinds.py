@@ -1,8 +1,8 @@
 """The kinds of values that settings take: how each is parsed, described, and checked by the Helm chart.
 
-A `Kind` keeps these together, so that an error message, `--help` and the chart's JSON schema can't disagree
-with the parser. Functions such as `integer` build the kinds that have bounds or choices. The other kinds are
-the constants at the end.
+A `Kind` keeps these together, so that an error message, `--help` and the chart's JSON schema follow the
+parser. The schema is looser: it does not check the bounds of a value given as text, for example. Functions
+such as `integer` build the kinds that have bounds or choices. The other kinds are the constants at the end.
 """
 
 from __future__ import annotations

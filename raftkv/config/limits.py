@@ -1,4 +1,4 @@
-"""Declares every limit once, as a field of `Limits`. No I/O.
+"""Declares every configurable limit once, as a field of `Limits`. No I/O.
 
 The code reads `Limits`. `LIMITS` describes the same fields for `/v1/limits`, the flags and the manual.
 """
@@ -246,7 +246,7 @@ MEMORY_SHARES = {
 
 
 def within_memory(memory_bytes_max: int) -> dict[str, int]:
-    """Returns the defaults of the settings that bound a node's memory."""
+    """Returns the defaults of the settings that bound a node's memory, or none for 0 (no limit)."""
     if not memory_bytes_max:
         return {}
     part = max(0, memory_bytes_max - PROCESS_BYTES) // 64

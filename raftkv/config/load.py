@@ -1,8 +1,8 @@
 """Loads a node's frozen `Config` from flags, environment variables and a TOML file.
 
 The setting `data_dir`, for example, is `--data-dir` on the command line, `RAFTKV_DATA_DIR` in the environment
-and `data_dir` in the `--config` file, in that order of precedence. All sources share one parser, so every
-error names the source, the value and what was expected.
+and `data_dir` in the `--config` file, in that order of precedence. All sources share one parser, so the error
+for an invalid value names the source, the value and what was expected.
 
 Secrets never come from flags or TOML, which others can read through `ps` or a repository. They come from
 `secret_file`, `bootstrap_token_file` and `backup_key_file`, or from `RAFTKV_SECRET`, `RAFTKV_BOOTSTRAP_TOKEN`
@@ -37,7 +37,7 @@ class Config(Settings):
 
     limits: Limits = Limits()  # noqa: RUF009 (frozen)
     secrets: tuple[bytes, ...] = field(repr=False)  # cluster secrets, newest first; all are accepted
-    legacy_secret: bytes | None = field(default=None, repr=False)  # as older members read the file
+    legacy_secret: bytes | None = field(default=None, repr=False)  # see `secret_file.legacy_secret`
     bootstrap_token: str | None = field(default=None, repr=False)
     audit_key: bytes | None = field(default=None, repr=False)
     backup_keys: tuple[bytes, ...] = field(default=(), repr=False)  # the first one encrypts, all decrypt

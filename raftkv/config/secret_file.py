@@ -39,7 +39,8 @@ def parse_secrets(raw: bytes, source: str) -> tuple[bytes, ...]:
 
 
 def legacy_secret(raw: bytes) -> bytes | None:
-    """Returns the secret that a member on an earlier release may derive from this file, if it is another.
+    """Returns the secret that a member on an earlier release may derive from this file, or None if no such
+    extra secret is needed.
 
     Those releases use the whole file as one secret: at protocol level 1 always, and at level 4 unless the
     file is ASCII. That is safe to accept during an upgrade, since it contains the real secret. Level 4 also

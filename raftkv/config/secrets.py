@@ -89,7 +89,7 @@ def _parse_backup_keys(text: str, source_name: str) -> tuple[bytes, ...]:
 
 
 def read_audit_key(path: Path | None) -> tuple[bytes | None, list[str]]:
-    """Returns the audit key or None, and warnings about its file."""
+    """Returns the audit key, or None without a `path`, and warnings about its file. Raises ConfigError."""
     if path is None:
         return None, []
     source = _from_file(path, flag="--audit-key-file", description="audit key")
