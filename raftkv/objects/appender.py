@@ -25,7 +25,10 @@ log = logging.getLogger("raftkv.objects")
 
 
 class Appender:
-    """Turns the batches of the outbox into entries. The player removes the calls that it has applied."""
+    """Turns the batches of the outbox into entries. The player removes the calls that it has applied.
+
+    Both run on the replica's event loop, so a batch can shrink at any `await`, but needs no lock.
+    """
 
     def __init__(
         self,

@@ -75,7 +75,8 @@ class Attributes(ABC):
 
     @abstractmethod
     def note_start(self) -> None:
-        """Keeps what the program has set since it created the Replica from counting as a method's work."""
+        """Called as the replica starts. The program may have set attributes since it created the Replica, and
+        those must not count as changed by a replicated method."""
 
     def deleted(self) -> list[str]:
         """Returns the attributes that a new object has, and that this one no longer has."""

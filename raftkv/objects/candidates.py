@@ -6,7 +6,8 @@ before it too, and slots and class attributes are not in `__dict__` at all.
 
 So each of those attributes is a *candidate*. It stays local until a replicated method has changed the data in
 it. It is then *adopted*, and is state from there on. Comparing it after every call would cost too much, so a
-descriptor notes whether a method has used it, and a checkpoint looks only at those that were used.
+descriptor notes whether a method has used it, and a checkpoint looks only at those that were used. A used
+candidate is also adopted if it shares a mutable value with the state.
 
 That a method changes an attribute does not prove that it is state: it may be a cache. Saving a cache does
 little harm, and dropping state does, so it is saved. But a candidate never stops a replica by differing
@@ -61,7 +62,9 @@ class _Use(Enum):
 
 @dataclass(slots=True)
 class _Candidate:
-    baseline: str | None  # the fingerprint of the data that this process gave it, if it gave it any
+    # The fingerprint of its data before any replicated method changed it. None if it was missing, or held
+    # only hooks and resources.
+    baseline: str | None
     initial: bytes | None  # its encoded value in a new object, if it has one that can be encoded
     decision: _Decision = _Decision.UNDECIDED
     use: _Use = _Use.NONE
@@ -244,7 +247,8 @@ def _is_property(kind: type, name: str) -> bool:
 
 
 def _is_scalar(value: object) -> bool:
-    """Unlike a container, such a value can't hold what a method has put into the attribute's previous one."""
+    """Only a scalar that the program assigns becomes the new baseline. A container may still hold what a
+    method put into the previous value, and that change must not be forgotten."""
     return isinstance(value, str | bytes | int | float | None)
 
 

@@ -37,7 +37,10 @@ _HOOKS_ADVICE: Final = ". If only some processes have a hook that makes replicat
 
 
 class Checkpointer:
-    """One replica's part in that protocol. It raises ReplicaError when two processes have diverged."""
+    """Saves and compares one replica's checkpoints. Raises ReplicaError when two processes have diverged.
+
+    It runs on the replica's event loop, as the player does, so no call is applied during a capture.
+    """
 
     def __init__(
         self,
@@ -60,7 +63,8 @@ class Checkpointer:
         self._comparisons = Comparisons(checkpoints)
         self._saves_running = 0
         # The segment of the last checkpoint that this process has written or loaded. Its state follows from
-        # that checkpoint, so it stops if another process disputes it.
+        # that checkpoint, so it stops if another process disputes it. None before the first load, and after
+        # loading one that was already disputed.
         self._own_checkpoint: int | None = None
         self._dispute: Dispute | None = None  # written to the log as this replica stops
 

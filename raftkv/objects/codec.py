@@ -127,7 +127,7 @@ class Codec:
 
 
 def may_have_references(encoded: bytes) -> bool:
-    """Returns False only if no value occurs twice in the encoding, which also rules out cycles."""
+    """Returns False only if no list, dict, set or instance is shared, which also rules out cycles."""
     return b'["ref",' in encoded
 
 

@@ -2,7 +2,7 @@
 
 Equal values can have different encodings: the order of a set depends on the hash seed, a dict may have been
 filled from a set, and a constant is shared in one process and copied in another. A fingerprint ignores order
-where `==` does, and ignores sharing.
+where `==` does, and ignores sharing. Unlike `==`, it tells types apart: 1, 1.0 and True all differ.
 
 Values may have cycles, so hashes can't be computed from the leaves up. Instead each container is hashed with
 the previous hashes of its children, in rounds, until a round tells no more containers apart. This is known as

@@ -24,7 +24,7 @@ OpenUpdates = Callable[[int | None], AsyncGenerator[Update, None]]
 
 
 class Follower:
-    """Owns the task that reads the watch."""
+    """Owns the task that reads the watch. Its methods run on the replica's event loop."""
 
     def __init__(
         self,

@@ -9,8 +9,8 @@ A method's own code runs in every process, so the replicated calls that it makes
 a hook's call goes through the log, which takes it once, however many processes make it. `nesting.py` tells
 hooks from a method's own code, and `origins.py` says when two calls are the same.
 
-All processes must treat an entry alike, so its writer marks whether it *has hooks*. In an entry without that
-mark, all calls are nested. Release 0.2.0 wrote only such entries.
+All processes must treat an entry alike, so its id says whether it *has hooks* (`Entry.has_hooks`). In an
+entry without hooks, all calls are nested. Release 0.2.0 wrote only such entries.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class HookRule:
 
     def __init__(self, prefix: str, chosen: bool | None) -> None:
         self._prefix = prefix
-        self._chosen = chosen
+        self._chosen = chosen  # None if the program has made no choice
         self._log_has_hooks = not Compat.LIVE_RESULTS.enabled()  # the result of rules 2 and 3
         # Whether any entry so far held a call that a hook made, which shows that the program uses hooks.
         self._hooks_are_in_use = False

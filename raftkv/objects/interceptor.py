@@ -81,7 +81,11 @@ class _Request(NamedTuple):
 
 
 class Interceptor:
-    """The owner of a started replica's consumers, in place of a `SyncObj`."""
+    """The owner of a started replica's consumers, in place of a `SyncObj`.
+
+    Its overrides run on whichever thread calls a replicated method. It has no changing state of its own, and
+    `Sender.submit` is thread-safe.
+    """
 
     def __init__(self, sender: Sender, applier: Applier, own_code: OwnCode, codec: Codec) -> None:
         self.codec = codec
@@ -127,10 +131,11 @@ class Interceptor:
         def override(consumer: Consumer, /, *args: Any, **kwargs: Any) -> Any:
             options = _Options.pop_from(kwargs, sync_by_default)
             applying = self._applier.current()
-            if applying is None:
+            if applying is None:  # No replicated method is running on this thread.
                 if options.runs_on_the_spot:
                     return body_of(chosen)(consumer, *args, **kwargs)
                 return self._send(_Request(name, chosen, args, kwargs, options))
+            # An entry without hooks has no `origins`, and all of its calls are nested.
             if applying.origins is not None and not options.runs_on_the_spot:
                 hook_frames = self._own_code.running_hook(Applier.apply.__code__)
                 if hook_frames or is_hook:

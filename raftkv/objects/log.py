@@ -123,7 +123,8 @@ def damaged(prefix: str, reason: str) -> ReplicaError:
 
 
 class Log:
-    """Writes the keys of one prefix. It keeps no state, and its methods raise ClientError."""
+    """Writes the keys of one prefix, and keeps no state. Its methods raise ClientError, and `newest_revision`
+    also ReplicaError if the log is damaged."""
 
     def __init__(self, client: Client, prefix: str) -> None:
         self.prefix = prefix.removesuffix("/") + "/"
@@ -145,7 +146,7 @@ class Log:
         await self._client.txn(conditions, writes)
 
     async def newest_revision(self) -> int:
-        """Returns a revision that includes every entry that was appended before the call."""
+        """Returns a revision that includes every entry appended before the call, or 0 for an empty log."""
         while (segment := await self._client.get(self._segment_key, None)) is not None:
             order = await self._client.get(self.prefix + order_key(int(segment.value)), None)
             if order is not None:
@@ -175,7 +176,7 @@ class Log:
 
     async def dispute(self, segment: int, reason: str) -> None:
         """Keeps the checkpoint before `segment` from replacing the log, if it hasn't yet. Its writer may have
-        begun later ones from the same state, so those are disputed too."""
+        begun later ones from the same state, so those are disputed too, up to DISPUTED_SEGMENTS_MAX."""
         last = int((await self._client.get(self._segment_key)).value)
         segments = range(segment, last + 1)[:DISPUTED_SEGMENTS_MAX]
         await self._client.txn(

@@ -14,6 +14,8 @@ from raftkv.system.futures import Completion
 
 
 class Monitor:
+    """A condition variable whose waiters raise once the replica has stopped."""
+
     def __init__(self, stopped: Completion[None]) -> None:
         self._stopped = stopped  # done once the replica has stopped; has its error, if any
         self._changed = asyncio.Event()  # replaced by each notification, so that nobody has to clear it

@@ -160,7 +160,7 @@ def _twin_of(code: CodeType) -> int | _Position:
 
 
 def _position_of(code: CodeType) -> _Position:
-    """Only lambdas can share a line."""
+    """Only lambdas can share a line, so the column of any other function is 0."""
     ends = [end or 0 for *_, end in code.co_positions()] if code.co_name == "<lambda>" else []
     return _Position(code.co_firstlineno, max(ends, default=0))
 

@@ -67,7 +67,7 @@ class Outbox:
         # The hooks' calls in the queue and the batch, by origin. One that is missing here must not be sent.
         self._unapplied: dict[str, Call] = {}
         self._results: deque[tuple[Call, Applied]] = deque()  # the first one waits for the call of a hook
-        self._why_closed: str | None = None
+        self._why_closed: str | None = None  # None until `close`
         # No call may be queued after the queue has been failed. gevent does not replace this kind of lock.
         self._lock = RLock()
 
@@ -118,6 +118,7 @@ class Outbox:
             return self._unapplied.get(entry.origins[number])
         if not self.is_own(entry):
             return None
+        # The batch is empty if its calls were failed before their entry arrived.
         return self._batch.calls[number].call if self._batch.calls else None
 
     def call_applied(self, call: Call, origin: str | None, applied: Applied) -> None:

@@ -37,7 +37,11 @@ class OpenSegment:
 
 
 class Player:
-    """Applies entries in order, whoever wrote them. Other parts only read `revision` and `segment`."""
+    """Applies entries in order, whoever wrote them.
+
+    It runs on the replica's event loop, so it needs no lock. Other parts may read `revision` and `segment`,
+    but must not change them.
+    """
 
     def __init__(
         self,

@@ -75,7 +75,7 @@ class Replica:
             raise ValueError("prefix must not be empty")
         self.home = Home()
         self.stopped: Completion[None] = Result(self.home)  # has the error if the replica fails
-        self._thread = None  # of a SyncClient
+        self._thread = None  # the thread of a SyncClient; None for a Client
         if isinstance(client, SyncClient):
             self._thread = thread_of(client)
             client = self._thread.client

@@ -25,7 +25,8 @@ T = TypeVar("T")
 
 
 class Home:
-    """Where a replica runs: its process and the thread of its event loop. Both are None until it starts."""
+    """Where a replica runs: its process and the thread of its event loop. Both are None until it starts, and
+    `thread` is None again once it has stopped."""
 
     def __init__(self) -> None:
         self.pid: int | None = None
