@@ -7,7 +7,7 @@
 Over TLS: `SyncClient("https://10.0.0.1:8400", tls=tls_context(Path("ca.pem")))`.
 
 **The problem.** A request can fail after the node has applied it. A retry could apply it twice, and giving up
-could lose it. So every write has an idempotency key, and the client retries only when that is safe. An
+could lose it. So writes normally have idempotency keys, and the client retries only when that is safe. An
 error's `outcome` says whether the write may have been applied.
 
 **Where to start.** The public API:

@@ -1,13 +1,14 @@
 """Streams a batch of writes, and applies each exactly once even if nodes fail.
 
-- Every line has its own idempotency key and is kept until its response arrives. If the stream breaks, or the
-  error is retryable, the line is resent with the same idempotency key on the next stream.
+- Every line is kept until its response arrives, and each one that writes has its own idempotency key. If the
+  stream breaks, or the error is retryable, the line is resent unchanged on the next stream.
 - Two lines for the same key are never in flight together, so they are applied in order despite retries.
 - At most IN_FLIGHT_MAX lines, totalling about IN_FLIGHT_BYTES_MAX bytes, are in memory.
 
 Three tasks share the unfinished lines, the `_Window`. `Batch._read` adds a line for each of the caller's
 operations, the *source*. aiohttp's task takes lines out in chunks and sends them. `Batch._send_all` opens the
-streams and reads the responses, which a node sends in the order of the lines.
+streams and reads the responses, which a node sends in the order of the lines. All three run on the client's
+event loop, so the window needs no lock.
 """
 
 from __future__ import annotations

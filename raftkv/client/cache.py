@@ -44,7 +44,7 @@ class Read:
 
 
 class Cache:
-    """An LRU cache that uses at most about `bytes_max` of memory."""
+    """An LRU cache that uses at most about `bytes_max` of memory. Only the client's event loop uses it."""
 
     def __init__(self, bytes_max: int, clock: Callable[[], float]) -> None:
         self._bytes_max = bytes_max
@@ -84,7 +84,10 @@ class Cache:
             self._reads.discard(read)
 
     def keep(self, read: Read, value: Value, store_revision: int = 0) -> None:
-        """Records that the key had this value at `store_revision`, no earlier than the read was sent."""
+        """Records that the key had this value at `store_revision`, no earlier than the read was sent.
+
+        A `store_revision` of 0 means that the node did not report one.
+        """
         self._revision_seen = max(self._revision_seen, value.revision)
         self._store(read, Entry(value, read.sent_at, max(store_revision, value.revision)))
 

@@ -79,7 +79,11 @@ class Connections:
         link: Link | None = None,
     ) -> Response:
         """Returns the complete response, whatever its status, or the open stream of a large value. Raises
-        NoResponse."""
+        NoResponse.
+
+        `fresh` is as for `session`. Without `timeout_s`, only connecting has a time limit. A caller passes
+        its own `link` to follow the attempt's progress.
+        """
         data: object = body or None
         if isinstance(body, bytes) and len(body) > PLAIN_BODY_BYTES_MAX:
             data = io.BytesIO(body)
@@ -103,7 +107,7 @@ class Connections:
     ) -> aiohttp.ClientResponse | Response:
         """Starts a streaming request. On success returns the open response, which the caller must close.
         Otherwise returns the complete error response. Raises NoResponse if the connection fails or the
-        response does not begin within `timeout_s`."""
+        response does not begin within `timeout_s`, which is capped at STREAM_OPEN_SECONDS."""
         with _attempt(method, url) as link:
             async with asyncio.timeout(min(timeout_s, STREAM_OPEN_SECONDS)):
                 response = await self._start(method, url, body, headers, link, fresh=True)

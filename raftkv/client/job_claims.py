@@ -7,7 +7,7 @@ for the next. So one transaction tries several jobs in order, and claims the fir
     else: if job 58 is free: claim it
           else: ...
 
-A longer transaction costs more, so its length follows the number of rivals.
+A longer transaction costs more, so its length follows the number of *rivals*: the other workers on the queue.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LISTED_JOBS_PER_RIVAL: Final = 2
 LISTED_JOBS_MAX: Final = 32
 TRIED_JOBS_MAX: Final = 8  # in one transaction, which a node lets nest this deep
 
-_NO_LEASE: Final = "0"  # also true of a key that doesn't exist
+_NO_LEASE: Final = "0"  # the lease of a key that has none, or that doesn't exist
 
 
 class Claim(NamedTuple):

@@ -246,7 +246,7 @@ class _Runner:
     def _run(self, created: Wakeup) -> None:
         try:
             self.loop, self.ident = asyncio.new_event_loop(), threading.get_ident()
-        except Exception as error:  # noqa: BLE001 (such as too many open files; `start` raises it)
+        except Exception as error:  # noqa: BLE001 (such as too many open files; `__init__` raises it)
             self._error = error
             return
         finally:

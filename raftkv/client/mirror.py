@@ -24,7 +24,7 @@ from raftkv.system.threads import FORKED, STALE_AFTER_FORK
 log = logging.getLogger("raftkv.client")
 
 RETRY_S: Final = 1.0  # after a rejection, such as of a token that may be replaced soon
-PATIENCE_S: Final = 2.5  # of `wait` with a silent node; doubled each time it runs out
+PATIENCE_S: Final = 2.5  # how long `wait` stays with a silent node; doubled each time it runs out
 PATIENCE_S_MIN: Final = 0.5  # or a loop of short waits would keep reconnecting
 
 _REQUIRED: Final[Any] = object()

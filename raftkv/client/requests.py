@@ -16,6 +16,9 @@ The methods of `Requests` differ in what is safe for their kind of request:
     write         likewise, with its idempotency key     yes
     send, open    after any transient failure            no
     write_once    only if it was certainly not applied   no
+
+With `patient=False`, `read` is not sent again. With `idempotent=False`, `write` acts like `write_once`,
+unless its caller passes an idempotency key.
 """
 
 from __future__ import annotations
@@ -96,7 +99,11 @@ def at_key(key: str, query: Query) -> tuple[str, Query]:
 
 class Requests:
     """Sends the requests of one client. A `timeout_s` covers all attempts, and defaults to the client's. A
-    `deadline` is on the event loop's clock. For a stream, it limits only the opening."""
+    `deadline` is on the event loop's clock. For a stream, it limits only the opening.
+
+    All requests run on one event loop (`Connections.adopt_loop`), so they share `nodes` and `cache` without
+    a lock.
+    """
 
     def __init__(
         self,
@@ -111,7 +118,7 @@ class Requests:
     ) -> None:
         self.nodes = nodes
         self.connections = connections
-        self.cache = cache
+        self.cache = cache  # None unless the client was given `cache_bytes_max`
         self.random = random or Random()
         self.timeout_s = _checked_timeout(timeout_s)
         self.idempotent = idempotent  # whether writes get an idempotency key automatically
@@ -147,7 +154,7 @@ class Requests:
         return await self.send(request, self.deadline(timeout_s), to_leader=True)
 
     async def renew(self, request: Request, timeout_s: float | None) -> Response:
-        """Like `send_to_leader`, for a request that is even harmless if two attempts run at once."""
+        """Like `send_to_leader`, for a request that is harmless even if two attempts run at once."""
         attempts = Attempts(write=False, keyed=False, random=self.random)
         return await self._race(attempts, request, self.deadline(timeout_s), to_leader=True, pace=Pace.URGENT)
 

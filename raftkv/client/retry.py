@@ -51,7 +51,7 @@ class Accept:
 
 @dataclass(frozen=True, slots=True)
 class Again:
-    """Retry on another node after `delay_s`."""
+    """Retry after `delay_s`. The caller chooses the node."""
 
     delay_s: float
 
@@ -122,7 +122,7 @@ class Attempts:
 
     @property
     def last_outcome(self) -> Outcome | None:
-        """The outcome of the last attempt that failed."""
+        """The outcome of the last attempt that failed without a final rejection, or None if there is none."""
         return self._last.outcome if self._last is not None else None
 
     def out_of_time(self) -> ClientError:

@@ -32,7 +32,7 @@ class Source:
     """A binary file, from its current position to its end.
 
     The constructor blocks while it reads `head`, the first STREAMED_BYTES_MIN bytes, which show whether the
-    value needs streaming at all. `size` is None for a pipe that is not shorter than that.
+    value needs streaming at all. `size` is None if the file can't seek (a *pipe*) and fills `head`.
     """
 
     def __init__(self, file: IO[bytes]) -> None:

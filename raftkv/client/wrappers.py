@@ -47,8 +47,8 @@ class Synchronous:
         self, items: AsyncIterator[T], batch_window_s: float, timeout_s: float | None = None
     ) -> Iterator[T]:
         """Fetches items on demand, batching those that arrive within `batch_window_s`. On a busy machine each
-        handoff between threads takes a millisecond or more. Without `timeout_s`, a batch may take any
-        time."""
+        handoff between threads takes a millisecond or more. With `timeout_s`, the caller gives up if the loop
+        is stalled after that time."""
 
         async def fetch(ready: list[T]) -> bool:
             """Adds one batch to `ready`. Returns False once there are no more items."""
@@ -73,8 +73,8 @@ class Synchronous:
 
     @contextmanager
     def _enter(self, block: AbstractAsyncContextManager[T], wait_s: float | None) -> Iterator[T]:
-        """Adapts an asynchronous context manager to a `with` block. Entering it takes up to `wait_s`, and
-        None means any time."""
+        """Adapts an asynchronous context manager to a `with` block. With `wait_s`, entering gives up if the
+        loop is stalled after that time."""
         wrapper = _Block(block)
         try:
             if wait_s is None:
@@ -165,7 +165,7 @@ def calling_back(
 def listing(
     method: Callable[Concatenate[Any, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Synchronous, P], Iterator[T]]:
-    """Wraps an iterator over items that exist already. They come in batches, each within the timeout."""
+    """Wraps an iterator over items that exist already. They come in batches, and a stalled loop raises."""
 
     def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         timeout_s = _timeout_of(kwargs) or self._thread.timeout_s
@@ -177,8 +177,8 @@ def listing(
 def watching(
     method: Callable[Concatenate[Any, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Synchronous, P], Iterator[T]]:
-    """Wraps an iterator over future events. Each is delivered at once, and may take any time to come unless
-    the call has a timeout of its own."""
+    """Wraps an iterator over future events. Each is delivered at once, and may take any time to come. A
+    blocked loop is detected only if the call has a timeout of its own."""
 
     def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         events = method(self._asynchronous, *args, **kwargs)
