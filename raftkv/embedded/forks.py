@@ -22,6 +22,8 @@ from raftkv.peers.identity import DATA_DIRECTORIES
 
 
 def release_descriptors(config: Config) -> None:
+    """Runs in the child. Releases the node's data files, listeners and accepted connections. Its outgoing
+    connections stay open, because their local addresses don't identify them."""
     files = _files_of(config.data_dir)
     addresses = listeners_of(config)
     null = os.open(os.devnull, os.O_RDWR)

@@ -187,7 +187,7 @@ class _Run:
     def __init__(self, config: Config, reservations: ExitStack) -> None:
         self.config = config
         self.url = _local_url(config)
-        self.tls: ssl.SSLContext | None = None  # for clients; set before `started` completes
+        self.tls: ssl.SSLContext | None = None  # for clients; set before `started`, None without TLS
         self.started: Completion[None] = Completion()
         self.ready: Completion[None] = Completion()
         self.stopped: Completion[None] = Completion()

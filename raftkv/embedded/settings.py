@@ -88,7 +88,7 @@ def _as_flag(name: str, value: object) -> object:
 
 
 def _embedded_defaults() -> dict[str, object]:
-    """The node shares the application's file descriptors, so clients get at most half of the node's."""
+    """The node shares the application's file descriptors, so clients get at most half of `open_files`."""
     return {"connections_max": min(SETTING_BY_NAME["connections_max"].default, open_files() // 2)}
 
 
