@@ -1,4 +1,4 @@
-"""Parses member names and addresses, for settings and membership requests. PURE.
+"""Parses member names and addresses, for settings and membership requests. No I/O.
 
 Each parser raises ValueError with the reason. The caller adds which setting or field was wrong.
 """

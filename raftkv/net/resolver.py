@@ -5,7 +5,7 @@ lookups on a few shared threads. A dead member is dialed every second, so its lo
 them. Therefore:
 
 - Each host has at most one lookup in progress, on its own thread. All callers for that host share it.
-- No caller waits longer than `wait_seconds_max`. Then the last known addresses are used, if there are any.
+- `resolve` waits at most `wait_seconds_max`. Then the last known addresses are used, if there are any.
   If the previous lookup took longer too, they are used at once. A late result serves the next caller.
 - If a lookup says that the host doesn't exist, its old addresses are not used: they may belong to another
   host now.
@@ -49,7 +49,10 @@ def lookup(host: str) -> list[Address]:
 
 
 class Resolver:
-    """A resolver for one event loop. It also implements aiohttp's resolver interface."""
+    """A resolver for one event loop. It also implements aiohttp's resolver interface.
+
+    A lookup's thread hands its result to the loop and changes nothing itself, so no lock is needed.
+    """
 
     def __init__(
         self, lookup: Callable[[str], list[Address]] = lookup, *, wait_seconds_max: float = 0.5

@@ -35,7 +35,11 @@ class _NotYetValid(ConfigError):
 
 
 class Credentials:
-    """The contexts of one port, from the last valid state of its files."""
+    """The contexts of one port, from the last valid state of its files.
+
+    It needs no lock. Only `poll`, on the watcher's thread, uses `_changes` and `_usable_from`. It also reads
+    `_loaded`, which is frozen, and which the event loop replaces in one assignment.
+    """
 
     def __init__(self, use: Use, files: ApiFiles | PeerFiles) -> None:
         """Reads the files. Raises ConfigError."""
@@ -78,7 +82,7 @@ class Credentials:
 
     @property
     def expected_rejection(self) -> str:
-        """Why other nodes would reject this certificate, or "" if they would accept it."""
+        """Why other nodes would reject this certificate, or "" if no reason is known."""
         return self._loaded.expected_rejection
 
     def count_refusal(self) -> None:

@@ -7,8 +7,8 @@ Invariants:
 - `connection_made` of a protocol is called only after its client has completed the handshake.
 - Only a few handshakes begin per loop iteration, and only for clients that have sent data.
 - Handshakes are limited in time and number. At the limit, the oldest one is closed, since honest clients
-  need only milliseconds. It is the oldest of the address that has most of them, so a flood from one address
-  evicts no other client.
+  need only milliseconds. It is the oldest of the host that has most of them, so that a flood from one host
+  evicts its own handshakes. Only the earliest ADDRESSES_COMPARED hosts are considered.
 - A failed handshake is closed, counted and logged with its reason. A client that hangs up without having sent
   a byte has not begun one: that is how load balancers check a port.
 - At most `connections_max` sockets are open, including those that are closing: a slow client must not exhaust
@@ -86,6 +86,8 @@ class SecurePort:
 
     It allows `handshakes_max` concurrent handshakes and `connections_max` open connections in total. A
     closing connection waits `shutdown_seconds_max` for the peer to read the remaining data and close TLS.
+
+    It accepts from its creation on, and is used only on the event loop on which it was created.
     """
 
     def __init__(
@@ -108,7 +110,8 @@ class SecurePort:
         self._shutdown_seconds_max = shutdown_seconds_max
         self._handshakes_max = handshakes_max
         self._connections_max = connections_max
-        # This includes some that have closed since the last check. Ports that share it also share the limit.
+        # The accepted sockets, including those that have closed since the last sweep. Ports that are given
+        # the same `sockets` share one limit.
         self._open = set[socket.socket]() if sockets is None else sockets
         self._swept_at = 0.0
         self._loop = asyncio.get_running_loop()
