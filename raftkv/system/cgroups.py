@@ -17,12 +17,13 @@ _MEMORY_LIMIT_FILES = ("memory.max", "memory.high", "memory.limit_in_bytes")
 
 
 def memory_limit(root: Path) -> int | None:
-    """Returns the tightest memory limit in bytes, or None without one."""
+    """Returns the tightest memory limit in bytes, or None without one. `root` holds `proc` and `sys`."""
     return min((limit for _, limit in _memory_limits(root)), default=None)
 
 
 def memory_available(root: Path) -> int | None:
-    """Returns the bytes left below the limits. Page cache that the kernel would reclaim counts as free."""
+    """Returns the bytes left below the limits, or None if there is no limit or the usage can't be read. Page
+    cache that the kernel would reclaim counts as free."""
     available = []
     for group, limit in _memory_limits(root):
         usage = read_or_empty(group / "memory.current") or read_or_empty(group / "memory.usage_in_bytes")

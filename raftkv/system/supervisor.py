@@ -36,6 +36,8 @@ class _Failure:
 
 
 class Supervisor:
+    """Owns one task for each job. It is used only on the node's event loop, so it needs no lock."""
+
     def __init__(self) -> None:
         self._tasks: list[asyncio.Task[None]] = []
         self._failures: dict[str, _Failure] = {}  # of the jobs whose last step failed

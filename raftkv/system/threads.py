@@ -39,7 +39,7 @@ def threads_are_greenlets() -> bool:
 
 
 def start_real_thread(work: Callable[[], None]) -> None:
-    """Starts a daemon thread although `threads_are_greenlets`."""
+    """Starts a daemon thread that bypasses gevent's patches. Call it only if `threads_are_greenlets`."""
     sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(work, ())
 
 
@@ -87,7 +87,7 @@ class Wakeup:
 
 
 class DaemonExecutor(Executor):
-    """Runs jobs in order on up to `threads_max` daemon threads, which end when there is nothing to do."""
+    """Starts jobs in order on up to `threads_max` daemon threads, which end when there is nothing to do."""
 
     def __init__(self, threads_max: int, name: str) -> None:
         self._threads_max = threads_max

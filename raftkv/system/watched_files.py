@@ -88,7 +88,7 @@ class Keys:
         may raise ConfigError."""
         self.use = use
         self.current = current
-        self.problem = ""  # why the latest reload failed
+        self.problem = ""  # why the latest reload failed; "" unless it did
         self._subscribers: list[Callable[[tuple[bytes, ...]], None]] = []
         self._path = path
         self._read = read
