@@ -8,6 +8,7 @@ then busy ones if the requesting caller holds less. So a caller can only slow it
 |---|---|
 | connections, watches of etcd's API; probes and metrics have a budget of their own | `--connections-max` |
 | bytes of unfinished requests and unread responses | `--buffered-body-bytes-max` |
+| bytes of large values in transfer | half of `--buffered-body-bytes-max` |
 | exports | `--exports-max` |
 | requests and batches that a node relays to the leader | in `api/relay/relay.py` |
 | secrets of tokens that wait to be verified | in `access/hasher.py` |
@@ -70,7 +71,10 @@ class Part:
 
 
 class Budget:
-    """A shared resource of `capacity` units, of which `taken` are in use."""
+    """A shared resource of `capacity` units, of which `taken` are in use.
+
+    It is used only on the node's event loop, so it needs no lock.
+    """
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity

@@ -41,7 +41,7 @@ class Sample:
     help: str
     value: float
     labels: Mapping[str, str]
-    counter: bool = False
+    counter: bool = False  # False for a gauge
 
 
 class Histogram:
@@ -99,7 +99,10 @@ class _Collected:
 
 
 class Metrics:
-    """The metrics registry. `process` adds the standard process metrics."""
+    """The metrics registry. `process` adds the standard process metrics.
+
+    Counting and scraping both run on the node's event loop, so the counters need no lock.
+    """
 
     def __init__(self, *, process: bool = True, derive: Derive | None = None) -> None:
         self.requests: dict[tuple[str, str], RequestTimes] = {}  # by route and method

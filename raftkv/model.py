@@ -162,7 +162,8 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
       up.
     - `level` is the protocol that every member speaks. Nothing newer may be written.
     - `store` is the store for backups, or None. `copies` and `leaving` complete the `StoreList`.
-    - `placeholders` maps members that began as a placeholder to its name, from which their etcd id derives.
+    - `placeholders` has (name, earlier name) for each member that began as a placeholder. Its etcd id
+      derives from the earlier name.
     - (`term`, `index`) of its log entry orders the memberships of one cluster.
     """
 
