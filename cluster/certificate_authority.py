@@ -1,4 +1,4 @@
-"""A small certificate authority for `raftkv init`, `raftkv certs dev` and the tests.
+"""A small certificate authority for `raftkv init`, `raftkv certs dev`, `raftkv up --tls` and the tests.
 
 One CA signs all certificates. A node's certificate serves both of its ports, as a server and as a client:
 clients verify its hosts, and other members verify its member name. A client certificate is valid only for
@@ -119,6 +119,8 @@ def make_all(
 ) -> list[Path]:
     """Writes a CA, and a key pair for each member and for a client. Creates the directory if it is missing,
     and reuses an existing CA. Returns the paths written.
+
+    `members` pairs each name with its hosts. A member without any gets LOCAL_HOSTS.
 
     Raises FileExistsError before anything is written if a member's files exist.
     """

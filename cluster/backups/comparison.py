@@ -27,7 +27,7 @@ EXAMPLES_MAX: Final = 10
 
 
 class Difference(NamedTuple):
-    """One of the items can be None, but not both."""
+    """A key's item in two states. An item is None if that state lacks the key, which at most one does."""
 
     old: Item | None
     new: Item | None

@@ -111,7 +111,10 @@ def _scratch_environment(keys: Sequence[bytes]) -> dict[str, str]:
 
 
 def _check_files(recovered: Recovered, restored: Restored) -> Iterator[Check]:
-    """Compares the new files with the source's manifest. After a replay there is none to compare with."""
+    """Compares the new files with the source's manifest.
+
+    Yields nothing for an etcd snapshot, or after a replay of the log: no manifest describes such a state.
+    """
     manifest, written = recovered.snapshot, restored.manifest
     if manifest is None or recovered.entries:
         return
@@ -138,7 +141,7 @@ class _Summary(NamedTuple):
 class _Observation:
     index: int  # of the last log entry that the node had applied
     summary: _Summary  # after that entry
-    difference: str | None  # the first one between its keys and the backup's
+    difference: str | None  # the first one between its keys and the backup's, or None if they are equal
 
 
 def _observe(cluster: LocalCluster, name: str, machine: Machine) -> _Observation:

@@ -10,7 +10,7 @@ The directories come last, so that no node can start before its values are there
 
 With `--new-cluster-id`, each machine restores its own member. The machines then agree through records in a
 store (`raftkv/backup/restore_plan.py`): the plan fixes the state that all of them read, and a claim on each
-member keeps it from being restored twice.
+member keeps it from being restored twice. A restore from an etcd snapshot has neither (`_id_for_state`).
 """
 
 from __future__ import annotations

@@ -39,7 +39,10 @@ def has_values(machine: Machine) -> bool:
 
 
 def state_with_values(reader: Reader, manifest: Manifest) -> Machine | None:
-    """Loads the snapshot only if it may refer to values in the store."""
+    """Returns the snapshot's state, or None if it has no values in the store.
+
+    Loading is expensive, so it is skipped if the level or an empty table of objects rules out such values.
+    """
     if manifest.membership.level < WITH_STORED_VALUES or not read_section(reader, manifest, Section.OBJECTS):
         return None
     machine = load_machine(reader, manifest.id)

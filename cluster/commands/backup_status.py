@@ -95,6 +95,7 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
 
 
 def _moment(moment: Moment) -> dict[str, Any]:
+    """A `Moment` has 0 for an unknown revision or time, and the document has null."""
     time = text_of(moment.time_ms) if moment.time_ms else None
     return {"index": moment.index, "revision": moment.revision or None, "time": time}
 

@@ -1,8 +1,8 @@
 """The commands of `raftkv backup` that look after the store: its pins, keys, identity and clusters.
 
-They open the store themselves, and need no running node. `rekey` and `remove-cluster` must not miss an
-object, but a degraded Ceph silently omits some from its listings. So they add the names that a cluster's own
-records refer to.
+None of them needs a running node. `rekey` and `remove-cluster` must not miss an object, but a degraded Ceph
+silently omits some from its listings. So both add the names in a cluster's catalogue, and `rekey` also those
+of the values in its newest state.
 """
 
 from __future__ import annotations

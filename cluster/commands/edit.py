@@ -131,10 +131,10 @@ def diff(key: str, value: bytes | None, revision: int | None, client: SyncClient
 
 
 def _value(client: SyncClient, key: str, revision: int | None) -> bytes:
-    """Returns b"" for a missing key."""
+    """Returns b"" for a missing key. A `revision` of None reads the current value."""
     try:
         with client.open(key, revision=revision) as value:
-            if value.sha256 is not None:
+            if value.sha256 is not None:  # Only a large value has a digest.
                 raise _too_large(key)
             return value.read()
     except NotFound:

@@ -4,7 +4,7 @@ EXIT_OTHER = 1
 EXIT_USAGE = 2  # Click uses it for wrong usage. A request that the cluster refuses gets it too.
 EXIT_NOT_FOUND = 3
 EXIT_PRECONDITION = 4
-EXIT_UNAVAILABLE = 5  # Nothing was written, so the command can be repeated.
+EXIT_UNAVAILABLE = 5  # The failed request wrote nothing. Earlier ones, as in an import, may have.
 EXIT_UNKNOWN = 6  # A write may have been applied.
 
 EXIT_CODES_HELP = (

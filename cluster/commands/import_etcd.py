@@ -74,7 +74,7 @@ async def _copy(etcd: Etcd, client: Client, prefix: str, *, once: bool, yes: boo
 
 
 def _confirm_replace(key: str, *, yes: bool) -> None:
-    """Unlike other prompts, this one stops a script too: a wrong address would delete every key there."""
+    """Raises UsageError in a script without --yes: with a wrong address, the copy would delete data."""
     if is_unattended(yes=yes):
         raise click.UsageError(
             f"raftkv has keys already, such as {key!r}: those that etcd lacks would be deleted. Pass --yes "
@@ -84,7 +84,7 @@ def _confirm_replace(key: str, *, yes: bool) -> None:
 
 
 def _tls() -> ssl.SSLContext | None:
-    """Builds a TLS context from etcdctl's environment variables."""
+    """Builds a TLS context from etcdctl's variables. Returns None if they name no CA and no certificate."""
     ca, certificate, key = map(_path_in, ("ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"))
     if not (ca or certificate):
         return None

@@ -2,7 +2,8 @@
 
 - A partial import streams the records as one batch, and reports those that the cluster rejects.
 - A complete import begins with a rehearsal, which writes nothing but shows that the cluster accepts every
-  key. The file is then written as one transaction if it fits into one, and otherwise as a batch.
+  put. The file is then written as one transaction if it has only plain puts and fits into one, and otherwise
+  as a batch.
 - A dry run only reads each key, and collects the differences in a `Plan`.
 
 A batch is not atomic, so after a failure the message says how much may have been written.
@@ -67,7 +68,7 @@ _Line = dict[str, Any]  # of `POST /v1/batch`
 class ImportOptions:
     prefix: str  # prepended to each key
     partial: bool | None  # None if the user gave neither --partial nor --no-partial
-    strict: bool
+    strict: bool  # A `Doubt` about the file fails the import.
     as_json: bool
 
     def is_partial(self, source: Source) -> bool:
@@ -78,7 +79,11 @@ class ImportOptions:
 
 
 class FileImport:
-    """One import. Call either `run` or `dry_run`, once. Both print the result, and return the exit code."""
+    """One import. Call either `run` or `dry_run`, once. Both print the result, and return the exit code.
+
+    The counts are changed only on the calling thread, which runs the event loop, so they need no lock. The
+    source may block, so it is advanced on another thread, one group of records at a time.
+    """
 
     def __init__(
         self, name: str, read: Callable[[Warn], Source], connect: Callable[[], Client], options: ImportOptions
@@ -167,6 +172,7 @@ class FileImport:
         """Sends each put with a condition that can't hold. Raises FormatError if one is rejected otherwise.
 
         That applies the cluster's own limits and permissions, which a check in the client would duplicate.
+        A record with a `file` is sent with an empty value, so only its upload shows whether it is too large.
         """
         if not source.repeatable:
             raise FormatError("--no-partial needs a file, because a pipe of NDJSON can't be read twice")
@@ -295,7 +301,10 @@ async def _send_batch(
 
 
 async def _next_in_thread(groups: Iterator[Iterable[Record]]) -> Iterable[Record] | None:
-    """Uses a daemon thread, because an executor's would keep a failed import waiting for a silent pipe."""
+    """Returns the next group, or None at the end.
+
+    It uses a daemon thread, because an executor's would keep a failed import waiting for a silent pipe.
+    """
     future: Future[Iterable[Record] | None] = Future()
     future.set_running_or_notify_cancel()
 

@@ -33,7 +33,7 @@ class _Change(NamedTuple):
     kind: str  # "created", "changed", "deleted", or the name of another operation, such as "incr"
     key: str
     old: _Value | None  # None if the key does not exist
-    new: _Value | None
+    new: _Value | None  # None unless the record is a put
 
 
 class Plan:

@@ -3,6 +3,8 @@
 The command must not outlive the lock. This process therefore stays as its parent, polls the lock, and stops
 the command if the lock is lost. In turn, the lock must outlive the command: a signal to this process is
 passed on, and the lock is released only once the command has exited.
+
+If this process is killed with SIGKILL, nothing stops the command. Only the fencing token guards against that.
 """
 
 from __future__ import annotations
@@ -154,6 +156,7 @@ def _run(acquired: Lock, command: tuple[str, ...]) -> int:
         while acquired.held:
             with suppress(subprocess.TimeoutExpired):
                 code = child.wait(POLL_INTERVAL_S)
+                # A negative code is the number of the signal that ended the child.
                 return code if code >= 0 else exit_code_for_signal(-code)
         if own_group:
             _stop_group(child)

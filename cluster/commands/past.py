@@ -249,7 +249,7 @@ def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, out
 
 class _Found(NamedTuple):
     revisions: list[Changed]  # newest first
-    why_fewer: str | None  # why the search ended before it had as many as were requested
+    why_fewer: str | None  # why there are fewer than were requested, or None if there are enough
 
 
 def _search(history: History, keys: Keys, target: Target, count: int, *, deletes: bool) -> _Found:

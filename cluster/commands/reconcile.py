@@ -6,7 +6,7 @@ interrupted and rerun at any time. Each step starts only when the previous ones 
     1. Missing members are added. Each becomes a voter once its node runs and has caught up.
     2. It waits until all remaining members are voters. A list that only grows needs no waiting.
     3. Leadership moves to a remaining member.
-    4. Surplus members are removed: unreachable ones first, then in reverse order of name.
+    4. Surplus members are removed: unreachable before reachable ones, and then learners before voters.
 
 `next_step` decides, and `Reconciliation` carries the steps out. With `--best-effort`, a cluster that is down
 need not block the deployment that may repair it: the command then succeeds without a change, provided that
@@ -245,7 +245,7 @@ class Reconciliation:
         self._within_s = within_s
         self._timeout_s = timeout_s
         self._started_at = time.monotonic()
-        self.reported: list[dict[str, Any]] = []  # the last membership that a node reported
+        self.reported: list[dict[str, Any]] = []  # the last membership that a node reported; empty until then
         self._last_message = ""
 
     def run(self) -> None:

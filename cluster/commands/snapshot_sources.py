@@ -55,7 +55,7 @@ class Snapshots(Protocol):
         """Opens the snapshot for copying."""
 
     def objects(self, cluster: str) -> Objects:
-        """Returns the objects that hold the cluster's values."""
+        """Returns the objects that hold the cluster's values. Raises UsageError without `--from`."""
 
     def tokens(self, cluster: str) -> Download | None:
         """Returns which tokens are valid now, or None if that is unknown. A download keeps this beside the
@@ -66,7 +66,10 @@ class Snapshots(Protocol):
 
 
 class _NodeSnapshots:
-    """Without a store, each node has its own snapshots, so later requests go to the node that listed them."""
+    """`Snapshots` through the nodes' API.
+
+    Without a store, each node has its own snapshots, so `prune` deletes on the node that listed them.
+    """
 
     def __init__(self, client: SyncClient) -> None:
         self._client = client
@@ -134,7 +137,11 @@ class _NodeSnapshots:
 
 
 class _StoreSnapshots:
-    """`cluster` is a prefix of an id. `list` covers all matching clusters; other methods need exactly one."""
+    """`Snapshots` in a backup store.
+
+    `cluster` is a prefix of an id, and the empty one matches all. `list` covers every matching cluster.
+    Opening or pruning snapshots needs exactly one.
+    """
 
     def __init__(self, store: BackupStore, cluster: str) -> None:
         self._store = store

@@ -1,4 +1,4 @@
-"""`raftkv top`: a live view of the nodes, redrawn every second. Rates and latencies cover the interval
+"""`raftkv top`: a live view of the nodes, redrawn at each `--interval`. Rates and latencies cover the time
 between two scrapes of each node's `/metrics`."""
 
 from __future__ import annotations

@@ -53,7 +53,10 @@ class ClusterDirectory:
         self.secret_file = path / "secret"
 
     def create(self, plan: Plan, wheel: Path | None) -> None:
-        """Generates a new cluster. The directory must be empty or missing."""
+        """Generates a new cluster. The directory must be empty or missing.
+
+        Without a `wheel`, each host runs the raftkv that it already has.
+        """
         with _atomic_directory(self.path) as path:
             building = ClusterDirectory(path)
             Authority.generate(f"raftkv CA {secrets.token_hex(4)}").pair.write(path, "ca")
@@ -188,7 +191,7 @@ def _write_defaults(plan: Plan, name: str, folder: Path) -> None:
 
 
 def _write_scripts(plan: Plan, name: str, folder: Path) -> None:
-    """Every change of a folder calls this, so that a directory of an earlier release gets today's scripts."""
+    """Called along with other changes, so that a folder of an earlier release gets the current scripts."""
     for file, text in templates.scripts(name, plan.hosts[name]).items():
         replace_private(folder / file, text.encode())
     (folder / "install.sh").chmod(0o700)

@@ -21,7 +21,7 @@ class Plan(msgspec.Struct, frozen=True):
 
     hosts: dict[str, str]  # each member's host, by name; no two members share one
     port: int  # of the API, on every host
-    snapshots: str | None = None  # the backup store's URL
+    snapshots: str | None = None  # the backup store's URL, or None for a cluster without backups
     aliases: tuple[str, ...] = ()  # further names in every node's certificate
 
     @property

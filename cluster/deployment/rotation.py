@@ -36,7 +36,7 @@ class RotationStopped(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Rotation:
-    """`install` gets the names of hosts, and installs their folders or raises."""
+    """Starts or continues a rotation. `install` installs the folders of the named hosts, or raises."""
 
     directory: ClusterDirectory
     plan: Plan

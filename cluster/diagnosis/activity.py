@@ -34,7 +34,7 @@ class NodeSample:
     ready: bool = False
     commit_index: int = 0
     applied_index: int = 0
-    lag: int | None = None  # entries behind the leader, according to the leader
+    lag: int | None = None  # entries behind the leader, according to the leader; None if unknown
     revision: int = 0
     keys: int = 0
     bytes: int = 0
@@ -64,7 +64,7 @@ class NodeSample:
 
 @dataclass(frozen=True, slots=True)
 class ClusterSample:
-    """`state` and `summary` match `raftkv cluster health`. A forwarded request is counted once."""
+    """The total rates of all nodes, and the verdict of `assess_health`. A forwarded request counts once."""
 
     state: State
     summary: str

@@ -15,7 +15,10 @@ ROOM_ALARMS = ("no_room", "disk_low", "quota_near")
 
 
 def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Check]:
-    """Checks nodes that were surveyed with metrics. `limits` is the `/v1/limits` of one of them."""
+    """Checks nodes that were surveyed with metrics.
+
+    `limits` is the `/v1/limits` of one of them, or empty if that could not be read.
+    """
     for node in nodes:
         yield link_check(node)
     reachable = [node for node in nodes if node.responded]

@@ -1,8 +1,10 @@
 """Derives a cluster's health from the status of its nodes. PURE.
 
-`raftkv status`, `member list`, `cluster health`, `doctor` and `top` all report the result of `assess_health`,
-so they can't contradict each other. The count of responding voters is the cluster's own (`raft/quorum.py`),
-because a voter that only this machine can't reach, as behind a port forward, still votes.
+`raftkv status`, `member list`, `cluster health`, `doctor` and `top` all report the result of `assess_health`.
+Of these, only `cluster health` tries a linearizable read. The others trust a node that says it is ready.
+
+The count of responding voters is the cluster's own (`raftkv/raft/quorum.py`), because a voter that only this
+machine can't reach, as behind a port forward, still votes.
 
 - healthy: every member serves linearizable reads, all peer links are up, and no alarm is raised.
 - degraded: the cluster works, but is not healthy.
@@ -80,7 +82,7 @@ def _reported_quorum(node: Node | None) -> Mapping[str, Any]:
 
 
 def best_informed(nodes: Sequence[Node]) -> Node | None:
-    """Returns the leader or else a node with the highest term, or None if no node responded."""
+    """Returns a node with the highest term, preferably its leader, or None if no node responded."""
     reachable = (node for node in nodes if node.responded)
     return max(
         reachable, key=lambda node: (int(node.status["term"]), node.status["role"] == "leader"), default=None
@@ -131,6 +133,7 @@ def access_problems(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def store_of(node: Node) -> str:
+    """Returns the URL of the node's backup store, or "" if it has none."""
     return str((node.status.get("archive") or {}).get("store", ""))
 
 

@@ -13,7 +13,7 @@ from cluster.diagnosis.check import SYNC_S_P99_MAX, Check, gib
 from raftkv.journal.disk import sync_data
 from raftkv.service.resources import memory_limit
 
-SYNCS = 200  # enough for a p99 with two samples above it
+SYNCS = 200  # The p99 is then the second slowest, so a single outlier causes no warning.
 SYNC_BYTES = 4096
 DISK_BYTES_MIN = 2 << 30
 OPEN_FILES_MIN = 4096

@@ -10,7 +10,7 @@ from cluster.diagnosis.readings import Delta, Readings, quantile
 
 ROUND_TRIP_S_MAX = 0.1  # A write through a follower takes two round trips, which clients notice from here on.
 LATE_S_P99_MAX = 0.1  # of the event loop's lag
-RESERVED_DESCRIPTORS = 320  # the descriptors that a node reserves for other uses
+RESERVED_DESCRIPTORS = 320  # not available for clients: `FILES_RESERVED` in raftkv/http/listeners.py
 SHARE_MAX = 0.85  # of memory, and of open files
 
 
@@ -94,6 +94,7 @@ def open_files_check(now: Readings, limits: Mapping[str, Any]) -> Check | None:
 
 
 def connections_max(limits: Mapping[str, Any]) -> int:
+    """Returns 0 if the limits are unknown."""
     return next(
         (int(limit["value"]) for limit in limits.get("limits", ()) if limit["name"] == "connections_max"), 0
     )

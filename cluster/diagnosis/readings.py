@@ -86,7 +86,7 @@ class Delta:
 
 
 def quantile(share: float, bounds: Sequence[float], counts: Sequence[float]) -> float | None:
-    """`counts` are cumulative. `bounds` ascend and end with infinity."""
+    """Returns None for an empty histogram. `counts` are cumulative. `bounds` ascend to infinity."""
     if not counts or not counts[-1]:
         return None
     rank = share * counts[-1]

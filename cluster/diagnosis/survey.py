@@ -27,7 +27,7 @@ class Node:
     url: str  # where it was queried
     name: str = ""  # empty if it did not respond, and no member knows its URL
     status: Mapping[str, Any] = field(default_factory=dict)  # its `/v1/status`
-    error: str = ""  # why a request for its status or metrics failed
+    error: str = ""  # why a request for its status or metrics failed; empty if none did
     latency_s: float = 0.0  # of the request for its status
     offset_s: float = 0.0  # how far its clock is ahead of ours, give or take half of `latency_s`
     ready_error: str | None = None  # why a linearizable read failed; None if it succeeded or was not tried

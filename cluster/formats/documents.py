@@ -40,7 +40,7 @@ _NO_INI = "raftkv doesn't read INI files, because programs disagree about their 
 
 @dataclass(frozen=True, slots=True)
 class Choices:
-    """The user's `--format`, `--dialect` and `--document`."""
+    """The user's `--format`, `--dialect` and `--document`. None means that the user has not chosen."""
 
     format: str | None
     dialect: str | None

@@ -88,6 +88,7 @@ def _check_unambiguous(written: str, subject: str, warn: Warn) -> None:
     """Warns if the author may have meant something else than dotenv reads. `written` still has its quotes.
 
     The usual case is a Windows path in double quotes, whose backslashes would become control characters.
+    If the whole value is such a path, this raises FormatError instead.
     """
     if written.startswith("`"):
         warn(

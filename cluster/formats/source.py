@@ -1,7 +1,8 @@
 """Opens the source of an import: a directory, a stream of records, or a document.
 
-A file whose first line is a record is NDJSON, whatever it is called, and is parsed line by line. Other files
-are documents, which `documents.py` parses in memory.
+Unless `--format` says otherwise, a file is NDJSON if its first line is a record, or if it is named like
+NDJSON and does not begin with an array. It is parsed line by line. Other files are documents, which
+`documents.py` parses in memory.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ from raftkv.system.text_files import NotText
 class Source:
     """The records of an import. Iterating yields them in batches, and may block or raise FormatError.
 
-    `description` says how the file is read. Only a source that is `repeatable` can be iterated twice.
+    `description` tells the user how the file is read. It is None if that needs no mention, as for a directory
+    or raftkv's own NDJSON. Only a source that is `repeatable` can be iterated twice.
     """
 
     batches: Callable[[], Iterable[Iterable[Record]]]
@@ -124,7 +126,10 @@ def _stream(chunks: Iterator[bytes], store: str | None, warn: Warn) -> Source:
 
 
 def _first_line(chunks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
-    """Returns the first line that is neither blank nor a comment, and all chunks including that line."""
+    """Returns the first line that is neither blank nor a comment, and all chunks including that line.
+
+    The line is empty if the file has no such line.
+    """
     seen: list[bytes] = []
     size = 0
     for chunk in chunks:

@@ -57,7 +57,10 @@ _YAML_LITERAL = re.compile(
 
 
 def encode(tree: Tree, slashes: list[int]) -> tuple[str | bytes, str | None]:
-    """Returns the value and the content type of a leaf: a scalar, a list or an empty mapping."""
+    """Returns the value and the content type of a leaf: a scalar, a list or an empty mapping.
+
+    A content type of None stands for the default one.
+    """
     if Compat.UNTYPED_VALUES.enabled():
         if isinstance(tree, dict | list):
             return compact_json(tree), JSON

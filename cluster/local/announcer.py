@@ -25,7 +25,11 @@ _SILENT = "it does not respond yet"
 
 
 class Announcer:
-    """With `values_in_store`, a node counts as ready only once its store is set up."""
+    """Remembers what the user was told, and prints what has changed since.
+
+    `Supervisor` calls it from the main thread, and never from its signal handler, so it needs no lock. With
+    `values_in_store`, a node counts as ready only once its store is set up.
+    """
 
     def __init__(self, cluster: LocalCluster, *, values_in_store: bool = False) -> None:
         self._cluster = cluster

@@ -214,7 +214,7 @@ class LocalCluster(Layout):
         self._launcher.close()
 
     def status(self, name: str) -> dict[str, Any] | None:
-        """Returns the node's /v1/status, or None if it does not respond."""
+        """Returns the node's /v1/status, or None if it does not respond, or responds with an error."""
         if not self._can_respond(name):
             return None
         code, body = self.get(name, "/v1/status")
@@ -272,7 +272,10 @@ class LocalCluster(Layout):
 
 
 def leader_among(statuses: Mapping[str, Mapping[str, Any] | None]) -> str | None:
-    """Returns the node that claims to lead. A deposed leader may not know it yet, so the newest term wins."""
+    """Returns the node that claims to lead, or None if none does.
+
+    A deposed leader may not know it yet, so the newest term wins.
+    """
     terms = {
         name: status["term"] for name, status in statuses.items() if status and status.get("role") == "leader"
     }

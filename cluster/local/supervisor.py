@@ -1,7 +1,7 @@
 """Keeps the nodes of `raftkv up` running until the user stops them.
 
-A node that was killed by a signal is restarted. One that exits with an error would only fail again, so it
-stays down, and the end of its log is shown.
+A node that was killed by a signal, or exited with 0, is restarted up to RESTARTS_MAX times in a row. One that
+exits with an error would only fail again, so it stays down. In each case the end of its log is shown.
 """
 
 from __future__ import annotations

@@ -39,7 +39,11 @@ class Aligned:
 
 
 class Copy:
-    """Copies the keys from `start` up to but excluding `end`. `report` receives progress messages."""
+    """Copies the keys from `start` up to but excluding `end`. An `end` of None is unbounded.
+
+    `report` receives progress messages. The copy and the renewal of leases are tasks of one event loop, so
+    they share `_leases` without a lock. `stop` must be called on that loop too.
+    """
 
     def __init__(
         self, etcd: Etcd, client: Client, start: bytes, end: bytes | None, report: Callable[[str], None]

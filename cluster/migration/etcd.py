@@ -74,7 +74,10 @@ class _Position(NamedTuple):
 class Etcd:
     """Reads from one etcd cluster. A failed request is retried on the next endpoint, for up to `timeout_s`.
 
-    A watch is not retried: its caller decides how to catch up. `user` is NAME:PASSWORD.
+    A watch is not retried: its caller decides how to catch up. `user` is NAME:PASSWORD, or None to skip
+    signing in. Without `tls`, https endpoints are verified against the system's CAs.
+
+    Tasks of one event loop may call it concurrently. They share the current endpoint and the token.
     """
 
     def __init__(
@@ -86,7 +89,7 @@ class Etcd:
         self._user = user
         self._timeout_s = timeout_s
         self._token: str | None = None  # None until the user has signed in, and once etcd has rejected it
-        self._last_seen: _Position | None = None  # by `revision`
+        self._last_seen: _Position | None = None  # what `revision` last read; None before its first call
         connector = aiohttp.TCPConnector(ssl=tls or system_context())
         self._session = aiohttp.ClientSession(connector=connector, read_bufsize=1 << 20)
 

@@ -1,7 +1,7 @@
 """Reads etcd's settings from wherever an installation keeps them. PURE.
 
 The result maps the names of etcd's flags, without dashes in front and without `experimental-`, to their
-values as text. Every function raises ValueError.
+values as text. The public functions raise ValueError for input that they cannot interpret.
 """
 
 from __future__ import annotations

@@ -52,7 +52,11 @@ _REMARKS: Final = {
 
 
 def translate(etcd: EtcdSettings, member_list: str | None = None) -> Translation:
-    """`member_list` is the output of `etcdctl member list -w json`. Raises ValueError."""
+    """Returns raftkv's settings, and what was left out. Raises ValueError.
+
+    `member_list` is the output of `etcdctl member list -w json`. If it is None, the members are those of
+    `initial-cluster`.
+    """
     draft = Draft(etcd)
     translate_network(draft, member_list)
     _translate_sign_ins(draft)
