@@ -22,6 +22,7 @@ class Alarm(NamedTuple):
 
 
 def local_alarms(service: KVService) -> list[Alarm]:
+    """Returns the alarms that follow from this node's own state, without those that clients have raised."""
     capacity, state_bytes = service.capacity, service.machine.bytes
     member = member_id(service, service.name)
     alarms = []

@@ -7,7 +7,8 @@ Signing in returns a token, which the client sends with its later calls. A user 
 has only a bcrypt hash, from which no token can be derived. Its first sign-in supplies the password, and
 stores what was missing (`users.CompletePassword`).
 
-`request.admission.guard` is None while authentication is off.
+`request.admission.guard` is None while authentication is off. `request.admission.required` means that the
+node runs with `--auth tokens`, so that it cannot be turned off.
 """
 
 from __future__ import annotations

@@ -46,6 +46,8 @@ _Child = tuple[bytes, int]  # the first key of a page, and its id
 
 
 class Meta(NamedTuple):
+    """The fields of a meta page without its checksum. `root` and `freelist` are ids of pages."""
+
     magic: int
     version: int
     page_bytes: int
@@ -65,7 +67,10 @@ def _fnv1a(data: bytes) -> int:
 
 
 class Reader:
-    """Raises ValueError, here or while iterating, if `data` is not a complete bbolt database."""
+    """Reads the buckets of a database, one page at a time.
+
+    Raises ValueError, here or while iterating, if `data` is not a complete bbolt database.
+    """
 
     def __init__(self, data: bytes | mmap.mmap) -> None:
         self._data = data
@@ -148,6 +153,7 @@ class Writer:
         return self._next_page * PAGE_BYTES
 
     def head(self) -> bytes:
+        """Returns the two meta pages and an empty freelist. Call it after exhausting `finish`."""
         assert self._root, "finish() comes first"
         pages = []
         for page in (0, 1):

@@ -24,7 +24,7 @@ VERSION: Final = "3.6.5"
 SERIES: Final = "3.6.0"  # etcd's versions of the cluster and the storage have no patch level
 EMPTY_HASH: Final = 1  # etcd's clients take 0 for a missing hash
 NEVER_COMPACTED: Final = -1  # as a `compact_revision`
-KEYS_PER_FETCH: Final = 1_000  # whose cold values a hash requests together
+KEYS_PER_FETCH: Final = 1_000  # A hash fetches the cold values of about this many keys at once.
 
 
 async def status(request: Request, message: pb.StatusRequest) -> pb.StatusResponse:

@@ -155,7 +155,7 @@ def add_key_value(
 
 def keep_alive_response(header: bytes, lease: int, ttl_s: int) -> bytes:
     """Returns a `LeaseKeepAliveResponse` with this encoded header. Our unsigned `lease` has the same varint
-    as etcd's signed ID."""
+    as etcd's signed ID. A `ttl_s` of 0 tells the client that the lease does not exist."""
     id_field = _KEEP_ALIVE_ID + varint(lease) if lease else b""
     ttl_field = _KEEP_ALIVE_TTL + varint(ttl_s) if ttl_s else b""
     return header + id_field + ttl_field

@@ -144,7 +144,8 @@ def _anonymous_body_too_large(size: int | None) -> RaftkvError:
 
 
 async def _read_json(request: Request, kind: type[Message], count_max: int = 1) -> list[Any]:
-    """Returns the first requests in the body. Its Content-Type is ignored, since clients send all kinds."""
+    """Returns the first `count_max` requests in the body. Its Content-Type is ignored, since clients send all
+    kinds."""
     body = await request_body(request)
     decode = partial(json_requests.decode, body, kind, count_max)
     # This also counts the characters inside of strings, so it is an upper bound.

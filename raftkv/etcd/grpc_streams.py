@@ -1,4 +1,4 @@
-"""The gRPC methods that take a stream of requests: watches, keepalives and an election's observers.
+"""The gRPC methods whose streams stay open: watches, keepalives and an election's observers.
 
 A stream opens with a request that goes through the pipeline like a unary call (`grpc.py`). That authenticates
 the caller and measures the call.
@@ -65,7 +65,7 @@ class StreamingCalls:
         self._pipeline = pipeline
 
     async def serve(self, stream: Stream) -> None:
-        """Serves a method that takes a stream of requests, or that is unknown."""
+        """Serves `Watch`, `Observe` or `LeaseKeepAlive`. An unknown method gets UNIMPLEMENTED."""
         if not self._metrics.knows(stream.path):
             send_status(stream, Status(Code.UNIMPLEMENTED, f"unknown method {stream.path}"))
             return
@@ -195,8 +195,8 @@ async def _send_responses(watching: WatchStream, stream: Stream) -> None:
 
 
 async def _renew_batch(request: Request, batch: list[bytes]) -> list[bytes]:
-    """Returns a framed response for each request. Returns none if the requests have to be relayed to the
-    leader one by one, because the cluster does not log renewals yet."""
+    """Returns a framed response for each request. Returns an empty list if the requests have to be relayed to
+    the leader one by one, because the cluster does not log renewals yet."""
     requests = [_decode(LeaseKeepAliveRequest, message) for message in batch]
     request.restart_deadline(request.timeout_s)
     try:

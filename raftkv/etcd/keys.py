@@ -140,6 +140,7 @@ def put_response(header: bytes, result: Written) -> bytes:
 
 
 def plan_delete(request: Request, message: pb.DeleteRangeRequest) -> Write | None:
+    """Plans the delete of a single key. A range is left to `delete_range`."""
     return None if message.range_end else Write(delete_of(message), _encode_delete)
 
 
@@ -149,7 +150,8 @@ def _encode_delete(request: Request, result: Deleted) -> Response:
 
 
 async def delete_range(request: Request, message: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-    """Below level 5 a large range is deleted in parts, because each part blocks every node's loop."""
+    """Below level 5, a delete blocks every node's loop until it is done. So a large range is then deleted in
+    parts, each with its own revision, unless the request has `prev_kv`."""
     command = delete_of(message)
     if isinstance(command, DeleteRange) and request.service.machine.level < WITH_UNLIMITED_KEYS:
         command = msgspec.structs.replace(command, limit=RANGE_KEYS_MAX)

@@ -68,8 +68,9 @@ async def campaign(request: Request, message: pb.CampaignRequest) -> pb.Campaign
 
 
 async def _acquire(request: Request, name: bytes, lease: int, value: bytes | None) -> locks.Acquired:
-    """Waits until the client holds the lock. A client that supplies a lease renews it itself. If its key
-    exists already, it is set to `value`, unless that is None."""
+    """Waits until the client holds the lock. If `lease` is 0, this node grants one and renews it during the
+    wait. A client that supplies a lease renews it itself. If its key exists already, it is set to `value`,
+    unless that is None."""
     prefix = lock_prefix(name)
     lease_id = lease or random_lease_id()
     lock_request = LockRequest(
@@ -112,7 +113,8 @@ async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderRespon
 
 
 def observe(request: Request, message: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
-    """Yields the leader and each successor, for as long as the client listens. Raises Forbidden at once."""
+    """Yields the current leader, and again after it or its value has changed. It reads the state and not the
+    history, so it may skip a leader that lasted only briefly. Raises Forbidden at once."""
     prefix = lock_prefix(message.name)
     permit(request, _read_of(prefix))
     return _leaders(request, prefix)

@@ -1,7 +1,8 @@
 """The table of etcd's methods.
 
 Over gRPC a method's path is `/SERVICE/NAME`. The JSON gateway has a path of its own for it, below `/v3`, and
-for older clients below `/v3beta` and `/v3alpha`. Methods that the table does not name are not implemented.
+for older clients below `/v3beta` and `/v3alpha`. Three methods are not rows of the table: `Alarm`, which
+`methods` adds, and `Watch` and `Observe`. Any other that it lacks is not implemented.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ HEALTH: Final = "grpc.health.v1.Health"
 PUT: Final = f"/{KV}/Put"
 RANGE: Final = f"/{KV}/Range"
 KEEP_ALIVE: Final = f"/{LEASE}/LeaseKeepAlive"
-# These two stream their responses: see `watching.py` and `locks.observe`.
+# These two have endpoints of their own instead of a `Method`: see `watching.py` and `locks.observe`.
 WATCH: Final = "/etcdserverpb.Watch/Watch"
 OBSERVE: Final = f"/{ELECTION}/Observe"
 # Calls of these may wait for any length of time.
@@ -47,9 +48,9 @@ Responses = Callable[[Request, Any], AsyncGenerator[Message | bytes, None]]
 class Method:
     """One of etcd's methods, and the functions that serve it.
 
-    A call goes to `plan` first, which takes at least the requests that need no task. If there is no `plan`,
-    or it returns None, the call goes to `handler`. A method that streams its responses has `responses`
-    instead, which must yield at least one.
+    A call goes to `plan` first, which lets the pipeline serve common requests without a task. If there is no
+    `plan`, or it returns None, the call goes to `handler`. A method that streams its responses has
+    `responses` instead, which must yield at least one.
     """
 
     service: str
@@ -80,7 +81,8 @@ class Method:
 
 
 class _Row(NamedTuple):
-    """The fields of a `Method` that don't follow from its name. `json` has spaces between its paths."""
+    """The fields of a `Method` that don't follow from its name. `json` has spaces between its paths, and is
+    empty if the method is served only over gRPC."""
 
     name: str
     json: str

@@ -50,7 +50,8 @@ Families = Mapping[str, list[Metric]]
 
 
 class EtcdMetrics:
-    """Counts gRPC calls by path, and derives everything else at scrape time. `routes` are both APIs'."""
+    """Counts gRPC calls by path, and derives everything else at scrape time. `routes` holds the routes of
+    both APIs, so that failed writes are counted for both."""
 
     def __init__(self, routes: Iterable[Route]) -> None:
         # Each call increments both of these, and a `Counter` would take several times as long for that.

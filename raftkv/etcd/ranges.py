@@ -49,8 +49,9 @@ ORDERS: Final[dict[int, Order]] = {
 
 
 def bounds(key: bytes, range_end: bytes) -> tuple[Key, Key | None]:
-    """Returns `(start, end)` with `start <= key < end`. An empty `range_end` means a single key, and a
-    single zero byte means that the range has no end."""
+    """Converts etcd's range to the half-open interval `(start, end)`. An empty `range_end` means a single
+    key, and a single zero byte means that the range has no end, for which `end` is None. Raises Refused for
+    an empty key."""
     if not key:
         raise Refused(NO_KEY)
     if not range_end:
@@ -64,7 +65,9 @@ def is_empty(key: bytes, range_end: bytes) -> bool:
 
 
 def get_range(message: RangeRequest) -> GetRange:
-    """Returns the operation for a request. Its limit is one higher, which shows whether more keys follow."""
+    """Returns the operation for a request. It asks for one key more than the request's limit, which shows
+    whether more follow. In a request, a limit of 0 is no limit. In an operation, it asks only for the
+    count."""
     start, end = bounds(message.key, message.range_end)
     if message.sort_target not in ORDERS or not 0 <= message.sort_order <= RangeRequest.DESCEND:
         raise Refused(INVALID_SORT)

@@ -1,8 +1,9 @@
 """The responses of one watch stream (`watching.py`) that its client has not received yet.
 
 All watches of the stream share the queue, so the client gets their responses in the order in which they were
-added. The queue never refuses a response. Instead, whoever adds one asks `is_full` or `wait_for_room` first,
-so that a client that stops reading holds only a bounded amount of memory.
+added. The queue never refuses a response. Its callers bound the memory that a client holds when it stops
+reading: watches pause while it `is_full`, a gRPC stream calls `wait_for_room` after each request, and
+progress messages are dropped.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from raftkv.service.kv_service import KVService
 QUEUED_RESPONSES_MAX: Final = 100  # beyond this, the stream's requests and watches wait for the client
 QUEUED_BYTES_MAX: Final = 64 << 10
 FRAGMENT_BYTES: Final = 1 << 20
-ALL_WATCHES: Final = -1  # the watch id of a response that is about the whole stream
+ALL_WATCHES: Final = -1  # the watch id in the progress of the whole stream, and of a rejected watch
 _IS_FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 

@@ -7,8 +7,8 @@ an event. While that queue is full, the watches take nothing and keep only their
 A watch's **position** is the revision up to which all of its events are queued or sent.
 
 etcd's clients treat two kinds of failure differently. A watch that is cancelled is over for good. If the
-whole stream ends with UNAVAILABLE, they open another and resume their watches. So a watch is cancelled only
-if trying again can't help, or if it is rejected when it is created.
+whole stream ends with UNAVAILABLE, they open another and resume their watches. So the node cancels a watch on
+its own only if trying again can't help, or if it is rejected when it is created.
 """
 
 from __future__ import annotations
@@ -117,8 +117,11 @@ class WatchStream:
     """The watches of one stream. Pass its requests to `handle`, and send what `responses` yields.
 
     `permit` raises if the caller may not read a range, and `recheck_token` if its token is no longer valid.
-    `reserve_slots(slots)` reserves connection slots for the stream. With `wants_leader`, which is etcd's
-    metadata `hasleader`, the stream ends when this node has no leader.
+    `reserve_slots(slots)` reserves that many connection slots for the stream in total, and returns False if
+    there is no room. With `wants_leader`, which is etcd's metadata `hasleader`, the stream ends when this
+    node has no leader.
+
+    `handle`, `responses` and the turns of the watches all run on the node's event loop, so there is no lock.
     """
 
     def __init__(
