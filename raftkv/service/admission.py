@@ -42,6 +42,9 @@ class Admission:
 
     `in_flight_max` and `bytes_in_flight_max` bound the writes in flight, and `response_bytes_max` the
     response to one of them. `expects_room` says whether values are moving from memory to the store.
+
+    It is used only on the node's event loop, and no method awaits. So nothing comes between a check and the
+    reservation that follows it, and no lock is needed.
     """
 
     def __init__(

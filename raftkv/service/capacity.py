@@ -66,7 +66,8 @@ class Capacity:
         return self._memory.is_low or self.disks.stage >= Stage.RECLAIMING
 
     def successor_room_bytes_min(self, state_bytes: int) -> int | None:
-        """The room on disk that makes another member a better leader, if that is all that this one lacks."""
+        """Returns the room on disk that makes another member a better leader. Returns None unless this node's
+        disk is LOW and nothing else is short."""
         if self.disks.own_stage is not Stage.LOW or self._memory.is_low or self.quota.is_full(state_bytes):
             return None
         return disk_stages.successor_room_bytes_min(self.disks.own_disk())

@@ -4,8 +4,9 @@
 This node then fetches the value, and proposes or forwards the command again with the bytes attached. A
 read-only transaction gets its values in the same way.
 
-**Backpressure.** While the mover is behind, the responses to large writes are delayed. That slows their
-clients down to the speed of the store before the quota has to reject anything, and it reorders no writes.
+**Backpressure.** The *mover* is the leader's job that takes values from memory to the store. While it is
+behind, the responses to large writes are delayed. That slows their clients down to the speed of the store
+before the quota has to reject anything, and it reorders no writes.
 """
 
 from __future__ import annotations

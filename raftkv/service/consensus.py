@@ -1,7 +1,7 @@
 """The interface between the service and the node that it runs on.
 
-`service/` never imports `node/`. So it knows nothing of threads, sockets and disks, and its tests can run on
-a stand-in. Every method is called on the node's event loop.
+`service/` never imports `node/`. So it does not depend on how the log is stored or replicated, and its tests
+can run on a stand-in. Every method is called on the node's event loop.
 
 A method that ends in `_soon` reports its result to a callback, which saves a task for each request. It either
 raises at once, or calls the callback exactly once.
@@ -61,11 +61,13 @@ class Consensus(Protocol):
 
     @property
     def inherited_index(self) -> int:
-        """The last log index when this node last became leader. Entries up to it are from earlier terms."""
+        """The index of the no-op entry with which this node last began to lead, or 0 if it has not led.
+        Entries before it are from earlier terms."""
         ...
 
     def check_formed(self) -> None:
-        """Raises NotReady until the node has joined a cluster. Before that, its empty state means nothing."""
+        """Raises NotReady until the node has joined a cluster. Before that, its empty state means nothing.
+        Raises Draining once the node has stopped."""
         ...
 
     def propose_soon(self, commands: Sequence[Command], done: Done, *, deadline: Deadline) -> None:
@@ -128,11 +130,12 @@ class Consensus(Protocol):
 
     def status(self) -> NodeStatus: ...
     def keep_lease(self, lease: int) -> int | None:
-        """See `raft.lease_deadlines.Deadlines.keep`."""
+        """Renews a lease in the leader's memory, below level 5. Returns its TTL in ms, or None if it has
+        ended or its end was proposed. The caller must confirm afterwards that this node still leads."""
         ...
 
     def lease_left_ms(self, lease: int) -> int | None:
-        """See `raft.lease_deadlines.Deadlines.left_ms`."""
+        """Returns the lease's remaining time, or None if it does not exist."""
         ...
 
     @property
@@ -141,7 +144,8 @@ class Consensus(Protocol):
         ...
 
     def staleness_ms(self) -> float:
-        """Returns the time since this node last heard from a leader or was one."""
+        """Returns the time since this node last heard from a leader or was one, or infinity if it never
+        has."""
         ...
 
     def drain(self) -> None: ...

@@ -8,8 +8,8 @@ and ours exclude each other:
 
 Each key belongs to a lease and is named after its id. Any other key below `jobs/` counts too if it has a
 lease, as in etcd, so the lock `jobs` also waits for the lock `jobs/mail`. The oldest key holds the lock.
-Each waiting client watches only the key before its own, so the end of a holder wakes one client. An election
-is a lock whose holder announces the value of its key.
+Each waiting client watches only its own key and the one before it, so the end of a holder wakes one client.
+An election is a lock whose holder announces the value of its key.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ def claims(machine: Machine, prefix: bytes) -> list[QueueEntry]:
 
 
 def claim_of(machine: Machine, prefix: bytes, token: int | None = None) -> QueueEntry | None:
-    """Returns the claim with `token`, or the holder's by default. It costs a seventh of `claims`."""
+    """Returns the claim with `token`, by default the holder's, or None if there is no such claim. It is
+    cheaper than `claims`, because it builds only one item."""
     queue = claim_records(machine, prefix)
     if token is not None:
         queue = [(created, key, data) for created, key, data in queue if created == token]

@@ -33,7 +33,7 @@ Range = tuple[Key, Key | None]  # start <= key < end; None: no end
 Revision = tuple[int, list[bytes]]  # a revision, and its changes as `Form.encode` returned them
 
 PIECE_BYTES: Final = 16 << 10  # a batch ends with the revision that reaches this size
-PIECES_KEPT: Final = 16  # by a feed with several watchers, which are mostly at the same position
+PIECES_KEPT: Final = 16  # batches that a feed caches if it has several watchers
 REVISION_BYTES_MAX: Final = 64 << 20  # with cold values, a revision could otherwise exceed the node's memory
 # The unit of work is one write to a socket: about 10 µs, or 30 on a busy machine.
 STEP_WORK: Final = 50  # in one call of `Feed.after`
@@ -58,7 +58,8 @@ class Form(Protocol):
 
 
 class EventBatch(NamedTuple):
-    """All changes after the requested position, up to `position`. A revision is never split."""
+    """All changes after the requested position, up to `position`. A revision is never split. `message` is
+    empty if there is nothing to send, although `position` may have advanced."""
 
     position: int
     message: bytes
@@ -200,7 +201,8 @@ class Feed:
         self, changes: list[Change], segment: Segment, batch_bytes: int
     ) -> Generator[Sequence[Reference], Values, list[Change]]:
         """Returns these changes of one revision with their cold values. Unless the last fetch has read those
-        ahead, the step ends here. Raises ValueNotInline if they don't fit into a batch of `batch_bytes`."""
+        ahead, the step ends here. Raises ValueNotInline if they would take the batch from `batch_bytes` to
+        more than `REVISION_BYTES_MAX`."""
         cold, revision = self._cold(changes), changes[0].revision
         if not cold:
             return changes

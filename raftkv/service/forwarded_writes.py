@@ -20,7 +20,10 @@ Authorize = Callable[[str, Command], None]  # raises unless the token with that 
 
 
 class ForwardedIntake:
-    """`authorizer` returns the check against this node's tokens, or None while writes need no token."""
+    """Authorizes the commands that followers forward, and passes them to `Writes`.
+
+    `authorizer` returns the check against this node's tokens, or None while writes need no token.
+    """
 
     def __init__(
         self, consensus: Consensus, writes: Writes, authorizer: Callable[[], Authorize | None]

@@ -54,6 +54,8 @@ class IdempotencyKeys:
     A key is *in flight* from `begin` to `end`. If its write ends with an unknown outcome, the key is *in
     doubt* until the log decides. New keys are rejected once the stored outcomes exceed `outcome_bytes_max`
     or `outcomes_max`.
+
+    It is used only on the node's event loop, so it needs no lock.
     """
 
     def __init__(self, consensus: Consensus, *, outcome_bytes_max: int, outcomes_max: int) -> None:
@@ -68,7 +70,8 @@ class IdempotencyKeys:
         self._in_doubt: dict[bytes, int] = {}
 
     def known_outcome(self, idempotency: Idempotency) -> Applied | None:
-        """Returns the result for a key that was used before, or None for a new key. Raises InFlight."""
+        """Returns the result for a key that was used before, or None for a key that is new or in doubt.
+        Raises InFlight if the same request is in flight under it."""
         outcome = self._consensus.machine.outcome(idempotency)
         pending_fingerprint = self._in_flight.get(idempotency.key)
         if outcome is not None or pending_fingerprint is None:

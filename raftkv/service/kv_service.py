@@ -6,7 +6,7 @@ readiness, or need several parts. For example, the result of a write may refer t
 the store and must be fetched first.
 
 A node stops in two stages. After `retire` it reports that it is not ready, so that clients move away. After
-`drain` it also rejects new writes.
+`drain` it also stops proposing writes, although a follower still forwards them.
 """
 
 from __future__ import annotations
@@ -55,7 +55,11 @@ class Changed:
 
 
 class KVService:
-    """What one node offers to its clients, whichever protocol they speak."""
+    """What one node offers to its clients, whichever protocol they speak.
+
+    It is used only on the node's event loop, so its state needs no lock. A long read that runs in a thread
+    works on a copy of the items (`scans.py`).
+    """
 
     def __init__(
         self,
@@ -128,6 +132,8 @@ class KVService:
 
     @property
     def machine(self) -> Machine:
+        """The current state machine. Installing a snapshot replaces it, so look it up again after an
+        await."""
         return self.consensus.machine
 
     @property
@@ -254,6 +260,6 @@ class KVService:
         self.watches.close()
 
     def drain(self) -> None:
-        """Rejects new writes. Those in flight still get their responses. Idempotent."""
+        """Stops proposing writes. Those in flight still get their responses. Idempotent."""
         self.retire()
         self.writes.drain()

@@ -1,8 +1,9 @@
 """Renews leases, in batches.
 
-All renewals that reach a node in one iteration of its loop share one command, so ten thousand keepalives cost
-a few log entries and no round trip of their own. Any node can renew, since it forwards the command like any
-other write. `raft/lease_deadlines.py` explains why a renewed lease never ends early.
+Renewals that reach a node in one iteration of its loop, with about the same deadline, share a command of up
+to `RENEWALS_PER_COMMAND` leases. So ten thousand keepalives cost a few log entries and no round trip of their
+own. Any node can renew, since it forwards the command like any other write. `raft/lease_deadlines.py`
+explains why a renewed lease never ends early.
 """
 
 from __future__ import annotations
@@ -89,8 +90,9 @@ class Leases:
         return ttls_ms
 
     def left_ms(self, lease: int) -> int | None:
-        """Returns the lease's remaining time, or None if this node can't tell. Only the leader knows which
-        leases were renewed, but a single key's own lease is rarely renewed, so any node reports those."""
+        """Returns the lease's remaining time, or None if it does not exist or this node can't tell. Only the
+        leader knows which leases were renewed, but a single key's own lease is rarely renewed, so any node
+        reports those."""
         entry = self._consensus.machine.leases.get(lease)
         if entry is None or not (entry.own or self._consensus.leadership.role == "leader"):
             return None

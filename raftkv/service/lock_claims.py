@@ -1,7 +1,8 @@
 """Writes and removes a request's *claim*: its key in the queue of a lock. `locks.py` does the waiting.
 
 A claim that nobody waits for would get the lock and keep it for as long as its lease lives. So when a request
-fails or its client leaves, the node removes the claim, and retries until that succeeds.
+fails or its client leaves, the node removes the claim, unless another request will take it over (`Comeback`).
+It retries until that succeeds or the node shuts down.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class LockRequest:
     value: bytes
     deadline: Deadline  # of the response, if the request does not wait
     timeout_s: float  # of each write and read barrier while it waits
-    wait_s: float = math.inf
+    wait_s: float = math.inf  # how long it may wait for the lock; infinity is no limit
     ttl_ms: int = 0  # of the lease to grant; 0 if the client manages its lease
     replaces_value: bool = False  # of a claim that an earlier request made
     comeback: Comeback = Comeback.NEVER
@@ -96,7 +97,8 @@ class Claim:
         return True
 
     async def write(self) -> int:
-        """Joins the queue, and returns the store's revision at that point. Raises NoSuchLease."""
+        """Joins the queue, and returns the store's revision at that point. Raises NoSuchLease, TooManyLeases,
+        and the errors of any write."""
         revision = self._service.machine.revision
         result = await self._write()
         self.token = record.create_revision(self.stored())

@@ -46,7 +46,7 @@ from raftkv.system.clock import Deadline
 
 RENEWALS_PER_TTL: Final = 3
 RECHECK_S: Final = 1.0  # how often a waiter checks that its client is still there and still authorized
-HOLDER_FETCH_S: Final = 1.0
+HOLDER_FETCH_S: Final = 1.0  # to fetch the holder's value for LockHeld, if that value is cold
 UNAVAILABLE_GRACE_S: Final = 2.0  # an election takes less
 CLOSING_GRACE_S: Final = 1.0  # on a node that stops; most locks are held for less, so the request succeeds
 
@@ -155,7 +155,8 @@ class _Waiter:
             self._check_client()
 
     def _predecessor(self, previous: Key | None) -> Key | None:
-        """Returns the claim just ahead of ours. Reads the whole queue only if the `previous` one has gone."""
+        """Returns the claim just ahead of ours, or None if ours is the first. Reads the whole queue only if
+        the `previous` one has gone."""
         if previous is not None and self._is_ahead(previous):
             return previous  # New claims join at the end, so none can have come between.
         queue = claim_records(self._service.machine, self._request.prefix)

@@ -66,8 +66,9 @@ def check_after(machine: Machine, revision: int, *, linearizable: bool) -> int:
 
 
 async def record_at(machine: Callable[[], Machine], revision: int, key: Key) -> Record | None:
-    """Returns the key's record at `revision`. `machine()` returns the node's current state machine. Raises
-    the same errors as `check_revision`, and NotReady if a snapshot is installed meanwhile."""
+    """Returns the key's record at `revision`, or None if it did not exist then. `machine()` returns the
+    node's current state machine. Raises the same errors as `check_revision`, and NotReady if a snapshot is
+    installed meanwhile."""
     return (await table_at(machine, revision, key, key + b"\0", rows=1)).get(key)
 
 

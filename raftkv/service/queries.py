@@ -34,7 +34,7 @@ class Queries:
         self._admission = admission
         self._cold = cold
         self._resolver = resolver
-        # Only one read runs in a thread at a time, since each holds its whole result in memory.
+        # Only one transaction runs in a thread at a time, since each holds its whole result in memory.
         self._long_read = asyncio.Lock()
 
     async def lookup(self, key: Key, deadline: Deadline) -> Record | None:

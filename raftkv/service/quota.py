@@ -8,7 +8,7 @@ from raftkv.errors import QuotaExceeded
 
 log = logging.getLogger("raftkv.service.capacity")
 
-# The data never reaches the quota, because the write that would get it there is rejected. So the quota counts
+# The data rarely reaches the quota, because a write that would exceed it is rejected. So the quota counts
 # as full once a large value no longer fits, or, if the quota is small, when a 64th of it is left.
 FULL_ROOM_BYTES = 2 << 20
 FULL_ROOM_DIVISOR = 64
@@ -23,7 +23,8 @@ class Quota:
         self.limit_bytes = limit_bytes
         self._has_margin = has_margin
         self._was_full = False  # as last logged
-        self._rejected_at_bytes: int | None = None  # the size of the state when a write was last rejected
+        # The size of the state when a write was last rejected, or None if no rejection is remembered.
+        self._rejected_at_bytes: int | None = None
 
     def is_exceeded_by(self, state_bytes: int) -> bool:
         return self.limit_bytes != 0 and state_bytes > self.limit_bytes

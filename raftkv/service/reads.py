@@ -2,8 +2,8 @@
 
 Every read is served from the node's own memory, so consistency is only a question of when. A linearizable
 read waits until the node has applied all that the leader had committed when the read arrived
-(`raft/read_index.py`), unless a read lease proves that it has. A stale read does not wait. It can only demand
-a revision, or recent contact with a leader.
+(`raft/read_index.py`), unless a read lease proves that it has. A stale read waits only if it demands a
+revision that the node has not applied yet. It can also demand recent contact with a leader.
 """
 
 from __future__ import annotations
@@ -23,7 +23,11 @@ Consistency = Literal["linearizable", "stale"]
 
 @dataclass(frozen=True, slots=True)
 class Freshness:
-    """A `min_revision` or `max_staleness_ms` of None imposes no requirement."""
+    """How up to date this node's state must be for a read.
+
+    A `min_revision` or `max_staleness_ms` of None imposes no requirement. `max_staleness_ms` applies only to
+    a stale read.
+    """
 
     consistency: Consistency = "linearizable"
     min_revision: int | None = None
@@ -34,7 +38,10 @@ LINEARIZABLE = Freshness()
 
 
 class Reads:
-    """`in_flight` counts the reads that are waiting for this node's state to be fresh enough."""
+    """Runs the read barriers of one node. It is used only on the event loop, so it needs no lock.
+
+    `in_flight` counts the reads that are waiting for this node's state to be fresh enough.
+    """
 
     def __init__(self, consensus: Consensus, *, in_flight_max: int) -> None:
         self.in_flight = 0
@@ -42,7 +49,7 @@ class Reads:
         self._in_flight_max = in_flight_max
 
     async def read_barrier(self, freshness: Freshness, *, deadline: Deadline) -> None:
-        """Waits until this node's state is fresh enough. Raises NoLeader, NotReady, TooStale or
+        """Waits until this node's state is fresh enough. Raises NoLeader, NotReady, TooStale, Draining or
         Overloaded."""
         self._consensus.check_formed()
         if freshness.min_revision is not None:
@@ -59,9 +66,9 @@ class Reads:
         deadline: Deadline,
     ) -> None:
         """Calls `done(None)` once this node's state is fresh enough, which may be before this returns, or
-        `done(error)` with NoLeader, NotReady or TooStale. Does not wait for `min_revision`.
+        `done(error)` with NoLeader or NotReady. Does not wait for `min_revision`.
 
-        Raises NoLeader, NotReady, TooStale or Overloaded, and then `done` is never called.
+        Raises NoLeader, NotReady, TooStale, Draining or Overloaded, and then `done` is never called.
         """
         if freshness.consistency == "stale":
             self._consensus.check_formed()

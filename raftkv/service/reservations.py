@@ -35,10 +35,11 @@ class Reservation:
         self.size = 0  # The bytes that the cluster has confirmed. It only grows.
         self.received = 0  # Set by the uploader. No more than this can have been written.
         self._service = service
-        self._renew_at = 0.0
+        self._renew_at = 0.0  # From this time on the loop's clock, `cover` renews the reservation.
 
     async def cover(self, size: int, deadline: Deadline) -> None:
-        """Returns once the first `size` bytes may be written. Raises NotReady or NoLeader."""
+        """Returns once the first `size` bytes may be written. Raises ReservationEnded, or the error of a
+        write that was not applied. An unknown outcome becomes NoLeader."""
         now = asyncio.get_running_loop().time()
         if size <= self.size and now < self._renew_at:
             return

@@ -116,8 +116,9 @@ async def scan(
 ) -> Selection:
     """Reads `start <= key < end` in key order, at `revision` or else at the current revision.
 
-    It stops after `limit` rows, or after the row that reaches `bytes_max`. Keys that `fold` maps to the same
-    prefix become one row, which takes one seek however many keys it covers.
+    An `end` or a `bytes_max` of None is no limit. It stops after `limit` rows, or after the row that reaches
+    `bytes_max`. Keys that `fold` maps to the same prefix become one row, which takes one seek however many
+    keys it covers.
 
     `machine()` returns the node's current state machine, and `pause` is awaited between two steps. Writes
     that are applied meanwhile do not show in the result.
@@ -133,7 +134,7 @@ async def scan(
     step = KEYS_PER_STEP if fold is None else 1  # Any key may be folded, which skips those after it.
     with closing(table.view(start, end)) as view:
         while len(keys) < limit and (bytes_max is None or bytes_max > 0):
-            if keys:  # The garbage collector must not walk through a long selection.
+            if keys:  # Python's garbage collector must not walk through a long selection.
                 keys, records = untracked(keys), untracked(records)
                 await pause()
             more_keys, more_records = view.read(min(step, limit - len(keys)), bytes_max)

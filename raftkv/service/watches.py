@@ -10,8 +10,8 @@ thousands of watchers delays no heartbeat.
 
 **Progress.** While there are watchers, the node runs a read barrier every second. Each barrier that succeeds
 proves that the node is up to date, and a share of the waiting watchers then report their progress. If none
-succeeds for `STALE_S`, the node may be missing changes, and its watches fail so that clients move to another
-node. This covers partitions, deposed leaders and followers whose disk hangs alike.
+succeeds for `STALE_S`, the node may be missing changes, and its waiting watchers fail so that clients move to
+another node. This covers partitions, deposed leaders and followers whose disk hangs alike.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from raftkv.values.resolver import Resolver
 log = logging.getLogger("raftkv.service")
 
 # The unit of work is one write to a socket, as in `feeds.py`.
-TURN_WORK: Final = 125  # then other tasks on the loop may run
+TURN_WORK: Final = 125  # for all turns of one round; then other tasks on the loop may run
 FIRST_WORK: Final = 32  # done before responding to the writes that were just applied
 LOOKUPS_MAX: Final = 8 << 10  # above this many changed keys, each feed searches for its keys instead
 TICK_S: Final = 1.0
@@ -59,6 +59,9 @@ class Watches:
     `soon(callback)` runs a callback in the next iteration of the loop, and `later(seconds, callback)` after a
     delay. `read_barrier(done, timeout_s)` is `Consensus.read_soon`. `progress_s` shortens the time between
     progress messages.
+
+    It is used only on the node's event loop, so it needs no lock. A watcher may call `leave` or `resume`
+    during its own turn.
     """
 
     def __init__(

@@ -67,7 +67,10 @@ class Writes:
     """Takes each write of the node `name` to its outcome.
 
     While values are in the store, `resolver` fetches those that a command needs, and responses are delayed
-    while the data in memory exceeds `stall_bytes` (`cold_writes.py`)."""
+    while the data in memory exceeds `stall_bytes` (`cold_writes.py`).
+
+    It is used only on the node's event loop, so it needs no lock.
+    """
 
     def __init__(
         self, consensus: Consensus, admission: Admission, *, name: str, resolver: Resolver, stall_bytes: int
@@ -122,7 +125,7 @@ class Writes:
         If the first command's idempotency key is known, it completes alone, before this returns.
 
         - `size_bytes` is the total of all commands.
-        - `owner` is the id of the caller's token, if any.
+        - `owner` is the id of the caller's token, empty without one, or `NODE_OWNER`.
         - With `forward`, a follower sends the first command to the leader instead of raising NotLeader.
         - `origin` is set on the leader, for commands that a follower has forwarded.
         - A `pipelined` command must not be overtaken, so it is not proposed again if it needs cold values.
