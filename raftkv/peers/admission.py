@@ -68,9 +68,10 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True):
 class AdmissionState:
     """What a node knows when it decides whether to admit a peer.
 
-    `membership` is the latest committed one, and overrides the configured `initial_members`. `effective` is
-    the latest one in the log, committed or not. `reported` holds newer ones that peers have sent.
-    `departing` has the disks of removed members that are finishing their requests.
+    `membership` is the latest committed one. It is None until the node has formed, and the configured
+    `initial_members` count instead. `effective` is the latest one in the log, committed or not. `reported`
+    holds newer ones that peers have sent. `departing` has the disks of removed members that are finishing
+    their requests.
     """
 
     identity: Identity
@@ -108,6 +109,8 @@ def check_admission(hello: Hello, admission_state: AdmissionState) -> Refusal | 
 
     Those are this node's own and any newer ones that peers report, so a node that was away admits the members
     that were added in the meantime. A reported membership can only admit a peer, never exclude one.
+
+    Returns None to admit the peer. A removed member is admitted too while it is `departing`.
     """
     identity = admission_state.identity
     committed, effective = admission_state.membership, admission_state.effective

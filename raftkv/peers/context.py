@@ -52,7 +52,7 @@ class Callbacks:
     on_message: Callable[[Hello, Message], None]
     on_control: Callable[[Hello, Control], None]
     on_connected: Callable[[Hello], None]  # the outbound connection is up
-    on_disconnected: Callable[[str], None]
+    on_disconnected: Callable[[str], None]  # the outbound connection to the named member has ended
     on_refused: Callable[[str, Refused], None]  # the named member rejects this node; called at each attempt
     on_called: Callable[[Hello], None] = lambda _: None  # an inbound connection is up
     on_part: Callable[[Hello], None] = lambda _: None  # part of an incomplete message has arrived
@@ -62,7 +62,7 @@ class Callbacks:
 
 @dataclass(slots=True)
 class PeerContext:
-    """A transport has one, which each of its connections consults."""
+    """The state that all connections of one transport share. They use it only on the event loop."""
 
     secrets: tuple[bytes, ...]  # the accepted ones, newest first
     admission_state: Callable[[], AdmissionState]

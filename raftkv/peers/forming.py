@@ -106,7 +106,7 @@ class SendControl:
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """Write the membership to disk atomically (`identity.record_founding`), then call `persisted()`.
+    """Write the membership to disk (`join_cluster` in `node/data_directory.py`), then call `persisted()`.
 
     `joined` is the membership that added this node, if it is not a founder.
     """
@@ -163,6 +163,8 @@ class Forming:
 
     It lives as long as the node, because a formed node still informs members that start late. `founding` is
     the membership that was on disk at startup, if any. `draw` returns 32 unpredictable hex digits.
+
+    All events arrive on the node's event loop, so it needs no lock.
     """
 
     def __init__(

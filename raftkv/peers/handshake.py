@@ -9,7 +9,7 @@ tries several secrets, and the connection uses the one that verifies the dialer'
                                                                       ◄─────       greeting, role 'A'
       statement = length u16 | mac 32 | payload (length bytes)        ─────►       payload: `Hello`
                                                                       ◄─────       statement: `HelloReply`
-      frames (`frames.py`)                                            ─────►       only pongs come back
+      frames (`frames.py`)                                            ─────►       pongs and receipts return
 
     keys: base      = HMAC(secret, "raftkv raft port 1" | dialer's greeting | acceptor's greeting)
           hello     = HMAC(base, "dialer hello")          MAC of the dialer's statement, over length | payload
@@ -74,6 +74,8 @@ class HandshakeFailed(Exception):
 
 
 class HelloReply(msgspec.Struct, frozen=True, array_like=True):
+    """The acceptor's statement. `refusal` is None if it admits the dialer."""
+
     hello: Hello
     refusal: Refusal | None = None
 

@@ -46,7 +46,9 @@ DATA_DIRECTORIES = ("journal", "snapshots")
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """`founding` is the cluster's first membership, or None before this node has formed.
+    """The contents of `identity.json`.
+
+    `founding` is the cluster's first membership, or None before this node has formed.
 
     `joined` is the membership that added this node, if it is not a founder.
     """
@@ -79,7 +81,7 @@ class _Unfinished(msgspec.Struct, frozen=True):
 
 
 def draw_id() -> str:
-    """Returns 32 unpredictable hex digits, to identify an instance, a cluster or a bootstrap round."""
+    """Returns 32 unpredictable hex digits, such as the ID of an instance, a cluster or a process."""
     return secrets.token_hex(16)
 
 
@@ -135,6 +137,8 @@ def reconcile(directory: Path, stored: Stored, membership: Membership | None) ->
     Raises Fatal if the two cannot belong to the same node. A node that joined, or was removed and added
     again, may find a membership that lacks it or names another disk, because the later entries have yet to
     arrive.
+
+    `membership` is None if the disk has neither a snapshot nor a log entry.
     """
     identity = stored.identity
     if membership is None:

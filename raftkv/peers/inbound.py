@@ -55,7 +55,10 @@ class Admitted:
 
 
 class Listener:
-    """The raft port and its connections. `connectors` is a live view of the outbound side, by peer name."""
+    """The raft port and its connections. `connectors` is a live view of the outbound side, by peer name.
+
+    It is used only on the node's event loop, so it needs no lock.
+    """
 
     def __init__(
         self,

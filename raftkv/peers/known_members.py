@@ -49,6 +49,8 @@ class KnownMembers:
 
     `initial` holds the configured members, and `name` is this node's. `joined` is the membership that added
     this node, if any. With `joining`, the node waits to be added to a cluster instead of founding one.
+
+    It is used only on the node's event loop, so it needs no lock.
     """
 
     def __init__(
@@ -161,7 +163,8 @@ class KnownMembers:
 
     @property
     def dialed(self) -> tuple[Member, ...]:
-        """The members to connect to: those in our own log, and admitted peers that a newer membership names.
+        """The members to connect to: those in our own log, those that are departing, and admitted peers that
+        a newer membership names.
 
         Any admitted peer needs responses, because it may be the leader by now.
         """
@@ -208,7 +211,8 @@ class KnownMembers:
         return None
 
     def common_protocol(self, own: str) -> int:
-        """Returns the highest protocol that all members support. It is unknown unless all are connected."""
+        """Returns the highest protocol that all members support. Unless all are connected, it returns
+        UNKNOWN_PROTOCOL. `own` is this node's name."""
         membership = self.effective
         if membership is None:
             return UNKNOWN_PROTOCOL

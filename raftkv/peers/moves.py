@@ -21,8 +21,12 @@ from raftkv.raft.membership import Move
 
 
 class Moves:
-    """`own` has the addresses that this node was started with. `inbound` and `outbound` are live views of
-    the latest handshake with each peer, in either direction."""
+    """Remembers which members are settled, and finds the changes that record a move.
+
+    `own` has the addresses that this node was started with, or is None if it is not among the configured
+    members. `inbound` and `outbound` are live views of the latest handshake with each peer, in either
+    direction.
+    """
 
     def __init__(
         self, own: Member | None, inbound: Mapping[str, Hello], outbound: Mapping[str, Hello]

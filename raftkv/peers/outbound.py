@@ -6,8 +6,8 @@ ends (`outbound_connection.py`), backs off, and starts over.
 A peer is dialed at its recorded address first. If it is not there, the connector tries where it may have
 moved, because recording a new address needs a leader, and electing one may need that peer.
 
-While the cluster secret is rotated, each failed attempt moves on to the next secret. A connection under an
-older one is replaced in the background as soon as the peer knows the newest.
+While the cluster secret is rotated, an attempt that completes no handshake moves on to the next secret. A
+connection under an older one is replaced in the background as soon as the peer knows the newest.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ RENEW_SECONDS = 2.0
 # A dying process closes its sockets one by one, so the first dial may come too early to show that it is gone.
 # Failover waits for that, so the backoff after a lost connection starts this many doublings lower.
 _QUICK_DIALS = 4
-_DOUBLINGS_MAX = 16  # This only keeps the power finite. `Limits` bounds the delay itself.
+_DOUBLINGS_MAX = 16  # This only bounds the exponent. `Limits` bounds the delay itself.
 _RIVALS_MAX = 16  # A clone that is restarted in a loop is a new process each time.
 
 
@@ -70,6 +70,8 @@ class Connector:
     `other_addresses` returns where the peer may have moved. `on_linked` is called before the node learns of a
     new connection, and `on_closed_port` whenever nothing listens at the peer's address. `is_sending` returns
     whether a large message of the peer is arriving.
+
+    Its tasks and its callers all run on the node's event loop, so it needs no lock.
     """
 
     def __init__(

@@ -179,7 +179,8 @@ class OutboundConnection(asyncio.Protocol):
         return self.pings.is_prompt(now)
 
     def round_trip_s(self) -> float | None:
-        """Without a pong there is only the kernel's figure, which ends at the first proxy."""
+        """Returns the round trip of the pings. Before the first pong it returns the kernel's figure, which
+        ends at the first proxy, or None if there is none."""
         seconds = self.pings.round_trip_s
         if seconds is None and self.transport is not None and not self.transport.is_closing():
             return round_trip_seconds(self.transport.get_extra_info("socket"))

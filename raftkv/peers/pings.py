@@ -73,7 +73,8 @@ class Pings:
 
     @property
     def round_trip_s(self) -> float | None:
-        """The shortest of the latest round trips, which is the one that has spent least time in queues."""
+        """The shortest of the latest round trips, which is the one that has spent least time in queues. It is
+        None until one has been measured."""
         return min(self._round_trips_s, default=None)
 
     def sent(self, now: float) -> None:

@@ -52,7 +52,7 @@ _TUNNEL_PREFIX = bytes([KIND_TUNNEL])
 
 class LinkStatus(NamedTuple):
     peer: str
-    round_trip_s: float | None
+    round_trip_s: float | None  # None if it has not been measured
     backlog_bytes: int
 
 
@@ -62,6 +62,8 @@ class Transport:
     `admission_state` is called at each handshake, so a change of membership needs no restart. `legacy_secret`
     is how an earlier release reads the same secret file. It is tried last, and is accepted until the secrets
     change or `drop_legacy_secret` is called.
+
+    It is used only on the node's event loop, so it needs no lock.
     """
 
     def __init__(
@@ -236,6 +238,7 @@ class Transport:
                 yield LinkStatus(name, connector.link.round_trip_s(), connector.link.backlog_bytes())
 
     def round_trip_s(self, peer: str) -> float | None:
+        """Returns None if `peer` is not connected, or its round trip has not been measured."""
         link = self._link(peer)
         return None if link is None else link.round_trip_s()
 

@@ -38,6 +38,8 @@ STREAM_ID_BITS: Final = 63  # of a stream's random ID
 
 
 class Segment(msgspec.Struct, frozen=True, array_like=True):
+    """One message of a stream. `credit` is the number of further bytes that its receiver may send."""
+
     stream: int  # random, so that it is unique across both ends and their restarts
     data: bytes = b""
     credit: Annotated[int, msgspec.Meta(ge=0, le=WINDOW_BYTES)] = 0
@@ -64,7 +66,10 @@ OnOpened = Callable[[ConnectionError | None], None]
 
 
 class Tunnel:
-    """All streams of one node. `send` returns False if the peer is not connected."""
+    """All streams of one node. `send` returns False if the peer is not connected.
+
+    It is used only on the node's event loop, so it needs no lock.
+    """
 
     def __init__(
         self,
