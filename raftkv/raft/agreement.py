@@ -1,9 +1,9 @@
 """Checks at run time that all members have the same state. No I/O.
 
-Once a second, the leader sends the hash of its state (`kv.state_hash`) at the index that it has just applied.
-Connections preserve order, so the hash arrives before the commit that lets the followers apply that entry.
-Each follower compares its own hash when it gets there. A follower that is already past it waits for the next
-hash.
+At most once a second, the leader sends the hash of its state (`kv.state_hash`) at an index that it has newly
+applied. Connections preserve order, so the hash arrives before the commit that lets the followers apply that
+entry. Each follower compares its own hash when it gets there. A follower that is already past it waits for
+the next hash.
 
 If two hashes differ, a command was applied in two different ways, or memory was corrupted. Two hashes cannot
 show which member is wrong, so no member stops. Instead, the log, the status and the metrics raise an alarm,
@@ -43,7 +43,7 @@ class Agreement:
         self._next_send_at = float("-inf")
         self._sent_index = 0  # at which this node, as the leader, last took its hash
         self.pending: _Expected | None = None  # the leader's hash at an index that is not applied here yet
-        self.checked_index = 0  # of the latest comparison
+        self.checked_index = 0  # of the latest comparison, or 0 before the first
         self.checks = 0
         self.mismatches = 0
         self.divergence: Divergence | None = None  # the first mismatch since the state was last replaced
@@ -56,7 +56,7 @@ class Agreement:
         self._next_send_at = self._clock() + HASH_INTERVAL_S
         self._sent_index = core.last_applied
         state_hash = self._machine().state_hash
-        if state_hash:
+        if state_hash:  # It is empty if the state was loaded from a snapshot that has no hash.
             message = StateHash(core.term, core.last_applied, state_hash)
             for peer in core.members.peers:
                 core.send(peer, message, AT_ONCE)

@@ -33,6 +33,8 @@ class _ApplyPaused(Exception):
 
 
 class AppliedEntry:
+    """`results` has one item for each command, a single one for a membership, and none for a no-op."""
+
     __slots__ = ("index", "results", "term")
 
     def __init__(self, index: int, term: int, results: list[Applied]) -> None:
@@ -42,8 +44,11 @@ class AppliedEntry:
 
 
 class Applier:
-    """`machine` returns the current state machine, and `handle` is `Engine.handle`. `continue_soon` must
-    schedule another batch."""
+    """Feeds one member's state machine. Only the event loop uses it, so it needs no lock.
+
+    `machine` returns the current state machine, and `handle` is `Engine.handle`. `continue_soon` must
+    schedule another batch.
+    """
 
     def __init__(
         self,

@@ -1,12 +1,14 @@
 """How a follower catches up through a snapshot, if it needs entries that were compacted (Raft §7). No I/O.
 
 The leader offers a manifest (`snapshot_sender.py`), and the follower fetches the chunks at its own pace
-(`snapshot_fetch.py`). So a slow follower costs the leader nothing. This module decides which offer to take,
-and installs the result: an executor thread builds a new state machine, which replaces the old one in one
-step. An offer at or below the commit index is never taken. The follower acknowledges what it has instead.
+(`snapshot_fetch.py`). So parts do not pile up on the leader of a slow follower. This module decides which
+offer to take, and installs the result: an executor thread builds a new state machine, which replaces the old
+one in one step. An offer at or below the commit index is never taken. The follower acknowledges what it has
+instead.
 
-A node never holds a large state twice. Once the snapshot is durable, it frees its keys and values first, and
-rejects reads until the new ones are loaded. If that load fails, the node stops, and a restart tries again.
+A node avoids holding a large state twice. Once the snapshot is durable, it frees its keys and values first,
+and rejects reads until the new ones are loaded. If that load fails, the node stops, and a restart tries
+again.
 
     leader                      follower
       SnapshotOffer(manifest) ->
@@ -71,7 +73,11 @@ class _Acknowledgement:
 
 
 class CatchUp:
-    """The follower's side of the transfer. `backup_store` is None if the cluster has none."""
+    """The follower's side of the transfer. `backup_store` is None if the cluster has none.
+
+    Its fields change only on the event loop, so it needs no lock. The snapshot thread writes the files and
+    builds the new state machine, which the loop sees only once it is complete.
+    """
 
     def __init__(
         self,

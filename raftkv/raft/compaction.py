@@ -61,7 +61,10 @@ class _Failure(NamedTuple):
 
 
 class Compaction:
-    """Decides when a member's next snapshot starts, and acts on its result."""
+    """Decides when a member's next snapshot starts, and acts on its result.
+
+    Only the event loop uses it, so it needs no lock. The snapshot thread's results arrive there as callbacks.
+    """
 
     def __init__(
         self,
@@ -90,7 +93,7 @@ class Compaction:
         self._next_requesters: list[Done] = []  # They wait for the attempt after that.
         self._suspended = False  # From `suspend` until `resume`, no attempt starts.
         self._last_failure: _Failure | None = None  # None if no attempt has failed yet
-        self._forced_layout: Layout | None = None  # Once set, it replaces that of the cluster's level.
+        self._forced_layout: Layout | None = None  # None: the cluster's protocol level decides the layout.
 
         # The node's resources, as it has last reported them.
         self._room_bytes = _AMPLE_ROOM_BYTES

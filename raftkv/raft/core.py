@@ -63,11 +63,13 @@ class Core(PySyncObjAdapter):
     `send(peer, message, position)` may send the message once the journal is durable up to `position`.
     `apply(index, term, payload)` receives each committed entry in order.
     `offer_snapshot(peer, sequence)` is called when a peer needs entries that are no longer in memory.
-    `round_trip_s(peer)` is the link's recent round-trip time, which only flow control uses.
+    `round_trip_s(peer)` is the link's recent round-trip time, or 0 if unknown. Safety does not depend on it.
     `on_role()` reports a new role, term or leader, and `on_membership()` a new membership. Both are called in
     the middle of an input, so they must not pass another one to the core.
 
     `configurations` has the index and content of each membership in the snapshot and the log, oldest first.
+
+    The core and its parts run only on the event loop, one input at a time, so they need no lock.
     """
 
     __slots__ = (  # for speed, as in the base class

@@ -22,6 +22,8 @@ DEPARTURE_S_MAX: Final = 70.0  # the longest `--drain-seconds`, and the shutdown
 
 
 class Departures:
+    """A leader's removed members. Each stays a peer until it falls silent, or for `DEPARTURE_S_MAX`."""
+
     def __init__(self, core: Core, clock: Callable[[], float]) -> None:
         self._core = core
         self._clock = clock

@@ -12,8 +12,9 @@ after keys were deleted.
     NO_INODES    too few inodes                         rejected (507)          unfit, and raises `no_room`
 
 From SAVING on, the node keeps one snapshot and takes the next one early. From RECLAIMING on, the leader may
-cut the history. Deletes are accepted at every stage, and values that replace others while the room `holds`
-them. If the journal still finds the disk full, it waits (`full_journal.py`).
+*cut* the history, which drops its oldest changes. Deletes are accepted at every stage, and values that
+replace others while the room `holds` them. If the journal still finds the disk full, it waits
+(`full_journal.py`).
 
 `node/disk_space.py` takes the readings. It, `service/disks.py` and `service/history_cut.py` act on them.
 """
@@ -37,8 +38,8 @@ ROOM_INODES_MIN: Final = 16
 
 # SAVING begins this far above the minimum. It is the journal between two snapshots of a small state.
 SAVING_BYTES: Final = 64 << 20
-# The `disk_low` alarm is an early warning that ignores the minimum. Until a snapshot is complete, the journal
-# may grow by this much, which is twice --snapshot-log-bytes-max.
+# The `disk_low` alarm is an early warning that ignores the minimum. It allows for the journal, which grows
+# until a snapshot is complete. This is four times the default of --snapshot-log-bytes-max.
 WARNING_BYTES: Final = 256 << 20
 WARNING_INODES: Final = 64
 
@@ -76,12 +77,12 @@ class Usage(NamedTuple):
 
     @property
     def spare_history_bytes(self) -> int:
-        """What a cut would drop."""
+        """What a cut of the history would drop."""
         return max(0, self.history_bytes - max(KEPT_BYTES_MIN, self.data_bytes // KEPT_SHARE_DIVISOR))
 
 
 class Shortage(NamedTuple):
-    """The past of a disk that was in RECLAIMING or worse at the previous reading."""
+    """A period in which a disk stays in RECLAIMING or worse. `stage` is that of the previous reading."""
 
     stage: Stage
     lasted_s: float = 0.0

@@ -28,6 +28,8 @@ class _Held(msgspec.Struct, frozen=True, gc=False):
 
 
 class DurabilityGate:
+    """The messages that wait for a sync. Only the event loop uses it, so it needs no lock."""
+
     def __init__(self, wal: Wal, send: Callable[[str, Message], None]) -> None:
         self._wal = wal
         self._send = send

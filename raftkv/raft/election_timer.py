@@ -4,8 +4,8 @@ The rule: **a member gives whomever it supports time to respond.** It supports t
 else the candidate that it has voted for, which may be itself. For the shortest election timeout it then
 refuses pre-votes, and after a random one it starts its own.
 
-The member's own syncs don't count as that time. So a voter with a slow disk keeps refusing pre-votes until
-its vote has left, and no new election can overtake one that only waits for disks.
+Unless it follows a leader, the member's own syncs don't count as that time. So a voter with a slow disk keeps
+refusing pre-votes until its vote has left, and no new election can overtake one that only waits for disks.
 
     event                            next state     the timer runs out
     the leader is heard              FOLLOWING      after a random timeout
@@ -40,7 +40,7 @@ class Timing:
 
     @property
     def promise_ms(self) -> int:
-        """How long after a leader's message a member votes for nobody else."""
+        """How long after a leader's message a member votes for nobody else. 0 without read leases."""
         return int(self.election_timeout_s_min * 1000) if self.read_lease else 0
 
     @property
@@ -88,7 +88,8 @@ class ElectionTimer:
         self._enter(State.VOTED, now, backoff=min(self._votes, BACKOFF_MAX))
 
     def leader_gone(self, now: float, turn: int) -> None:
-        """All voters learn this at once, so they take turns instead of waiting for a random time."""
+        """All voters learn this at once, so they take turns instead of waiting for a random time. `turn` is
+        the number of voters that go before this one."""
         self.state, self._since = State.LEADER_GONE, now
         self._deadline = min(self._deadline, max(now, self._promised_until) + self._turns_s(turn))
 

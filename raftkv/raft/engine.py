@@ -96,7 +96,7 @@ _REPLICATION = frozenset((AppendEntries, AppendReply, Commit, Echo, Heartbeat))
 
 
 class Engine:
-    """The member `name` on the disk `instance`. Only the event loop may call it.
+    """The member `name` on the disk `instance`. Only the event loop may call it, so it needs no lock.
 
     An *input* is a message, a tick or a finished job, and runs through `handle`. A client's request is only
     queued, and `_advance` follows in the loop's next round, so that requests which arrive together share it.

@@ -42,7 +42,7 @@ class InitialState:
 
     @property
     def membership(self) -> Membership | None:
-        """The latest membership that is known to be committed."""
+        """The snapshot's or else the founding membership, which is committed. None without a cluster."""
         if not self.configurations:
             return None
         _, oldest = self.configurations[0]

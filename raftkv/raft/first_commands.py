@@ -1,7 +1,7 @@
 """The commands that a new leader logs ahead of every client's write. No I/O.
 
 The first one sets the history's window, the leader's clock and the cluster's level. If the state was restored
-from another cluster, the leader then **adopts** it: revisions jump ahead (`kv/bounds.py`), and every lease
+from another cluster, the leader then **adopts** it: revisions jump ahead (`kv/adoption.py`), and every lease
 that holds a lock or waits for one is revoked. The restore may have rolled back the release of that lock, and
 a former holder must not get it back. No linearizable read is served until the adoption is applied.
 """
@@ -23,6 +23,8 @@ REVOKED_PER_ENTRY: Final = 100_000  # leases in one entry, which then has 2 MB
 
 
 class FirstCommands:
+    """Appends these commands on a leader. On any member, it tracks whether the adoption is applied yet."""
+
     def __init__(
         self,
         machine: Callable[[], Machine],
@@ -38,7 +40,8 @@ class FirstCommands:
         self._lasting = settings.lasting_history
         self._unix_time = unix_time
         self._cluster = core.membership.cluster
-        # The term in which they were last appended. A leader of any other term must call `append`.
+        # The term in which they were last appended, or None before that and after `repeat`.
+        # A leader of any other term must call `append`.
         self.term: int | None = None
         self._level = 0  # The cluster's level at that time.
         # The state still belongs to the cluster that it was restored from. Once false, this stays false.

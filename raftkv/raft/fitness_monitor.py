@@ -5,7 +5,8 @@ to a voter that has been fitter for `PATIENCE_S`. So a fault that all share caus
 of handovers ends, because each one makes the leader fitter.
 
 A fault that comes and goes, such as a flaky store, strikes the members at different moments. So a member also
-reports its recent *symptoms*, and is not spared a defect of the leader's if it has had a symptom of it.
+reports its recent *symptoms*, the early signs of a defect. If the leader has that defect, a member with the
+symptom counts as having it too.
 
 Fitness never affects safety: it only chooses the successor in a transfer, and delays a campaign.
 """
@@ -39,7 +40,7 @@ REPORT_INTERVALS: Final = 3
 # Some jobs run only on the leader, and seem to recover on a follower. If such a job fails everywhere,
 # leadership would circle forever, unless the failure is held against a member for a while.
 JOB_MEMORY_S: Final = 600.0
-SYMPTOM_MEMORY_S: Final = 30.0  # A flaky store hardly passes all 15 probes of this time.
+SYMPTOM_MEMORY_S: Final = 30.0  # This spans 15 probes, and a flaky store is unlikely to pass them all.
 ROOM_CHANGE_DIVISOR: Final = 8  # A member reports at once when its room has changed by this share.
 _OVERDUE: Final = -math.inf  # as the time of the next assessment or report
 

@@ -48,6 +48,7 @@ class Follower:
         self._clock = clock
         self._send = send
         # The leader's term, as long as its AppendEntries on the current connection match our log.
+        # None before the first match, after a mismatch, and after a disconnect.
         self.matched_term: int | None = None
         self._partial_message_at = -math.inf  # When a part of a message was last echoed.
 

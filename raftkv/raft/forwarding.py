@@ -1,4 +1,4 @@
-"""Forwards a follower's writes to the leader, many in one message, so that each is applied once. No I/O.
+"""Forwards a follower's writes to the leader, many in one message. Each is applied at most once. No I/O.
 
 The leader sends no results back. It puts a `Forwarded` marker in front of the commands in its log entry, and
 the follower finds the results when it applies that entry itself. So the log decides the fate of every write:
@@ -13,8 +13,8 @@ them in that term only. A write that was not applied because leadership moved is
 None of this needs an idempotency key, which would cost every member about as much as the write itself.
 
 Writes keep their order. They are numbered, the link is first in, first out, and a new session starts only
-when the fate of all writes of the previous one is known. After a reconnect the follower resends what is in
-flight, and the leader skips the numbers that it has seen.
+when each write of the previous one has reached a line of the table above. After a reconnect the follower
+resends what is in flight, and the leader skips the numbers that it has seen.
 
 This is the follower's side, and `forward_receiver.py` the leader's.
 """
@@ -94,7 +94,10 @@ class _Sample:
 
 
 class Forwarder:
-    """The follower's side. If this node becomes the leader, it forwards what it still holds to itself."""
+    """The follower's side. If this node becomes the leader, it forwards what it still holds to itself.
+
+    Only the event loop uses it, so it needs no lock.
+    """
 
     def __init__(self, core: Core, clock: Callable[[], float], rng: random.Random, send: Send) -> None:
         self._core = core

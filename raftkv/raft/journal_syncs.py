@@ -22,6 +22,8 @@ class JournalSyncs:
 
     `handle` runs an input of the engine. `fail` stops the node, since a failed sync may have lost data. Only
     a write that has found no space is repeated.
+
+    Only the event loop uses it, so it needs no lock. It hands the journal's thread just `Wal.write`.
     """
 
     def __init__(

@@ -64,7 +64,10 @@ class _Start(NamedTuple):
 
 
 class Deadlines:
-    """The timers of one member. `propose(command)` submits a command to the log, or raises an error."""
+    """The timers of one member. `propose(command)` submits a command to the log, or raises an error.
+
+    Only the event loop uses it, so it needs no lock.
+    """
 
     def __init__(
         self,

@@ -29,7 +29,7 @@ class _Request(NamedTuple):
 
 
 class LocalSnapshots:
-    """What the event loop knows about `store`, which only executor threads may read."""
+    """What the event loop knows about `store`, whose files only executor threads may read."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class LocalSnapshots:
         """`latest` is the snapshot that the member starts from. `on_latest` is called for it, and for each
         one that replaces it."""
         self.store = store
-        self.latest: Manifest | None = None  # It is durable, and its index never decreases.
+        self.latest: Manifest | None = None  # None before the first. It is durable; its index never falls.
         self.latest_encoded: bytes | None = None  # the same as a leader offers it
         self.kept: tuple[Manifest, ...] = ()  # as of the last `retain`, oldest first
         self._was_listed = False  # Until the first `retain`, `kept` lacks the snapshots before `latest`.

@@ -54,7 +54,7 @@ class CompactionLimits:
         return self.log_bytes_max // KEPT_SHARE_DIVISOR
 
     def are_reached(self, growth: LogSize, factor: float) -> bool:
-        """Whether the log has grown by `factor` times what the limits leave beside the part that is kept."""
+        """Whether `growth` reaches `factor` times either limit, less the tenth that stays in memory."""
         entries_max = self.log_entries_max - self.log_entries_kept
         bytes_max = self.log_bytes_max - self.log_bytes_kept
         return growth.entries >= factor * entries_max or growth.bytes >= factor * bytes_max

@@ -29,7 +29,10 @@ class Prepared(NamedTuple):
 
 
 class LongEntries:
-    """`handle` is `Engine.handle`. While `running`, nothing may be applied."""
+    """Applies entries on the event loop, and at most one long entry at a time on the snapshot thread.
+
+    `handle` is `Engine.handle`. While `running`, nothing may be applied.
+    """
 
     def __init__(
         self, machine: Callable[[], Machine], ports: Ports, handle: Callable[[Callable[[], None]], None]
@@ -59,7 +62,7 @@ class LongEntries:
         return [apply(index, log_time_ms, command) for command in commands]
 
     def cancel(self) -> None:
-        """A snapshot has replaced the machine, and it includes the entry."""
+        """Forgets the long entry, if any, because a snapshot that includes it replaces the state."""
         self.running, self._prepared = False, None
 
     def _start(self, machine: Machine, index: int, log_time_ms: int, commands: Sequence[Command]) -> None:

@@ -122,7 +122,8 @@ class Plan(NamedTuple):
 def changed(before: Membership, change: Change, *, term: int, index: int) -> Membership:
     """Returns the membership that the entry at `term` and `index` is to hold.
 
-    Raises MemberExists, NoSuchMember or BadRequest if the change does not fit this membership.
+    Raises MemberExists, NoSuchMember or BadRequest if the change does not fit this membership, QuorumAtRisk
+    if it removes the only voter, and NotCaughtUp if it promotes a learner whose disk is not known yet.
     """
     match change:
         case Add():

@@ -62,7 +62,8 @@ class MembershipChanges:
         self._check_leads = check_leads
 
     def plan(self, change: Change) -> Membership:
-        """Returns the membership after `change`, without proposing it. Raises the same errors as `begin`."""
+        """Returns the membership after `change`, without proposing it. Raises the same errors as `begin`,
+        except that it accepts the leader's own removal."""
         self._check_leads()
         core = self._core
         if self._must_wait():

@@ -35,10 +35,10 @@ class MembershipTracker:
     ) -> None:
         self.instance = instance
         self.configurations = [Configuration(*each) for each in configurations]  # never empty
-        self.peers: tuple[str, ...] = ()  # all other members, voters and learners
+        self.peers: tuple[str, ...] = ()  # the other voters and learners, and those in `departing`
         self.voters: frozenset[str] = frozenset()
-        self.disks: dict[str, str] = {}  # the instance of each member
-        self.departing: dict[str, str] = {}  # the same for former members that are still peers
+        self.disks: dict[str, str] = {}  # the instance of each member and peer, or "" until it is bound
+        self.departing: dict[str, str] = {}  # the same for removed members that are still peers
         self._name = name
         self._on_change = on_change
         self._read_membership()

@@ -3,9 +3,10 @@
 A message is a msgpack array whose first element is the tag of its type. The transport frames, authenticates
 and limits it. The sender is known from the connection, never from the message.
 
-`term` is the sender's term when the message was created, not when the durability gate released it. `sequence`
-numbers the leader's messages. Followers echo it, which is what ReadIndex and liveness rely on (thesis §6.4).
-Older releases ignore the trailing fields that they do not know.
+`term` is the sender's term when the message was created, not when the durability gate released it. In a
+pre-vote and its reply, it is the term of the proposed election instead. `sequence` numbers the leader's
+messages. Followers echo it, which is what ReadIndex and liveness rely on (thesis §6.4). Older releases ignore
+the trailing fields that they do not know.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from raftkv.model import Membership
 NUMBER_MAX = (1 << 63) - 1  # terms, indexes and sequences are 64 bits on disk
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 NO_SEQUENCE: Final = 0  # A leader's numbers start at 1, so a response with this one confirms no message.
-NO_READ_INDEX: Final = -1
+NO_READ_INDEX: Final = -1  # In a `ReadIndexReply`, it refuses the request.
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=False):
@@ -32,7 +33,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PreVote(_Message, frozen=True, tag="pv"):
-    """Asks whether the receiver would grant its vote in `term`. It changes nothing there (thesis §9.6)."""
+    """Asks whether the receiver would grant its vote in `term`. It keeps its term and vote (thesis §9.6)."""
 
     term: Number  # the term the sender would campaign in
     last_log_index: Number
@@ -42,7 +43,7 @@ class PreVote(_Message, frozen=True, tag="pv"):
 class PreVoteReply(_Message, frozen=True, tag="pr"):
     term: Number  # echoed
     granted: bool
-    current_term: Number
+    current_term: Number  # the sender's own, from which a stale candidate learns of a later term
 
 
 class RequestVote(_Message, frozen=True, tag="rv"):
@@ -144,7 +145,8 @@ class SnapshotFetch(_Message, frozen=True, tag="sf"):
 
 
 class SnapshotPart(_Message, frozen=True, tag="sp"):
-    """The response to a fetch. Empty `data` means that the snapshot is gone, and a new offer follows."""
+    """The response to a fetch. Empty `data` means that the snapshot is gone or unreadable, and a new offer
+    follows."""
 
     snapshot: str
     chunk: Number

@@ -36,6 +36,7 @@ class PeerRooms:
         return [report.space_bytes for report in reports if report.space_bytes is not None]
 
     def least_room_bytes(self) -> int | None:
+        """Returns the least room that another member reports, or None if none reports its room."""
         rooms = (report.room_bytes for report in self._current_reports().values())
         return min((room for room in rooms if room is not None), default=None)
 
@@ -51,7 +52,10 @@ class PeerRooms:
 
     def expected_room_bytes(self, copies: int) -> int | None:
         """On a leader, returns the room that a majority will have left once its log is applied, if each byte
-        takes `copies` bytes. A burst of writes can fill a small disk before its next report arrives."""
+        takes `copies` bytes. A burst of writes can fill a small disk before its next report arrives.
+
+        Returns None on other members, and if no report limits the room; see `_room_of_majority`.
+        """
         core, rooms = self._core, {}
         for peer, report in self._current_reports().items():
             if report.room_bytes is not None:

@@ -48,16 +48,21 @@ class _Sent(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(slots=True)
 class Progress:
+    """The leader's view of one peer. Only the event loop uses it, so it needs no lock.
+
+    Times are seconds on the engine's clock, and minus infinity means that the event has not happened yet.
+    """
+
     # How many bytes may be in transit, and how many unacknowledged.
     window: LinkWindow
-    # When the peer last showed that it follows this leader. It starts as the time of the election.
+    # When the peer last showed that it follows this leader. It starts when the leader begins to track it.
     last_response: float
     # The first sequence number since replication was restarted. Rejections of earlier ones are obsolete.
     probe_sequence: int
     state: State = REPLICATE
     # The highest sequence number that the peer has accepted. It never decreases, nor exceeds the leader's.
     echoed: int = 0
-    # For this long after its latest echo, the peer votes for nobody else.
+    # For this long after its latest echo, the peer votes for nobody else. 0 if it promises nothing.
     promise_ms: int = 0
     # Whether the peer may be sent more entries. It is always true if none are unacknowledged.
     window_open: bool = True

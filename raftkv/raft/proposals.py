@@ -72,7 +72,10 @@ class _LogClock:
 
 
 class Proposals:
-    """The leader's queue, and the proposed batches that have not been applied yet."""
+    """The leader's queue, and the proposed batches that have not been applied yet.
+
+    Only the event loop uses it, so it needs no lock.
+    """
 
     def __init__(self, core: Core, clock: Callable[[], float], *, commands_max: int, bytes_max: int) -> None:
         self._core = core

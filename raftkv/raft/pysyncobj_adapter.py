@@ -105,7 +105,7 @@ class RaftState:
     next_index: dict[str, int]  # On a leader, the first entry that each peer has not been sent.
     match_index: dict[str, int]  # On a leader, the last entry that each peer has acknowledged in this term.
     leader: str | None  # The leader of `term`, unless it is unknown or this member has given up on it.
-    noop_index: int  # Of the entry with which this member began its latest term as leader.
+    noop_index: int  # Of the entry with which this member began its latest term as leader, or else 0.
 
 
 class AppendResult(msgspec.Struct, frozen=True, gc=False):
@@ -314,7 +314,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
 
     @property
     def first_index(self) -> int:
-        """The index of the oldest entry in the log. Only the entries after it can be sent."""
+        """The index of the oldest entry in memory. PySyncObj can send only the entries after it."""
         return self.log.entries[0][INDEX]
 
     @property
@@ -326,7 +326,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         return self.log.entries[-1][TERM]
 
     def term_at(self, index: int) -> int | None:
-        """Returns the term of the entry at `index`, or None if the log does not hold it."""
+        """Returns the term of the entry at `index`, or None if it is not in memory."""
         entries = self.log.entries
         offset = index - entries[0][INDEX]
         return entries[offset][TERM] if 0 <= offset < len(entries) else None

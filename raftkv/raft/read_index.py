@@ -76,7 +76,10 @@ class _Round:
 
 
 class ReadIndex:
-    """The reads on this node that have not reached their linearization point yet."""
+    """The reads on this node that have not reached their linearization point yet.
+
+    Only the event loop uses it, so it needs no lock.
+    """
 
     def __init__(self, core: Core, clock: Callable[[], float], rng: random.Random) -> None:
         self._core = core

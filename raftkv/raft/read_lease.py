@@ -22,6 +22,8 @@ CLOCK_ERROR = 0.1  # the tolerated drift between two members' clocks
 
 
 class ReadLease:
+    """A leader's lease, which is valid only in `_term`, and until `_until` on the engine's clock."""
+
     def __init__(self, core: Core, clock: Callable[[], float]) -> None:
         self._core = core
         self._clock = clock

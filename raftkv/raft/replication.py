@@ -55,6 +55,8 @@ class Replication:
 
     After each input, the owner calls `broadcast` if `broadcast_due` is set, or else `broadcast_commit` if
     `commit_due` is. So one message serves all the reasons that the input produced.
+
+    Only the event loop uses it, so it needs no lock.
     """
 
     def __init__(
@@ -81,7 +83,7 @@ class Replication:
         self._connected = connected
         self._offer_snapshot = offer_snapshot
         self._round_trip_s = round_trip_s
-        self.progress: dict[str, Progress] = {}  # Has exactly the peers.
+        self.progress: dict[str, Progress] = {}  # On a leader, one for each peer. Otherwise it is stale.
         self.sequence = 0  # Of the latest message that followers echo. It never decreases.
         self.timeout_now_sent = False  # A successor was told to campaign in this term, so no lease holds.
         self.broadcast_due = False  # There are new entries, or it is time for a heartbeat.

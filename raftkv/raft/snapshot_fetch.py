@@ -48,7 +48,8 @@ class Installer(Protocol):
 
 
 class _State(Enum):
-    """A fetch alternates between the first three states, and ends in one of the last two."""
+    """A fetch alternates between the first three states, and ends in one of the last two. If a write fails,
+    it stays in WRITING, and the installer drops it."""
 
     IDLE = auto()  # No job runs. Only in this state can the fetch be abandoned.
     WRITING = auto()  # An executor thread opens the snapshot's files, or writes a chunk.
@@ -63,7 +64,10 @@ class _Chunk(NamedTuple):
 
 
 class Fetch:
-    """The transfer of the snapshot `manifest`, which `peer` has offered. `handle` is `Engine.handle`."""
+    """The transfer of the snapshot `manifest`, which `peer` has offered. `handle` is `Engine.handle`.
+
+    Its fields change only on the event loop, so it needs no lock.
+    """
 
     def __init__(
         self,
@@ -88,7 +92,7 @@ class Fetch:
         self._core = core
         self._ports = ports
         self._handle = handle
-        self._backup_store = backup_store  # None after its first failure
+        self._backup_store = backup_store  # None without a store, and after its first failure
         self._state = _State.IDLE
         self._receiver: DirectoryReceiver | None = None  # None until `begin` has opened it
         self._missing: list[int] = []  # the chunks that are not durable here

@@ -80,6 +80,7 @@ class SnapshotSchedule:
 
     @property
     def _replay_in_loads(self) -> float:
+        """How many times longer a restart would take to replay the journal than to load the state."""
         machine = self._machine()
         history = machine.open_history
         return replay_in_loads(history.unsaved_writes, machine.keys + history.count, self.state_bytes)

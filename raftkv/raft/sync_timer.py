@@ -20,6 +20,8 @@ SYNC_S_MAX: Final = 5.0  # Beyond this a disk counts as hung. A slow one syncs t
 
 
 class SyncTimer:
+    """Times the journal's syncs, which never overlap. `running` is true from `began` until `ended`."""
+
     def __init__(self, clock: Callable[[], float]) -> None:
         self.running = False
         self._clock = clock

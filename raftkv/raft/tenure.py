@@ -20,6 +20,8 @@ from raftkv.raft.transfer import Transfer
 
 
 class Tenure:
+    """Takes one member's queued writes, lease timers and handover through the transitions above."""
+
     def __init__(
         self,
         core: Core,
@@ -36,7 +38,7 @@ class Tenure:
         self._deadlines = deadlines
         self._transfer = transfer
         self._member_of = member_of
-        self.term = 0  # The latest term in which this member began to lead.
+        self.term = 0  # The latest term in which this member began to lead, or 0 if it has not led yet.
         self._auth_switches = 0  # How often authentication had been turned on or off at the last role change.
 
     def role_changed(self) -> None:

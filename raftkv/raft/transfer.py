@@ -25,7 +25,7 @@ class _Merit(NamedTuple):
 
     is_reachable: bool
     is_caught_up: bool
-    fitness: int
+    fitness: int  # the negated `severity` of its defects, so that 0 is best
     match_index: int
 
 
