@@ -1,9 +1,10 @@
 """The state from which a node starts: its latest snapshot, brought forward if the log is too long.
 
-With a lot of data, the journal grows about as large as the data between two snapshots (`raft/compaction.py`).
-A starting node must not hold all of it in memory. So it applies the older, committed entries while it reads
-them, and writes the result as a new snapshot before the journal drops them. A crash at any point leaves
-either the old journal, which is read again, or the new snapshot with a journal that reaches it.
+With a lot of data, the journal grows about as large as the data between two snapshots
+(`raft/snapshot_schedule.py`). A starting node must not hold all of it in memory. So it applies the older,
+committed entries while it reads them, and writes the result as a new snapshot before the journal drops them.
+A crash at any point leaves either the old journal, which is read again, or the new snapshot with a journal
+that reaches it.
 """
 
 from __future__ import annotations

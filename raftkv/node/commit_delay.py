@@ -5,7 +5,8 @@ next append carries the same commit index a moment later, and those messages onl
 
 So if an append has followed the last `Commit` within `HOLD_S`, the next `Commit` is held for that long, and
 dropped if an append comes first. Nothing is held after an isolated write, nor for a follower that waits for
-the commit because it has forwarded writes or requested a read index.
+the commit because it has forwarded writes. Any other message to a follower, such as a read index, releases
+its `Commit` first.
 
 A `Commit` only makes a follower apply sooner, so holding or dropping one never affects safety.
 """
@@ -33,7 +34,10 @@ class _Peer:
 
 
 class CommitDelay:
-    """`send` transmits a message, and `call_later` calls back after some seconds."""
+    """Holds at most one `Commit` for each peer. Only the event loop uses it, so it needs no lock.
+
+    `send` transmits a message, and `call_later` calls back after some seconds.
+    """
 
     def __init__(
         self,

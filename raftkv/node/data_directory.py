@@ -38,6 +38,12 @@ log = logging.getLogger("raftkv.node")
 
 @dataclass(slots=True)
 class DataDirectory:
+    """The open parts of the directory. It holds the journal's lock until `close`.
+
+    `open` and `join_cluster` run on the thread "journal" before there is an engine. `verify` runs on
+    "snapshot-read" while the node serves.
+    """
+
     path: Path
     stored: Stored  # the content of the identity file
     opened: InitialState  # Its machine and snapshot are those that the node started from.

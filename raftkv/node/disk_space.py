@@ -64,12 +64,15 @@ class DiskSpace:
         return room
 
     def expected_room_of_followers(self, copies: int) -> int | None:
-        """On a leader, returns the room that a majority will have once it stores `copies` of each write."""
+        """On a leader, returns the room that a majority will have once it stores `copies` of each write.
+
+        Returns None on other members, and if no report of a follower limits the room.
+        """
         return self.others.expected_room_bytes(copies)
 
     @property
     def space_bytes(self) -> int | None:
-        """While the journal waits for space, how large a snapshot from the leader may be."""
+        """While the journal waits for space, how large a snapshot from the leader may be. Else None."""
         if not self._engine.syncs.full_journal.waits:
             return None
         files = self._directory.reserve.files - reserve.LAST_FILES

@@ -5,7 +5,8 @@ of its records with that of the node's own snapshot. It also reads every value t
 store. It prints an empty line on success, or the problem.
 
 The drill must not harm the serving node. It runs at the lowest priority, has a memory limit, is the OOM
-killer's first choice, and writes nothing to disk. It exits when stdin closes, so it never outlives the node.
+killer's first choice, and writes nothing to the data directory. It does record in the store what it finds
+damaged there. It exits when stdin closes, so it never outlives the node.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Request(msgspec.Struct, frozen=True):
     expected: Manifest  # the node's own snapshot
     memory_bytes: int  # the most that the drill may use
     keys: tuple[bytes, ...] = ()  # They decrypt the backup.
-    since_ms: int = 0  # the Unix time at which the last drill ended
+    since_ms: int = 0  # the Unix time at which the last drill ended, or 0 for the first since startup
 
 
 def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], None] = time.sleep) -> str:

@@ -38,7 +38,8 @@ MEMORY_BYTES_MAX: Final = 1 << 30  # used if the available memory is unknown
 
 @dataclass(frozen=True, slots=True)
 class DrillSettings:
-    """`environment` has extra variables for opening the store. `memory_available` returns bytes, or None."""
+    """`environment` has extra variables for opening the store. `memory_available` returns bytes, or None if
+    the amount is unknown."""
 
     interval_s: float
     url: str
@@ -54,11 +55,13 @@ def is_due_here(name: str, leader: str | None, voters: Iterable[str]) -> bool:
 
 
 class Drills:
+    """Runs this node's drills, one at a time. The supervisor repeats `step` on the event loop."""
+
     def __init__(self, settings: DrillSettings, engine: Engine) -> None:
         self._settings = settings
         self._engine = engine
         self._status = DrillStatus(settings.interval_s)
-        self._ended_ms = 0  # the Unix time at which this node's last drill ended
+        self._ended_ms = 0  # the Unix time at which this node's last drill ended, or 0 before the first
         self._first_delay_s = min(FIRST_DELAY_S, settings.interval_s)
         self._due_at = time.monotonic() + self._first_delay_s
 

@@ -57,6 +57,8 @@ class Links:
     `on_formed` is called once the disk belongs to a cluster, and must build an engine and `attach` it.
     `on_members` is called when the membership changes, and `on_fatal` when the node must stop. After
     `on_removed`, it may finish its requests first.
+
+    Only the event loop uses it, so it needs no lock.
     """
 
     def __init__(

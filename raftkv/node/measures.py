@@ -1,8 +1,9 @@
 """A member's metrics, as `/metrics` exports them.
 
 The engine's parts count their own events, such as batches, read rounds and snapshots. `Measures` counts the
-rest: syncs, timer lag, leader changes and GC pauses. Counting only adds to plain numbers on the event loop.
-Expensive work, such as checking free disk space, happens at scrape time.
+rest: syncs, timer lag, leader changes and GC pauses. Counting only adds to plain numbers. It happens on the
+event loop, except that a GC pause is timed on the thread that collects. Expensive work, such as checking free
+disk space, happens at scrape time.
 """
 
 from __future__ import annotations
@@ -213,7 +214,8 @@ def disk_samples(data_dir: Path) -> Samples:
 
 
 def disk_room(data_dir: Path) -> tuple[int, int] | tuple[None, None]:
-    """Returns the bytes available to an unprivileged process, and the size of the file system."""
+    """Returns the bytes available to an unprivileged process, and the size of the file system. Both are None
+    if they can't be read."""
     try:
         disk = os.statvfs(data_dir)
     except OSError:

@@ -29,7 +29,10 @@ EMPTY_DISK_REFUSED: dict[str, type[IdentityRefused]] = {"empty_disk": DiskLost, 
 
 
 class Refusals:
-    """`engine` returns None until the node is part of a cluster. `on_fatal` stops the node."""
+    """Applies the module's table to each refused handshake, on the event loop.
+
+    `engine` returns None until the node is part of a cluster. `on_fatal` stops the node.
+    """
 
     def __init__(
         self,

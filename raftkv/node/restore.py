@@ -8,7 +8,7 @@
 The cluster id and every member's instance id are new, so a returning member of the old cluster is rejected.
 The members are already formed: their directories look like those of a cluster that has compacted its log at
 the snapshot's index. Instance ids derive from the cluster id and the member's name, so each machine can write
-its own directory. `restore_plan.py` coordinates such restores.
+its own directory. `backup/restore_plan.py` coordinates such restores.
 
 - A directory that is not empty is rejected.
 - While a restore is under way each directory has a file `restore-unfinished`, and a node refuses to start on
@@ -96,7 +96,7 @@ def restore(
 def choose_revisions(recovered: Recovered, report: Callable[[str], None], wanted: Revisions) -> None:
     """Lets the new cluster have short revisions, unless clients may have seen long ones.
 
-    Revisions jump ahead at a restore (`kv/bounds.py`), and earlier releases jumped to long ones, of 16
+    Revisions jump ahead at a restore (`kv/adoption.py`), and earlier releases jumped to long ones, of 16
     digits. Such a restore leaves no trace in the backup. So "auto" allows short revisions only if the
     backup's level is too new for those releases. With "short", the operator vouches that there was no such
     restore. "long" leaves the state exactly as it was saved.

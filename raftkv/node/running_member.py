@@ -55,6 +55,8 @@ class RunningMember:
 
     `hooks` lead to the node, and those for the disk, the links and the stores are added here. `stores` is
     None without a backup store. The node signals `waiting` when entries are applied or leadership changes.
+
+    Only the event loop uses it, so it needs no lock.
     """
 
     def __init__(
@@ -222,6 +224,7 @@ class RunningMember:
         return self.engine.core.standing.expects_leader
 
     def log_time_ms(self) -> int:
+        """Returns the current log time, or 0 unless this member is leading."""
         return self.engine.proposals.log_time_ms if self.engine.core.leading else 0
 
     def keep_lease(self, lease: int) -> int | None:

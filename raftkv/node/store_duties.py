@@ -33,7 +33,10 @@ from raftkv.values.store import ValueStore
 
 
 class StoreDuties:
-    """`engine` returns None until the cluster has formed. Call `start` then, and `advance` on every tick."""
+    """Owns the node's backup, value store, maintenance jobs and probes. Call it on the event loop.
+
+    `engine` returns None until the cluster has formed. Call `start` then, and `advance` on every tick.
+    """
 
     def __init__(
         self,

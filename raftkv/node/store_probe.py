@@ -1,6 +1,6 @@
 """Checks that this node can reach the backup store, or its mirror.
 
-Only the leader writes there, but each follower must know too. Otherwise a leader could not tell its own
+Only the leader makes backups, but each follower must know too. Otherwise a leader could not tell its own
 broken route or credentials from an outage of the store, in which a handover would not help.
 
 One request that hangs says little about the store. So a second probe starts beside a late one, and the
@@ -48,7 +48,8 @@ class StoreProbe:
 
     @property
     def silent_s(self) -> float:
-        """The time since the last probe succeeded. It also grows while a probe hangs."""
+        """The time since the last probe succeeded. It grows while a probe hangs, and is 0 before the
+        first."""
         return 0.0 if self._worked_at is None else now_s() - self._worked_at
 
     async def step(self) -> float:

@@ -1,9 +1,11 @@
 """Executor threads for blocking work. Each runs its jobs in order, and returns their results to the event
 loop as callbacks.
 
-    journal         writes group commits that are large or need a new segment
-    snapshot        creates, receives and prunes snapshots
-    snapshot-read   serves a snapshot to a follower, and does small chores in the data directory
+    journal         opens the data directory, and writes the group commits that `Wal.begin_write` declines
+    snapshot        creates, receives and prunes snapshots, applies long entries, and frees replaced states
+    snapshot-read   reads snapshots and entries for followers, checks the data directory, and writes `witness`
+    snapshot-store  reads the leader's snapshot from the backup store
+    archive …       uploads snapshots to one store, and `log-archive …` the log
     conversion      converts a snapshot that an older client downloads
     store-probe     checks that the backup store responds, and `mirror-probe` its mirror
     values-…        the pools of `values/store.py`
@@ -27,7 +29,7 @@ from raftkv.system.futures import callback_for
 
 T = TypeVar("T")
 
-DISK_THREADS = ("journal", "snapshot", "snapshot-read")  # Every other thread calls the store.
+DISK_THREADS = ("journal", "snapshot", "snapshot-read")  # Any other thread may block on a store.
 STORE_CALLS_MAX = 4  # concurrent client calls; each has a thread and may block for 15 s
 STORE_CALL_S = 20.0  # longer than any of the stores' own timeouts
 STOP_STORE_S = 1.0  # how long shutdown waits for the store
@@ -50,14 +52,14 @@ class Executors:
             self._threads[name].submit(_reporting(job, done))
 
     async def call(self, name: str, job: Callable[[], T]) -> T:
-        """Like `run`, but returns the result."""
+        """Like `run`, but returns the result or raises the error. After `stop`, it waits until cancelled."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self.run(name, job, callback_for(future))
         return await future
 
     async def call_store(self, job: Callable[[], T], *, timeout_s: float | None = STORE_CALL_S) -> T:
         """Runs a client's call to the store on its own thread, because it may hang. Raises StoreUnavailable
-        on a timeout, and Overloaded if too many calls are pending.
+        on a timeout, and Overloaded if too many calls are pending. A `timeout_s` of None sets no limit.
         """
         if self._store_calls >= STORE_CALLS_MAX:
             raise Overloaded(

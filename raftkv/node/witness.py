@@ -44,7 +44,10 @@ class _Stored(msgspec.Struct, frozen=True):
 
 
 class Witness:
-    """`marks` are those that `load_marks` has found in `directory`."""
+    """Keeps, shares and checks the marks. Only the event loop uses it, so it needs no lock.
+
+    `marks` are those that `load_marks` has found in `directory`.
+    """
 
     def __init__(
         self,
@@ -55,7 +58,7 @@ class Witness:
         send: Callable[[str, Message], None],
     ) -> None:
         self._core = core
-        self._marks = dict(marks)  # Replaced instead of changed, because a thread may be writing it.
+        self._marks = dict(marks)  # Never changed in place, because `tick` compares it by identity.
         self._directory = directory
         self._executors = executors
         self._send = send
