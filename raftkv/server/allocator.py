@@ -39,7 +39,10 @@ def configure() -> None:
 
 
 class Trimmer:
-    """Returns the free pages in the middle of the heap, which glibc would otherwise keep forever."""
+    """Returns the free pages in the middle of the heap, which glibc would otherwise keep forever.
+
+    After `start`, only its own thread uses it. That thread also calls `memory_is_low`.
+    """
 
     def __init__(self, memory_is_low: Callable[[], bool]) -> None:
         self._memory_is_low = memory_is_low

@@ -31,7 +31,10 @@ RESERVED_BYTES_PER_KEY: Final = 16
 
 
 class CapacityCheck:
-    """The supervisor repeats `run`. Between two runs, `read_followers` adds what other members report."""
+    """The supervisor repeats `run`. Between two runs, `read_followers` adds what other members report.
+
+    Only the event loop uses it, so it needs no lock.
+    """
 
     def __init__(self, service: KVService, raft: RaftNode, config: Config) -> None:
         self._service = service

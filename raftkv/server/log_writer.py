@@ -57,7 +57,10 @@ def drain() -> None:
 
 
 class LogWriter:
-    """Each call of `write` must pass whole lines, so that those of several processes don't interleave."""
+    """Queues lines from any thread, and writes them on its own. The lock guards the two counters.
+
+    Each call of `write` must pass whole lines, so that those of several processes don't interleave.
+    """
 
     def __init__(self, descriptor: int, queued_bytes_max: int = QUEUED_BYTES_MAX) -> None:
         self._descriptor = descriptor

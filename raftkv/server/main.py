@@ -2,7 +2,8 @@
 
 It tunes the interpreter and the allocator, configures logging, handles signals and chooses the exit code.
 SIGTERM and SIGINT stop the node gracefully, with exit code 0, and SIGHUP reloads its files. A node that can't
-trust its data logs the reason and exits with 1 at once.
+trust its data logs the reason and exits with 1 at once. One whose settings don't fit its host exits with
+`systemd.exit_code_for_retry()`.
 """
 
 from __future__ import annotations

@@ -9,8 +9,9 @@ operators and health checks can see what the node is waiting for.
 
 On `stop` the node reports that it is not ready, and transfers leadership. After `--drain-seconds` it stops
 listening, and sends its clients to other nodes. Only then does it reject new writes. It finishes those that
-it has accepted, and closes the API, the engine and the disk, within 10 s. After a fatal error it skips all of
-that and drops its connections at once. A node that is removed from the cluster stops in order first.
+it has accepted, and closes the API, the engine and the disk. The waits for clients and members have timeouts,
+but the one for running disk jobs has none. After a fatal error it skips all of that and drops its connections
+at once. A node that is removed from the cluster stops in order first.
 """
 
 from __future__ import annotations

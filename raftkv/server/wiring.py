@@ -1,6 +1,6 @@
 """Builds the parts of a node from a `Config`.
 
-The other packages take plain values and never see the `Config`. This module translates for them: it converts
+Those parts take plain values and never see the `Config`. This module translates for them: it converts
 units, derives one setting from another, and returns None for a part that is turned off. `node.py` decides
 when each part starts.
 """
