@@ -6,9 +6,11 @@
     check_operation   checks a transaction, a line of a batch, or any write         403
     recheck_token     checks the token again after a wait, in case it was revoked   401
 
-`access/caller.py` defines the required permissions. A route without an `access` is denied. Every request
-passes through here, and no other part of the server makes these decisions. With `--auth off`, all requests
-are allowed until etcd's `auth enable`, and administrative actions are still audited.
+`access/caller.py` defines the required permissions. A route without an `access` is denied. Checks that depend
+on stored data are made where that is read: see `write_access.py` for leases, and `rest/tokens.py` for tokens.
+
+With `--auth off`, no request needs a token until etcd's `auth enable`. `check_site` still applies, and
+administrative actions are still audited.
 """
 
 from __future__ import annotations
@@ -37,6 +39,8 @@ class Admission:
     """Decides who a caller is, and what it may do.
 
     `required` is set by `--auth tokens`. No replicated state can override it.
+
+    Only the event loop's thread uses it, so it needs no lock.
     """
 
     def __init__(
@@ -74,7 +78,8 @@ class Admission:
             self.sites.check(route.method, head.host, head.headers)
 
     def credentials(self, head: Head, certificate: Certificate | None) -> str | None:
-        """Returns the Authorization header, or a bearer note that stands for the client certificate."""
+        """Returns the Authorization header, or a *note* in its place: this member's signed statement of the
+        client's certificate (`access/certificates.py`). Returns None if there is neither."""
         proof = self._proof(head, certificate)
         if self._notes is None or not isinstance(proof, Certificate):
             return head.headers.get("Authorization")
@@ -109,7 +114,10 @@ class Admission:
 
     def identify_monitor(self, head: Head, certificate: Certificate | None) -> Caller | None:
         """Returns a caller without permissions for a certificate that has no user, as health checks and
-        Prometheus have under etcd's `auth enable`. With `--auth tokens`, everyone needs a token."""
+        Prometheus have under etcd's `auth enable`. With `--auth tokens`, everyone needs a token.
+
+        None means that this exception does not apply, so the request goes on to `identify`.
+        """
         if self.guard is None or self.required:
             return None
         return self._guard.monitor(self.credentials(head, certificate))

@@ -38,7 +38,7 @@ async def serve_or_relay(request: Request, relay: Relay) -> Response | Streamed:
 
 
 def instead_of_relay(request: Request, error: NotLeader) -> Response | None:
-    """Returns the response if the client doesn't want its request relayed."""
+    """Returns a redirect or an error as `Request.routing` says, or None if the request is to be relayed."""
     routing = request.routing
     if routing == "forward":
         return None
@@ -52,7 +52,7 @@ def awaits_history(consensus: Consensus) -> bool:
 
 
 async def _serve_with_leader(request: Request) -> Response | Streamed:
-    """Lets a request that can't be forwarded wait out an election or a handover.
+    """Runs the handler, and lets the request wait out an election or a handover.
 
     A write waits before its handler runs, which may consume the body. A read is repeated instead, because
     only its handler knows whether it needs a leader."""
@@ -76,8 +76,11 @@ async def _serve_with_leader(request: Request) -> Response | Streamed:
 
 
 async def _relay(request: Request, relay: Relay) -> Response | Streamed:
-    """Relays to the leader. etcd's clients expect a change of users or roles to be in effect on the
-    member that acknowledged it."""
+    """Relays the request to the leader.
+
+    After a change of users or roles through etcd's API, this also waits until the change is applied here.
+    etcd's clients expect it to be in effect on the member that acknowledged it.
+    """
     response = await relay.relay(request)
     route = request.route
     if not request.endpoint.is_native and (route.access, route.effect) == ("cluster", "write"):

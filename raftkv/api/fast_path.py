@@ -10,6 +10,9 @@ plan has a chain of callbacks:
 The Raft engine makes most of these calls, and an exception there would stop the node. So a step turns its
 errors into a response. If a request has to wait for something else after all, such as a long value or the
 relay, a task completes it.
+
+A value is *cold* if it is in the external store, and its record holds only a reference. A request is *next*
+once all earlier responses on its connection have been written.
 """
 
 from __future__ import annotations
@@ -57,7 +60,8 @@ class Restarting(Protocol):
 class FastPath:
     """Executes plans without a task.
 
-    It holds no state of its own: the callbacks carry the request and its plan.
+    It holds no state of its own: the callbacks carry the request and its plan. They all run on the event
+    loop, so no entry is applied in the middle of a lookup.
     """
 
     def __init__(
@@ -224,6 +228,7 @@ class FastPath:
                 self._found(request, plan, record if cached is None else cached)
                 return
             read = resolver.start_read(record, LONG_BYTES)
+        # The value is too long, or the cache can't start another read.
         if read is None:
             self._continue_in_task(request, lookup_in_turn(request, plan))
             return

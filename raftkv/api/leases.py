@@ -88,7 +88,7 @@ def _may_see(request: Request, lease: Lease) -> bool:
 
 
 async def visible_keys(request: Request, lease: int) -> list[Key]:
-    """Returns the keys that are attached to the lease now, in order."""
+    """Returns those keys of the lease that the caller may read, in order."""
     visible: list[Key] = []
     with closing(request.service.machine.leases.keys_in_steps(lease, PER_STEP)) as steps:
         for keys in steps:

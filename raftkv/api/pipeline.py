@@ -10,9 +10,9 @@
     measure        metrics, the request log and spans, once the response is written
 
 `Pipeline.serve` runs these steps in a task, and can serve any request. But a task costs more than a small
-write, so connections first try `fast_path.py`, which runs the same steps through callbacks. That leaves the
-requests that wait for anything but consensus: the rest of their body, the check of a new token, their turn,
-or a handler with several steps.
+write, so HTTP/1.1 and gRPC first try `fast_path.py`, which runs the same steps through callbacks. That leaves
+plain HTTP/2, and the requests that wait for anything but consensus: the rest of their body, the check of a
+new token, their turn, or a handler with several steps.
 
 `at_leader.py` deals with requests that only the leader can serve.
 """
@@ -51,6 +51,9 @@ class Pipeline(RequestPipeline):
 
     `spawn` runs a coroutine in a task that ends with the server. `credentials` are used to relay requests to
     a leader of an older release.
+
+    Its methods run on the event loop, so it needs no lock. Other requests run during each `await`, so a step
+    can't rely on state that it read before one.
     """
 
     def __init__(

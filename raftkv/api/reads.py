@@ -49,7 +49,8 @@ async def leader_read(request: Request) -> Machine:
 
 
 async def has_changed(request: Request, start: bytes, end: bytes | None) -> bool:
-    """Waits for a change if the request is a long poll (`after`). Returns False if the wait times out."""
+    """Waits for a change in `start <= key < end` if the request is a long poll (`after`). An `end` of None is
+    unbounded. Returns False if the wait times out, and True at once for any other request."""
     after = request.query.get("after")
     if after is None:
         return True

@@ -42,8 +42,8 @@ class OtherApi:
 
     handlers: Sequence[tuple[Route, Handler]]
     render: Callable[[Request, Response], Response]
-    grpc: Callable[[Any], Grpc]
-    derive_metrics: Derive | None = None
+    grpc: Callable[[Any], Grpc]  # builds its gRPC handlers, given the `http.app.ApiServer`
+    derive_metrics: Derive | None = None  # computes that API's metrics from ours
 
 
 class Router:
@@ -51,6 +51,9 @@ class Router:
 
     `routing` is what a follower does by default with a request for the leader. It applies only to the native
     API, since the other API's clients can't follow a redirect.
+
+    Endpoints and parsed queries are cached on first use. Only the event loop's thread uses the router, so it
+    needs no lock.
     """
 
     def __init__(
@@ -165,7 +168,7 @@ _PATH_PATTERNS = {
 
 class Match(NamedTuple):
     """`argument` is the variable part of the path, still percent-encoded: a key or an id. Two such parts are
-    joined by a slash, which neither can contain."""
+    joined by a slash, which neither can contain. It is None for a fixed path."""
 
     route: Route
     argument: bytes | None

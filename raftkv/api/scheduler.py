@@ -42,7 +42,9 @@ class Scheduler:
 
     `soon` schedules a callback for the next loop iteration, and `later` after a delay in seconds. `shared`
     returns whether several callers are connected. `last_caller` returns the last caller to send a short
-    request since it was last called.
+    request since it was last called, or None if there was none.
+
+    Only the event loop's thread uses it, so it needs no lock.
     """
 
     def __init__(
@@ -59,8 +61,8 @@ class Scheduler:
         self._clock = clock
         self._soon = soon
         self._later = later
-        self._round_began: float | None = None  # when this iteration's first long request started
-        self._round_caller = ""  # its caller
+        self._round_began: float | None = None  # None between rounds
+        self._round_caller = ""  # the caller of the round's first request
         self._busy_s = 0.0  # time spent on long requests since the last pause
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}  # by caller; the next one is first
         self._grant_is_scheduled = False  # `_grant_turn` will be called

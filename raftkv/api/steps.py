@@ -17,8 +17,11 @@ log = logging.getLogger("raftkv.http")
 
 
 def begin_span(request: Request, spans: Spans | None) -> None:
-    """Starts the span of a request that may be relayed, since the leader needs it as the parent of its own.
-    Other requests get theirs afterwards, in `Pipeline.measure`."""
+    """Starts the span of a request in a task, or of one that the fast path relays. If the request is relayed,
+    the leader needs the span as the parent of its own.
+
+    Other requests get theirs afterwards, in `Pipeline.measure`. `spans` is None if tracing is off.
+    """
     if spans is not None:
         request.span, request.trace = spans.begin(
             request.method, request.endpoint.label, trace_context(request.headers)
@@ -43,7 +46,10 @@ def encode_record(request: Request, plan: Lookup, record: Record | None) -> Resp
 
 
 def error_response(request: Request, error: Exception) -> Response:
-    """Turns an error into a response. This is the only place that does."""
+    """Turns an error into a problem document, and audits it if it is a denial.
+
+    Anything but a `RaftkvError` is a bug. It is logged, and the client gets a 500 without its details.
+    """
     write = request.endpoint.effect == "write"
     if not isinstance(error, RaftkvError):
         log.error(

@@ -26,7 +26,10 @@ def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:
 
     Otherwise anyone who may write some key could hold others' locks forever, or keep their holders from
     renewing them. `ends` means that the keys are deleted with the lease. Raises Forbidden without naming a
-    key, since the caller may not be allowed to know it."""
+    key, since the caller may not be allowed to know it.
+
+    This does nothing on a follower, whose write the leader will check.
+    """
     if request.admission.guard is None or not request.service.leads:
         return  # the leader checks again, with the newest state
     check = partial(permit, request) if ends else partial(request.admission.check_operation, request.caller)
@@ -55,7 +58,7 @@ def _check_lease_keys(
     """Checks the lease's keys. Unless `per_key` is set, permission on their common prefix is enough."""
     leases = service.machine.leases
     entry = leases.get(lease)
-    if entry is None:
+    if entry is None:  # A missing lease has no keys to protect.
         return
     if not per_key and entry.keys > 1 and caller.may_all("write", leases.common_prefix(lease)):
         return

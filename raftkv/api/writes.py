@@ -94,11 +94,14 @@ def prepare(
     requested: Command | None = None,
     is_checked: bool = True,
 ) -> Command:
-    """Returns the command as it is proposed: fenced, authorized, and under the idempotency `key`.
+    """Returns the command as it is proposed: fenced, authorized, and under the idempotency `key`, if any.
 
-    Every write of a client passes through here, alone or as a line of a batch. `extra` and `requested` are as
-    for `keyed`. The hot path clears `is_checked` if it has just seen that there are neither tokens nor an
-    audit. Raises BadRequest, NotReady and the errors of `permit`."""
+    `extra` and `requested` are as for `keyed`. The fast path clears `is_checked` if it has just seen that
+    authentication is off and that keys are not audited. Raises BadRequest, NotReady and the errors of
+    `permit`.
+
+    Lock claims and lease renewals don't pass through here, because `service/` builds their commands.
+    """
     if request.parsed.values:
         command = fenced(request, command)
     if is_checked:
@@ -111,6 +114,7 @@ def prepare(
 def _under_key(
     request: Request, command: Command, key: bytes, extra: bytes, requested: Command | None
 ) -> Command:
+    """Adds the idempotency key and the fingerprint. For a large write, this runs in a worker thread."""
     if requested is not None:
         requested = fenced(request, requested)
     return keyed(command, key, extra, requested, owner=request.owner)
@@ -153,7 +157,7 @@ def fenced(request: Request, command: Command) -> Command:
 
 
 def fence_of(request: Request) -> tuple[Key, int] | None:
-    """Returns the prefix of the request's lock and its fencing token, or None."""
+    """Returns the prefix of the request's lock and its fencing token, or None if it names no lock."""
     if "lock" not in request.route.by_name:
         return None
     lock, token = request.query.get("lock"), request.query.get("token")

@@ -41,6 +41,8 @@ class _Sent(Enum):
 
 
 class _Batch:
+    """One relayed batch. It tracks how much has been sent, to tell the client what may have been applied."""
+
     def __init__(self, request: Request, leader: Leader) -> None:
         self._request = request
         self._leader = leader

@@ -12,7 +12,7 @@ from raftkv.wire.pause_detector import AWAY_S
 from raftkv.wire.responses import JSON, Response
 
 CONNECT_S: Final = 1.0  # The leader may be gone, so it is looked up again after this time.
-# The leader's headers that the client gets. This node generates all others.
+# The leader's headers that the client gets, besides Content-Type. This node generates all others.
 HEADERS_RETURNED: Final = (
     "Allow",
     "ETag",

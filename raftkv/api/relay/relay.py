@@ -54,6 +54,8 @@ class Relay:
     """Sends requests to the leader on behalf of their clients.
 
     Call `close` on shutdown. `credentials` verify an older leader's https URL.
+
+    Only the event loop's thread uses it, so it needs no lock.
     """
 
     def __init__(self, service: KVService, limits: Limits, credentials: Credentials | None = None) -> None:

@@ -11,7 +11,8 @@ from raftkv.api import parameters as query
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.wire.responses import JSON, NDJSON
 
-# What a route does with the replicated data. A "node" route concerns only the node that serves it.
+# What a route does with the replicated data. A "node" route neither reads nor writes keys, as with probes,
+# snapshots and leadership transfers. It may still need the leader.
 Effect = Literal["read", "write", "node"]
 
 # Who may use a route when authentication is on. `access/caller.py` defines the required permissions.
@@ -58,7 +59,7 @@ class Route:
     headers: tuple[str, ...] = ()  # the request headers that it honors
     body: str | None = None  # the media type of the request's body, if it takes one
     produces: tuple[str, ...] = (JSON,)  # the media types of its responses
-    problems: tuple[str, ...] = ()  # its error codes, beyond `codes.EVERYWHERE`
+    problems: tuple[str, ...] = ()  # its error codes, beyond `codes.EVERYWHERE` and the denials of `access`
     access: Access = "nobody"  # A route that forgets to declare this is closed, not open.
     by_name: Mapping[str, Parameter] = field(init=False, repr=False, compare=False)
 

@@ -66,6 +66,6 @@ class Causes:
 
 def prefix_of(key: bytes) -> str:
     """Returns the key up to its first slash, which names an application. Returns "" if there is no slash,
-    since whole keys must stay private."""
+    since whole keys must stay private, or if more than `PREFIX_BYTES_MAX` bytes precede it."""
     first, slash, _ = key[: PREFIX_BYTES_MAX + 1].partition(b"/")
     return (first + slash).decode("utf-8", "backslashreplace") if slash else ""

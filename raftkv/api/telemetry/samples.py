@@ -1,7 +1,7 @@
 """Metrics of the store and of the HTTP server.
 
-`node/measures.py` has those of consensus and of the disk. Labels are fixed words and member names, never
-keys. Values are read at scrape time.
+`node/measures.py` has those of consensus and of the disk. No label here contains a key. Values are read at
+scrape time.
 
 The manual's list of metrics is generated from this source, so names and help texts must be literals.
 """
