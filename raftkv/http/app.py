@@ -75,6 +75,8 @@ class ApiServer:
         close           whatever is left is cut off
 
     Each of the last three calls `retire`, so a caller in a hurry may skip the steps before it.
+
+    The server and its connections run on the node's event loop, so the state that they share needs no lock.
     """
 
     __slots__ = (  # Connections use several of these for each request.
@@ -143,6 +145,7 @@ class ApiServer:
         security           TLS and `--auth`. Its API credentials are also used to call older nodes.
         issuers            verifies the identities of clients
         notes              lets members vouch for a client's certificate when they relay a request
+        sign_ins           issues and verifies the expiring tokens of users with a password
         requests           logs and traces requests that have ended
         away_s             a pause of the process that lasts this long drops all connections
         other              a second API on the same port, such as etcd's
@@ -154,7 +157,7 @@ class ApiServer:
         self.security = security or Security()
         self.requests = requests or RequestLog()
         self.port = 0  # `open` sets both ports to those that it has bound.
-        self.ops_port: int | None = None
+        self.ops_port: int | None = None  # It stays None without a listener for probes and metrics.
         self.listeners = Listeners(limits)
         self.phase = SERVING
 
@@ -178,7 +181,7 @@ class ApiServer:
 
         # Connections update these directly, since a method would cost each request a call.
         self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
-        self.last_client: str | None = None  # the client of the last fast-path request, for the scheduler
+        self.last_client: str | None = None  # for the scheduler: see `_take_last_client`
 
         self.hasher = Hasher()
         needs_tokens = self.security.auth == "tokens"
@@ -227,7 +230,8 @@ class ApiServer:
 
     @property
     def forwarded(self) -> Mapping[str, int]:
-        """The number of requests forwarded to a leader, by method."""
+        """The number of attempts to relay a whole request to a leader, by method. Writes that are forwarded
+        as operations don't count."""
         return self.pipeline.relay.leader.sent
 
     async def open(
@@ -341,7 +345,8 @@ class ApiServer:
         self.service.consensus.on_tunnel(lambda: None)  # No protocol means that a tunnel is refused.
 
     def _take_last_client(self) -> str | None:
-        """Returns who has sent the last fast-path request, if there was one since the previous call."""
+        """Returns who has sent the last fast-path request over HTTP/1.1, or None if there was none since the
+        previous call."""
         client_id, self.last_client = self.last_client, None
         return client_id
 

@@ -69,7 +69,7 @@ class Server(BodyServer, Protocol):
     connections: MutableSet[AnyConnection]
     ops_slots: Budget  # for probes and metrics, so that a client flood can't get the node restarted
     requests_in_flight: int
-    last_client: str | None  # of the last request on the fast path, for the scheduler
+    last_client: str | None  # of the last HTTP/1.1 request on the fast path, for the scheduler
     bytes_received: int
     bytes_sent: int
     phase: Phase
@@ -139,7 +139,10 @@ def certificate_of(transport: asyncio.BaseTransport) -> Certificate | None:
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:
-    """Returns the client's address. For IPv6 that is the /64, since a client can use all addresses in it."""
+    """Returns the client's address. For IPv6 that is the /64, since a client can use all addresses in it.
+
+    Returns "" if the transport reports no IP address.
+    """
     peer = transport.get_extra_info("peername")
     if not isinstance(peer, tuple):
         return ""

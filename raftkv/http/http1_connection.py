@@ -32,7 +32,10 @@ from raftkv.wire.pause_detector import waited_s
 
 
 class Connection:
-    """An `asyncio.Protocol`. The server uses it as an `AnyConnection`, and its budgets may evict it."""
+    """An `asyncio.Protocol`. The server uses it as an `AnyConnection`, and its budgets may evict it.
+
+    It and its parts run only on the event loop, so they need no locks.
+    """
 
     __slots__ = (
         "_idle_seconds_max",

@@ -61,7 +61,11 @@ class Owner(Holder, Protocol):
 
 
 class Responder:
-    """The requests in progress on a connection, and its state. It is their `RequestConnection`."""
+    """The requests in progress on a connection, and its state. It is their `RequestConnection`.
+
+    It runs on the event loop, so it needs no lock. But it is re-entered: a request may call `responded` while
+    the parser or `flush` is still on the stack.
+    """
 
     __slots__ = (
         "_in_deferred_step",
@@ -88,7 +92,7 @@ class Responder:
         self._pipeline = server.pipeline
         self._loop = asyncio.get_running_loop()
 
-        self.certificate: Certificate | None = None
+        self.certificate: Certificate | None = None  # None unless the client has presented a verified one
         self.caller = ANYONE  # of the last request whose token was checked
         self.who = ""  # whom the budgets charge: that token's id, or else the client's address
 
@@ -352,7 +356,8 @@ class Responder:
             self._socket.charge_to(self.who)
 
     def throttle(self) -> None:
-        """Briefly stops reading from a client that sends too many requests."""
+        """Briefly stops reading from a client that sends too many requests. Does nothing while a task's body
+        is being read or skipped, or once the connection is closing."""
         if self.state in (READY, PARSING, WAITING):
             self.enter(THROTTLED)
             self._socket.transport.pause_reading()

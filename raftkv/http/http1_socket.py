@@ -16,7 +16,7 @@ from raftkv.http.connection import Server, Stall
 from raftkv.net.tls.transports import bytes_taken, secured, unsent_mark
 
 JOINED_BYTES_MAX: Final = 64 << 10  # of responses that are joined into one write
-# Memory that a connection is not charged for: enough for the head of a typical request.
+# The parser may leave this many bytes over without starting a charge: enough for a typical request's head.
 FREE_BYTES: Final = 4 << 10
 
 
@@ -70,7 +70,7 @@ class ClientSocket:
         self._drained: asyncio.Future[None] | None = None  # wakes `drain`
         # TLS hides a slow client behind a second buffer, so the periodic check has to look for one.
         self._delivered = 0  # how many bytes the client had acknowledged at the last check
-        self._long_response_bytes = 0  # of a response that may still be in that buffer
+        self._long_response_bytes = 0  # of a response that may still be in that buffer, or 0 if none is
 
         # The shares of the budgets.
         self._charged_to = ""  # a token's id or an address, from `take_slot` on
@@ -187,7 +187,7 @@ class ClientSocket:
         """Charges for the response of `note_long_response` until the client has received it."""
         if not self._long_response_bytes:
             return
-        if bytes_taken(self.transport) is None:
+        if bytes_taken(self.transport) is None:  # Nothing is in flight, or the system can't tell.
             self._unsent_bytes = self._long_response_bytes = 0
         else:
             self._unsent_bytes = self._long_response_bytes + self._stream_bytes

@@ -46,7 +46,10 @@ HEADER_BYTES_PER_FRAME: Final = 128  # this many header bytes cost as much as on
 
 
 class Http2Connection:
-    """An `asyncio.Protocol`. The server uses it as an `AnyConnection`, and its budget may evict it."""
+    """An `asyncio.Protocol`. The server uses it as an `AnyConnection`, and its budget may evict it.
+
+    It and its parts run only on the event loop, so they need no locks.
+    """
 
     def __init__(self, server: Server, *, ops: bool = False) -> None:
         """`ops` is set for connections to the probe and metrics listener."""

@@ -52,6 +52,8 @@ class Server(connection.Server, Protocol):
 
 
 class Dispatcher:
+    """Opens the streams of one connection. Only the event loop's thread uses it, so it needs no lock."""
+
     def __init__(self, server: Server, session: Session, *, ops: bool) -> None:
         """`ops` is set for connections to the probe and metrics listener, which serves no gRPC."""
         self._server = server

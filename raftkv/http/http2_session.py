@@ -34,7 +34,10 @@ ENDED_MAX: Final = 256  # closed streams to remember, for frames that arrive lat
 
 
 class Session(Link):
-    """The connection as its streams see it. `Link` describes the methods that they call."""
+    """The connection as its streams see it. `Link` describes the methods that they call.
+
+    Only the event loop's thread uses it, so it needs no lock.
+    """
 
     def __init__(self, server: Server, transport: asyncio.Transport) -> None:
         self.state = OPENING  # Only `enter` changes it.
@@ -42,7 +45,7 @@ class Session(Link):
         self.certificate: Certificate | None = certificate_of(transport)
         self.memory = server.memory
         self.active_at = monotonic()  # when bytes were last received or sent
-        self.control_credit = CONTROL_FRAMES_PER_SECOND
+        self.control_credit = CONTROL_FRAMES_PER_SECOND  # the control frames that the client may still send
         self._server = server
         self._transport = transport
 
@@ -150,6 +153,7 @@ class Session(Link):
             self.send(b"")  # This schedules a flush, which appends them.
 
     def spend_credit(self) -> None:
+        """Charges for one control frame. Raises Broken if the credit is used up."""
         self.control_credit -= 1
         if self.control_credit < 0:
             raise Broken(ENHANCE_YOUR_CALM, "too many frames carry no request")
@@ -218,7 +222,7 @@ class Session(Link):
                 self.flush()  # Waiting for the scheduled flush would only add latency.
 
     def forget(self, number: int) -> None:
-        """Removes a stream that both sides have ended."""
+        """Removes a stream that both sides have ended, or that the client has reset."""
         self.streams.pop(number, None)
         self.recently_ended.append(number)
 

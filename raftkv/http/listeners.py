@@ -32,6 +32,8 @@ Connect = Callable[[], asyncio.Protocol]
 
 
 class Listeners:
+    """The listening sockets of one server, with or without TLS."""
+
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._open: list[asyncio.Server | SecurePort] = []
