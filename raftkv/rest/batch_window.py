@@ -44,6 +44,8 @@ class Window:
     """A queue of parts between the task that reads a batch and the one that sends its responses.
 
     Its memory is charged to the request's `body`, together with that of a line that is still arriving.
+
+    Both tasks, and the callbacks that report outcomes, run on the event loop. So it needs no lock.
     """
 
     def __init__(self, body: Body, limits: Limits) -> None:

@@ -24,7 +24,8 @@ from raftkv.wire.results import envelope
 
 
 def range_of(request: Request) -> tuple[bytes, bytes | None]:
-    """Returns the bounds of the request's key, prefix or range. The default is all keys."""
+    """Returns the request's key, prefix or range as `start <= key < end`. An `end` of None is unbounded. The
+    default is all keys."""
     query = request.query
     present = [name for name in ("key", "prefix", "start") if name in query]
     if len(present) > 1 or ("end" in query and "start" not in query):
@@ -59,7 +60,7 @@ async def get_history(request: Request) -> Response:
     await no_body(request)
     await read_barrier(request)
     machine = request.service.machine
-    check_revision(machine, machine.revision)
+    check_revision(machine, machine.revision)  # raises NotReady if no history is kept
     revision, oldest = machine.revision, machine.history.floor
     latest = await latest_changes(machine, start, end, limit, request.service.list_bytes_max)
     resolve = request.service.resolver.changes

@@ -97,8 +97,12 @@ async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
 def _encode_item(
     request: Request, key: bytes, stored: record.Record | None, revision: int | None = None
 ) -> Response | Steps:
-    """`stored` is the key's record at `revision`, or now. A cold value is fetched only if the response needs
-    it. Raises KeyNotFound or ConditionFailed."""
+    """Responds with `stored`, the key's record, which is None if the key is absent. It is from `revision`, or
+    current if that is None.
+
+    A cold value, one that is in the external store, is fetched only if the response needs it. Raises
+    KeyNotFound, ConditionFailed or RangeNotSatisfiable.
+    """
     if stored is None:
         raise KeyNotFound(f"no key {quoted(key)} at revision {revision or request.service.machine.revision}")
     conditions = request.head.read_conditions or request.head.parse_read_conditions()

@@ -125,7 +125,8 @@ class _Attempt:
         self._put = put
         self._conditions = conditions
         self._client_key = parse_idempotency_key(request.headers)
-        # Only its key is of use. The request's fingerprint depends on the body's digest.
+        # None without an idempotency key. Its fingerprint is not used, since the real one depends on the
+        # body's digest.
         self._idempotency = writes.prepare(request, put, self._client_key).idempotency
         self._earlier: _Earlier | None = None
 
@@ -156,7 +157,8 @@ class _Attempt:
         return Uploaded(result, parts.length, parts.digest)
 
     async def _pieces(self, reservation: Reservation | None) -> AsyncIterator[bytes]:
-        """Yields the body, each piece once the reservation covers it."""
+        """Yields the body, each piece once the reservation covers it. There is no reservation if the body is
+        only hashed, and not stored."""
         request, limits = self._request, self._request.limits
         size = 0
         async for piece in request.body.pieces(stall_s=limits.write_stall_seconds_max):

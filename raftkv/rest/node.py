@@ -1,7 +1,7 @@
 """Handlers that describe the node: its status, limits, members, metrics and API docs.
 
 They read local state without a read barrier, so they respond even if there is no leader. Only
-`/v1/cluster?view=leader` needs one.
+`/v1/cluster?view=leader` is served by the leader.
 """
 
 from __future__ import annotations

@@ -83,7 +83,10 @@ class Downloads:
 
 class Operations:
     """Long-running operations. Their kind is "snapshot", or "verify-" and a snapshot's id. Only one of each
-    kind runs at a time, and a second request joins it."""
+    kind runs at a time, and a second request joins it.
+
+    Each is a task on the event loop, like the handlers that report on it, so no lock is needed.
+    """
 
     def __init__(self) -> None:
         self._tasks: dict[str, asyncio.Task[None]] = {}  # of the running operations, by id
@@ -93,7 +96,7 @@ class Operations:
     async def create_snapshot(self, request: Request) -> Response:
         await no_body(request)
         service = request.service
-        base_url = ""
+        base_url = ""  # for a relative Location, which leads back to this node
         if service.consensus.snapshots.publishes:
             service.check_leads()  # a follower relays this, so the operation may run on another node
             base_url = service.leadership.leader_url or ""

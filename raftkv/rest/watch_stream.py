@@ -40,6 +40,8 @@ class WatchStream(asyncio.Protocol):
     """One watch: a `Watcher` to its feed of changes, and a protocol to its transport.
 
     `check_access` raises once the caller may no longer read. The budgets charge `who`.
+
+    The feed and the transport both call it on the event loop, so it needs no lock.
     """
 
     __slots__ = (
