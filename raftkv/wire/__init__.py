@@ -1,4 +1,4 @@
-"""The wire formats of HTTP/1.1 and HTTP/2. Nothing here opens a socket or knows a route.
+"""The wire formats of HTTP/1.1 and HTTP/2. Nothing here opens a socket or runs a handler.
 
 **The problem.** Clients may be slow, broken or hostile. So every header, body and queue has a limit, and each
 rejection names the limit that was exceeded.
@@ -14,7 +14,7 @@ rejection names the limit that was exceeded.
     responses.py       renders responses, and `results.py` their JSON
     refusals.py        turns failed results into errors
     problems.py        is the only table from errors to HTTP statuses
-    pause_detector.py  tells a stalled process from a slow client, so that timeouts blame the right side
+    pause_detector.py  detects a pause of the process, after which requests are too old to execute
     byte_ranges.py     parses the Range header
     grpc.py            frames gRPC messages
     http2/             frames, header compression and streams

@@ -53,6 +53,8 @@ class Body:
     The connection calls `feed` or `feed_frame` as bytes arrive, `feed_eof` or `fail` if no more will, and
     `release` when the request is over. The handler calls `read` for the whole body, or `pieces` for a stream
     of it.
+
+    Both sides run on the event loop, so it needs no lock.
     """
 
     def __init__(
@@ -91,7 +93,8 @@ class Body:
         return body
 
     async def read(self, limit: int, too_large: TooLarge) -> bytes:
-        """Returns the whole body. Raises `too_large(...)`, and otherwise like `pieces`."""
+        """Returns the whole body. Raises `too_large(...)` if it exceeds `limit`, and otherwise like `pieces`.
+        A body that has been read already is returned without that check."""
         if self._whole is not None:
             return self._whole
         self.check_length(limit, too_large)

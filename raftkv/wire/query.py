@@ -28,7 +28,8 @@ def query_names(query: bytes | None) -> list[bytes]:
 
 
 def parse_query(query: bytes | None, allowed: Mapping[str, Parameter], limits: Limits) -> dict[str, Any]:
-    """Returns the typed values of the query parameters. Rejects unknown and repeated ones."""
+    """Returns the typed values of the query parameters. Rejects unknown ones, and repeats unless the
+    parameter is declared `repeated`. The value of such a parameter is a tuple."""
     values: dict[str, Any] = {}
     if not query:
         return values
@@ -90,7 +91,8 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
 
 
 def parse_timeout(query: bytes | None, limits: Limits) -> float:
-    """Returns the request's timeout in seconds. Safe to call before the request is validated."""
+    """Returns the request's timeout in seconds, or the default if it is missing or invalid. This never
+    raises, so it is safe to call before the request is validated."""
     for pair in query.split(b"&") if query else ():
         name, _, text = pair.partition(b"=")
         if name == b"timeout":

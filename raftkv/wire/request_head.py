@@ -66,8 +66,11 @@ KEEP_ALIVE = "Connection: keep-alive\r\n\r\n"  # HTTP/1.0 clients need this head
 
 
 class Head:
-    """The parsed headers of a request. Requests with the same header bytes share one (`Heads`), so all that
-    depends only on those bytes is worked out here, once."""
+    """The parsed headers of a request. Requests with the same header bytes may share one (`Heads`), so all
+    that depends only on those bytes is worked out here, once.
+
+    For the same reason, `headers` must not be changed: `under_key` and `without_token` return copies.
+    """
 
     __slots__ = (
         "_limits",
@@ -102,16 +105,16 @@ class Head:
         self._limits = limits
         self.headers = headers  # only those that raftkv reads, by their names in `headers.HEADERS`
         self.from_browser = from_browser  # A browser may have sent it, so `origins.py` applies.
-        self.host = host
+        self.host = host  # empty if there is no Host header
         self.length = length  # of the body, or None if it is chunked
         self.ending = ending  # PERSISTENT, CLOSES or KEEP_ALIVE
         # Set if the headers are well-formed but unacceptable. The request then fails with this error.
         self.refusal = refusal
-        self.request_id = usable_request_id(headers)
-        self.routing = _if_valid(lambda: route_of(headers))
+        self.request_id = usable_request_id(headers)  # None if the server is to generate one
+        self.routing = _if_valid(lambda: route_of(headers))  # None for the endpoint's default
         self.expects_continue = length != 0 and "Expect" in headers
         self.caller: Caller | None = None  # the owner of its token, set by `api/admission.py`
-        self.idempotency_key = _if_valid(lambda: parse_idempotency_key(headers))
+        self.idempotency_key = _if_valid(lambda: parse_idempotency_key(headers))  # None if absent or invalid
         # These cache the results of the `parse_…` methods, so that most requests need no call. They are
         # parsed on demand, because an invalid header is an error only on the routes that use it.
         self.read_conditions: ReadConditions | None = None
@@ -177,7 +180,10 @@ def _if_valid(parse: Callable[[], T]) -> T | None:
 
 class Heads:
     """Caches parsed heads by their bytes, since clients repeat them. Heads with per-request headers are not
-    cached."""
+    cached.
+
+    All connections of a server share one cache. Only the event loop's thread uses it, so it needs no lock.
+    """
 
     HEADS_MAX: Final = 1024
     HEAD_BYTES_MAX: Final = 512

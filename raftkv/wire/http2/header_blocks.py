@@ -67,7 +67,8 @@ class HeaderBlocks:
         self._cache: dict[bytes, RequestHeaders] = {}  # The table has not changed since these were decoded.
 
     def request(self, block: bytes, stream: int) -> RequestHeaders:
-        """Raises Broken."""
+        """Returns the validated headers. Raises Broken: for `stream` if the request is malformed, and for the
+        whole connection if the block can't be decoded."""
         cached = self._cache.get(block)
         if cached is not None:
             return cached

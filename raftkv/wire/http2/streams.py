@@ -110,6 +110,8 @@ class Stream:
     """One request and its response. Header names are in lower case.
 
     Subclasses that hold more resources release them by extending `_on_end`.
+
+    Its handler and its connection both run on the event loop, so it needs no lock.
     """
 
     __slots__ = (
