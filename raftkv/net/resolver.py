@@ -107,7 +107,10 @@ class Resolver:
             with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
                 loop.call_soon_threadsafe(self._on_resolved, host, outcome, began_at)
 
-        threading.Thread(target=run_lookup, name=f"lookup of {host}", daemon=True).start()
+        try:
+            threading.Thread(target=run_lookup, name=f"lookup of {host}", daemon=True).start()
+        except RuntimeError as error:  # The process is out of threads, which may pass.
+            self._on_resolved(host, socket.gaierror(socket.EAI_AGAIN, str(error)), began_at)
         return future
 
     def _on_resolved(self, host: str, outcome: list[Address] | OSError, began_at: float) -> None:

@@ -104,3 +104,15 @@ async def test_a_late_result_serves_the_next_caller() -> None:
     server.available.clear()
     assert await numeric(resolver, "n1") == ["10.0.0.1"]
     server.available.set()
+
+
+async def test_a_name_is_looked_up_again_after_its_thread_could_not_start(monkeypatch) -> None:
+    def refuse(thread):
+        raise RuntimeError("can't start new thread")
+
+    resolver = Resolver(NameServer(n1="10.0.0.1").lookup, wait_seconds_max=LONG_WAIT_S)
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        with pytest.raises(socket.gaierror):
+            await numeric(resolver, "n1")
+    assert await numeric(resolver, "n1") == ["10.0.0.1"]
