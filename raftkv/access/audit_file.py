@@ -110,6 +110,8 @@ class AuditFile(logging.Handler):
                 del self._waiting[: len(lines)]  # others only append
             written = os.write(self._file, self._text)
             self._text = unwritten(self._text, written)
+        if self._lost:  # The queue can also overflow although no write fails.
+            self._report_failure("the disk is too slow")
         self._report_failure("")
 
     def _report_failure(self, failure: str) -> None:

@@ -151,3 +151,16 @@ def test_a_line_that_arrives_between_a_write_and_the_stop_is_kept(tmp_path: Path
     file.stop()
     file._thread.join()
     assert file.path.read_text() == "first\nlast\n"
+
+
+def test_lines_that_a_slow_disk_has_lost_are_reported(tmp_path, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(audit_file, "QUEUED_MAX", 1)
+    monkeypatch.setattr(audit_file, "BATCH_S", 3600.0)  # Nothing is written before `stop`.
+    monkeypatch.setattr(audit_file, "RETRY_S", 3600.0)
+    caplog.set_level(logging.INFO, audit_file.log.name)
+    file = AuditFile(tmp_path / "audit.log", logging.Formatter("%(message)s"), str)
+    for line in ("one", "two", "three"):
+        file.add(line)
+    file.stop()
+    assert file.path.read_text() == "one\n"
+    assert f"audit_written_again path={file.path} lost=2" in caplog.messages
