@@ -246,7 +246,9 @@ class Administration(Mixin):
         >>> created = await client.create_snapshot()
         >>> (await client.snapshot(created["id"]))["keys"]
         """
-        return await self._get_document(f"/v1/snapshots/{name}", endpoint, timeout_s=timeout_s)
+        return await self._get_document(
+            f"/v1/snapshots/{quote(str(name), safe='')}", endpoint, timeout_s=timeout_s
+        )
 
     async def create_snapshot(
         self,
@@ -288,7 +290,9 @@ class Administration(Mixin):
         >>> (await client.verify_snapshot(created["id"]))["verified"]
         True
         """
-        return await self._operation(f"/v1/snapshots/{name}/verify", endpoint, timeout_s, on_progress)
+        return await self._operation(
+            f"/v1/snapshots/{quote(str(name), safe='')}/verify", endpoint, timeout_s, on_progress
+        )
 
     async def delete_snapshot(
         self, name: str, endpoint: str | None = None, *, timeout_s: float | None = None
@@ -298,7 +302,7 @@ class Administration(Mixin):
         >>> created = await client.create_snapshot()
         >>> await client.delete_snapshot(created["id"])
         """
-        request = Request("DELETE", f"/v1/snapshots/{name}")
+        request = Request("DELETE", f"/v1/snapshots/{quote(str(name), safe='')}")
         await self._requests.send(request, self._requests.deadline(timeout_s), only=endpoint)
 
     async def snapshot_manifest(
@@ -309,7 +313,7 @@ class Administration(Mixin):
         >>> created = await client.create_snapshot()
         >>> manifest = await client.snapshot_manifest(created["id"])
         """
-        path = f"/v1/snapshots/{name}/manifest"
+        path = f"/v1/snapshots/{quote(str(name), safe='')}/manifest"
         return (await self._requests.read(path, headers=_AS_STORED, only=endpoint, timeout_s=timeout_s)).body
 
     async def snapshot_chunk(
@@ -320,7 +324,7 @@ class Administration(Mixin):
         >>> created = await client.create_snapshot()
         >>> first = await client.snapshot_chunk(created["id"], 0)
         """
-        path = f"/v1/snapshots/{name}/chunks/{number}"
+        path = f"/v1/snapshots/{quote(str(name), safe='')}/chunks/{number}"
         return (await self._requests.read(path, headers=_AS_STORED, only=endpoint, timeout_s=timeout_s)).body
 
     async def _operation(

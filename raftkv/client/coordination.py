@@ -75,7 +75,9 @@ class Coordination(Mixin):
         >>> lease = await client.grant_lease(30)
         >>> await client.keep_lease(lease)
         """
-        await self._requests.renew(Request("POST", f"/v1/leases/{lease}/keepalive"), timeout_s)
+        await self._requests.renew(
+            Request("POST", f"/v1/leases/{quote(str(lease), safe='')}/keepalive"), timeout_s
+        )
 
     async def end_lease(self, lease: str, *, timeout_s: float | None = None) -> int:
         """Revokes the lease and returns how many keys were deleted with it. Raises NotFound.
@@ -85,7 +87,9 @@ class Coordination(Mixin):
         >>> await client.end_lease(lease)
         1
         """
-        response = await self._requests.write(Request("DELETE", f"/v1/leases/{lease}"), timeout_s=timeout_s)
+        response = await self._requests.write(
+            Request("DELETE", f"/v1/leases/{quote(str(lease), safe='')}"), timeout_s=timeout_s
+        )
         return integer_of(response.json(), "deleted")
 
     async def leases(self, *, timeout_s: float | None = None) -> Sequence[Json]:
@@ -111,7 +115,7 @@ class Coordination(Mixin):
         >>> (await client.lease(lease))["ttl_ms"]
         30000
         """
-        document = await self._get_from_leader(f"/v1/leases/{lease}", timeout_s)
+        document = await self._get_from_leader(f"/v1/leases/{quote(str(lease), safe='')}", timeout_s)
         document["keys"] += [key_of({"key_base64": encoded}) for encoded in document.pop("keys_base64", ())]
         return document
 

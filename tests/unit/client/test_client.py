@@ -856,3 +856,11 @@ def test_a_synchronous_client_fetches_many_items_at_a_time(
             received.extend(client._iterate(items(), batch_window_s))
         monkeypatch.undo()
     assert (received, runs) == ([0, 1, 2], fetches)
+
+
+@pytest.mark.parametrize(("method", "path"), [("delete_snapshot", "snapshots"), ("end_lease", "leases")])
+async def test_an_id_stays_within_its_segment_of_the_path(method: str, path: str) -> None:
+    async with FakeNode(problem(400, "bad_request")) as node, Client(node.url) as client:
+        with pytest.raises(BadRequest):
+            await getattr(client, method)("a#b/c?d")
+        assert node.requests[0].target == f"/v1/{path}/a%23b%2Fc%3Fd"
