@@ -9,5 +9,5 @@ EXIT_UNKNOWN = 6  # A write may have been applied.
 
 EXIT_CODES_HELP = (
     "Exit codes: 0 done, 2 refused or wrong usage, 3 not found, 4 precondition failed, 5 unavailable "
-    "(nothing was written), 6 outcome unknown (it may have been written), 1 anything else."
+    "(the failed request wrote nothing), 6 outcome unknown (it may have been written), 1 anything else."
 )
