@@ -64,6 +64,7 @@ class Recovered:
     # state.
     source_level: int = FIRST_LEVEL
     source_revision: int = 0
+    damage: tuple[str, ...] = ()  # what is wrong with each snapshot that was passed over
 
 
 _Result = TypeVar("_Result")
@@ -76,7 +77,16 @@ def recover(
     progress: Progress = lambda *_: None,
 ) -> Recovered:
     """Raises NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
-    return read_history(store, target.cluster, lambda history: history.recover(target), report, progress)
+    damage: list[str] = []  # from all attempts, each of which has a new History
+
+    def attempt(history: History) -> Recovered:
+        try:
+            return history.recover(target)
+        finally:
+            damage.extend(history.damage)
+
+    recovered = read_history(store, target.cluster, attempt, report, progress)
+    return replace(recovered, damage=tuple(damage))
 
 
 def read_history(
@@ -149,6 +159,7 @@ class History(Timeline):
         super().__init__(store, cluster)
         self._report = report
         self._progress = progress
+        self.damage: list[str] = []  # what is wrong with each snapshot that was passed over so far
 
     def recover(self, target: Target) -> Recovered:
         """Restores the target with the latest tokens, for a new cluster. Raises like `state`."""
@@ -158,7 +169,8 @@ class History(Timeline):
             )
         recovered = self.state(target)
         machine, tokens_index = recovered.machine, target.tokens_index or self.last_index
-        revoked = machine.tokens.replace(tokens_at(self, tokens_index, machine, self._report))
+        tokens = tokens_at(self, tokens_index, machine, self._report, on_damage=self._note_damage)
+        revoked = machine.tokens.replace(tokens)
         if revoked:
             self._report(f"tokens: {revoked} that were revoked since stay revoked")
         return replace(
@@ -166,6 +178,7 @@ class History(Timeline):
             target=replace(recovered.target, tokens_index=tokens_index),
             source_level=self.last_level(),
             source_revision=self.last_revision,
+            damage=tuple(self.damage),
         )
 
     def state(self, target: Target, earlier: Recovered | None = None) -> Recovered:
@@ -178,7 +191,8 @@ class History(Timeline):
         base = None
         if earlier is not None and earlier.target.to_revision is None:  # Otherwise it ends inside an entry.
             base = Base(earlier.machine, earlier.term, earlier.snapshot)
-        return self._state(target, Replayer(self, self._report, self._progress, earlier=base))
+        replayer = Replayer(self, self._report, self._progress, on_damage=self._note_damage, earlier=base)
+        return self._state(target, replayer)
 
     def search(self, target: Target, changes: Changes) -> Iterator[Recovered]:
         """Replays the log before the target, one snapshot interval at a time, newest first.
@@ -186,7 +200,7 @@ class History(Timeline):
         After each interval, `changes` has its changes. Raises like `state`. After the first interval,
         NotRestorable says why older ones can't be searched.
         """
-        replayer = Replayer(self, self._report, self._progress, changes=changes)
+        replayer = Replayer(self, self._report, self._progress, on_damage=self._note_damage, changes=changes)
         recovered = self._state(target, replayer)
         yield recovered
         while recovered.snapshot is not None:
@@ -195,7 +209,11 @@ class History(Timeline):
 
     def newest_tokens(self) -> TokenTable:
         """Returns the tokens as of the end of the store. Raises like `state`."""
-        return tokens_at(self, self.last_index, Machine(), self._report)
+        return tokens_at(self, self.last_index, Machine(), self._report, on_damage=self._note_damage)
+
+    def _note_damage(self, problem: str) -> None:
+        self.damage.append(problem)
+        self._report(f"DAMAGED: {problem}")
 
     def _state(self, target: Target, replayer: Replayer) -> Recovered:
         try:
@@ -264,6 +282,7 @@ class History(Timeline):
             ranges=replay.ranges,
             time_ms=replay.time_ms,
             target=target,
+            damage=tuple(self.damage),
         )
 
 

@@ -21,6 +21,7 @@ from raftkv.kv.machine import Machine
 from raftkv.snapshot.loader import load_machine
 
 Reporter = Callable[[str], None]
+OnDamage = Callable[[str], None]  # gets what is wrong with each snapshot that is passed over
 Progress = Callable[[str, int, int], None]  # (current step, amount done, total)
 
 
@@ -45,6 +46,7 @@ class Replayer:
         report: Reporter,
         progress: Progress,
         *,
+        on_damage: OnDamage,
         earlier: Base | None = None,
         changes: Changes | None = None,
     ) -> None:
@@ -52,6 +54,7 @@ class Replayer:
         self._catalogue = timeline.catalogue
         self._report = report
         self._progress = progress
+        self._on_damage = on_damage
         self._earlier = earlier
         self._changes = changes
 
@@ -117,7 +120,7 @@ class Replayer:
                 return _Choice(self._load(upload), damage)
             except SnapshotDamaged as error:
                 damage = str(error)
-                self._report(f"DAMAGED: {error}")
+                self._on_damage(damage)
         if self._catalogue.log and self._catalogue.log[0].first == FOUNDED_INDEX + 1:
             self._report("replaying the log from its first entry")
             machine = Machine()

@@ -10,7 +10,7 @@ from __future__ import annotations
 from raftkv.backup import ranges
 from raftkv.backup.download import load_download
 from raftkv.backup.moments import text_of
-from raftkv.backup.replayer import Reporter
+from raftkv.backup.replayer import OnDamage, Reporter
 from raftkv.backup.timeline import Timeline
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import decode_entry
@@ -22,9 +22,11 @@ from raftkv.snapshot.codec import time_of
 from raftkv.snapshot.loader import read_section
 
 
-def tokens_at(timeline: Timeline, last: int, earlier: Machine, report: Reporter) -> TokenTable:
+def tokens_at(
+    timeline: Timeline, last: int, earlier: Machine, report: Reporter, *, on_damage: OnDamage
+) -> TokenTable:
     """Returns the tokens as of log index `last`, starting from `earlier` or a later snapshot. Blocks."""
-    machine, index = _closest_tokens(timeline, last, earlier, report)
+    machine, index = _closest_tokens(timeline, last, earlier, on_damage)
     problem = _replay_tokens(timeline, machine, index, last)
     if not problem and timeline.end_is_unknown:
         problem = f"{timeline.cluster}.log, the newest part of the log, is lost or damaged"
@@ -38,7 +40,9 @@ def tokens_at(timeline: Timeline, last: int, earlier: Machine, report: Reporter)
     return machine.tokens
 
 
-def _closest_tokens(timeline: Timeline, last: int, earlier: Machine, report: Reporter) -> tuple[Machine, int]:
+def _closest_tokens(
+    timeline: Timeline, last: int, earlier: Machine, on_damage: OnDamage
+) -> tuple[Machine, int]:
     """Returns a machine with only the tokens of the newest readable state up to `last`, and that state's
     index."""
     machine, snapshots = Machine(), timeline.snapshots
@@ -48,7 +52,7 @@ def _closest_tokens(timeline: Timeline, last: int, earlier: Machine, report: Rep
         try:
             pages = read_section(snapshots, snapshots.manifest(upload.snapshot), Section.TOKENS)
         except (SnapshotDamaged, SnapshotMissing) as error:
-            report(f"DAMAGED: {error}")
+            on_damage(str(error))
             continue
         for page in pages:
             machine.tokens.table.extend(page.keys, page.records)

@@ -57,14 +57,8 @@ class Request(msgspec.Struct, frozen=True):
 def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], None] = time.sleep) -> str:
     """Returns what a restore gets wrong, or "". Raises RaftkvError if there is nothing to restore."""
     _wait_for_log(store, expected, sleep)
-    damage: list[str] = []
-
-    def note_damage(message: str) -> None:
-        if message.startswith("DAMAGED"):
-            damage.append(message)
-
     target = Target(cluster=expected.cluster, to_index=expected.index, tokens_index=expected.index)
-    recovered = recover(store, target, note_damage)
+    recovered = recover(store, target)
     restored = manifest_like(expected, recovered.machine)
     if difference := _difference(expected, restored):
         return difference
@@ -72,7 +66,11 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
     lost = verify_values(recovered.machine, objects, threads=1)
     if affects_keys(recovered.machine, objects, lost):
         return describe_lost(recovered.machine, objects, lost)
-    return f"a restore still gives the right state, but only without a part: {damage[0]}" if damage else ""
+    if recovered.damage:
+        return (
+            f"a restore still gives the right state, but only without a part: DAMAGED: {recovered.damage[0]}"
+        )
+    return ""
 
 
 def _difference(expected: Manifest, restored: Manifest) -> str:
