@@ -85,6 +85,10 @@ class BackupMirror:
             self._check_continues(point, mirrored_newest)
         return point
 
+    def check_history(self, applied_index: Callable[[], int]) -> None:
+        """Makes the checks of `read` for a caller that copies nothing, and raises like it."""
+        self.read(applied_index)
+
     def _check_continues(self, point: Point, mirrored: Newest) -> None:
         """Compares the mirror's last entry with the same entry in the store, if the store has that."""
         if point.newest is None:

@@ -76,6 +76,12 @@ class Job:
             self.term, self.error, self._conflicts = term, "", 0
 
     @property
+    def is_leader_round(self) -> bool:
+        """Whether the node led when the round began, and the job was not stopped. `leads` says if it still
+        leads."""
+        return self.term is not None
+
+    @property
     def leads(self) -> bool:
         return self.term is not None and self._member.leading_term() == self.term
 

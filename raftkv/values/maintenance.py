@@ -115,13 +115,13 @@ class Maintenance:
         """Returns the seconds until the next round. `one_round` returns True if that is due at once."""
         may_run = self._values.ready or job is self._move_job  # Backups can move at any protocol level.
         job.begin(self._member.leading_term() if may_run else None)
-        if job.term is not None and (membership := self._member.committed_membership()) is not None:
+        if job.is_leader_round and (membership := self._member.committed_membership()) is not None:
             self._values.retention.update(self._name, membership, self._member.machine.objects)
         if self._mirror is None and self._member.leading_term() is None:
             self._values.mirror.on_not_leading()  # With a mirror, its round does this.
-        pause_s = period_s if job.term is not None and self._values.is_confirmed else POLL_S
+        pause_s = period_s if job.is_leader_round and self._values.is_confirmed else POLL_S
         try:
-            is_behind = await one_round()
+            has_more = await one_round()
         except StoreFenced as error:
             job.conflict(error)
             return pause_s
@@ -129,7 +129,7 @@ class Maintenance:
             job.fail(error)
             return max(period_s, RETRY_S)
         job.succeed()
-        return 0 if is_behind else pause_s
+        return 0 if has_more else pause_s
 
     def scrub_status(self) -> ScrubStatus | None:
         return self._scrub.status()

@@ -47,7 +47,7 @@ class Plan:
     sizes: dict[int, int]  # by number
     postponed: tuple[int, ...]
     until_ms: int  # the progress once they have been read
-    has_more_due: bool
+    has_more: bool  # whether more is due than fits into this round
     before: _State  # the register that the plan is based on
     version: str | None  # of that register, or None if the store has none
 
@@ -60,7 +60,7 @@ class Round:
     repaired: list[int]  # in either store
     lost: Lost  # read in this round, and still damaged
     damaged: tuple[int, ...]  # the lost ones, and those that the plan postponed
-    behind: bool  # whether more is due already
+    has_more: bool  # whether more is due already
 
 
 class _Checked(NamedTuple):
@@ -129,7 +129,7 @@ class Scrub:
             sizes=chosen,
             postponed=tuple(damaged[RETRIES_MAX:]),
             until_ms=until_ms,
-            has_more_due=due.has_more,
+            has_more=due.has_more,
             before=state,
             version=version,
         )
@@ -148,7 +148,7 @@ class Scrub:
             lost=lost,
             damaged=(*plan.postponed, *lost),
             # Postponed objects are worth another round at once only while repairs succeed.
-            behind=plan.has_more_due or bool(plan.postponed and repaired),
+            has_more=plan.has_more or bool(plan.postponed and repaired),
         )
         state = _State(plan.until_ms, done.damaged)
         if state != plan.before:

@@ -34,6 +34,16 @@ log = logging.getLogger("raftkv.values")
 
 
 @dataclass(frozen=True, slots=True)
+class _Target:
+    """The cluster's store as of the start of a round, and the scrub of its values."""
+
+    cluster: str
+    identity: StoreIdentity
+    store: BackupStore
+    scrub: Scrub
+
+
+@dataclass(frozen=True, slots=True)
 class _Listing:
     """What the store was found to have, and the circumstances under which that can still be trusted."""
 
@@ -93,54 +103,76 @@ class Scrubbing:
 
     async def round(self) -> bool:
         """Returns True if the next round is due at once."""
-        job, values, has_values = self._job, self._values, self._has_values
-        if job.term is None or not has_values:
+        if self._job.is_leader_round:
+            return await self._leader_round()
+        await self._follower_round()
+        return False
+
+    async def _follower_round(self) -> None:
+        """A follower only reports its suspects, and leaves the store alone if it has none."""
+        self._damaged = ()
+        if self._values.suspects and self._values.ready:
+            target = self._target()
+            self._listing = None
+            await self._check_store(target)
+            await self._report_suspects(target.scrub)
+
+    async def _leader_round(self) -> bool:
+        """Reports this node's suspects, and scrubs what is due. Returns True if more is due already."""
+        has_values = self._has_values
+        if not has_values:
             self._damaged = ()
-        has_report = bool(values.suspects) and values.ready
-        if job.term is None and not has_report:  # A follower has no term here, and only reports.
-            return False
-        membership = self._member.committed_membership()
-        assert membership is not None
-        assert membership.store is not None
-        cluster, identity = membership.cluster, membership.store
-        store, scrub = values.stores.of(identity), self._scrub_for(membership)
-        previous, self._listing = self._listing, None  # After an error, the store may be another.
-
-        await job.call(partial(store.ensure_identity, cluster, identity))
-        values.check_history()
-        await self._report_suspects(scrub)
-        if job.term is None or not values.may_delete() or self._move.is_finishing:
+        target = self._target()
+        listing, self._listing = self._listing, None  # After an error, the store may be another.
+        await self._check_store(target)
+        await self._report_suspects(target.scrub)
+        if not self._may_repair():
             return False
 
-        listing = previous
-        if listing is None or not self._can_trust(listing, store, identity):
-            listing = _Listing(
-                Replica(store, cluster, self._member, job), job.term, identity, values.setbacks
-            )
+        if listing is not None and self._can_trust(listing, target):
+            look_for_absent = False
+        else:
+            listing, look_for_absent = self._new_listing(target), True
         has_more_values = False
         if has_values:
-            inventory = await take_inventory(self._member, await job.call(partial(store.catalogue, cluster)))
-            if listing is not previous:
-                await self._report_absent(scrub, Objects(store.bucket, cluster), inventory)
-            has_more_values = await self._scrub_values(scrub, store, cluster, inventory)
-        has_more_backups = await self._scrub_backups(listing.replica, identity)
+            has_more_values = await self._scrub_values(target, look_for_absent=look_for_absent)
+        has_more_backups = await self._scrub_backups(listing.replica, target.identity)
         self._listing = listing
         return has_more_values or has_more_backups
 
-    def _can_trust(self, listing: _Listing, store: BackupStore, identity: StoreIdentity) -> bool:
-        is_same_store = listing.identity == identity and listing.replica.store is store
+    def _may_repair(self) -> bool:
+        """Whether the table says what the store must have. It doesn't before the store is known to have this
+        node's history, or while a move still copies objects there. A stopped job repairs nothing."""
+        return self._job.is_leader_round and self._values.may_delete() and not self._move.is_finishing
+
+    def _new_listing(self, target: _Target) -> _Listing:
+        assert self._job.term is not None
+        replica = Replica(target.store, target.cluster, self._member, self._job)
+        return _Listing(replica, self._job.term, target.identity, self._values.setbacks)
+
+    def _can_trust(self, listing: _Listing, target: _Target) -> bool:
+        is_same_store = listing.identity == target.identity and listing.replica.store is target.store
         is_undisturbed = listing.term == self._job.term and listing.setbacks == self._values.setbacks
         return is_same_store and is_undisturbed and not listing.replica.is_stale
 
-    def _scrub_for(self, membership: Membership) -> Scrub:
+    def _target(self) -> _Target:
+        membership = self._member.committed_membership()
+        assert membership is not None
+        assert membership.store is not None
         stores, cluster = self._values.stores, membership.cluster
-        mirror = stores.mirror_of(membership.store)
-        return Scrub(
-            Objects(stores.of(membership.store).bucket, cluster),
+        store, mirror = stores.of(membership.store), stores.mirror_of(membership.store)
+        scrub = Scrub(
+            Objects(store.bucket, cluster),
             None if mirror is None else Objects(mirror.bucket, cluster),
             self._job.step,
             repairs_mirror=partial(self._has_this_history, mirror, membership),
         )
+        return _Target(cluster, membership.store, store, scrub)
+
+    async def _check_store(self, target: _Target) -> None:
+        """Raises StoreUnavailable if the store is not the cluster's, or is known to have another history."""
+        await self._job.call(partial(target.store.ensure_identity, target.cluster, target.identity))
+        self._values.check_history()
 
     async def _report_suspects(self, scrub: Scrub) -> None:
         suspects = self._values.suspects.copy()  # Reads add more meanwhile.
@@ -165,8 +197,7 @@ class Scrubbing:
             return True
         with suppress(StoreUnavailable):
             backups = BackupMirror(self._values.stores.of(membership.store), mirror, membership.cluster)
-            # Reading compares the two logs, and raises if they differ.
-            backups.read(lambda: self._member.machine.applied_index)
+            backups.check_history(lambda: self._member.machine.applied_index)
             return mirror.id() in {each.id for each in membership.copies}
         return False
 
@@ -181,11 +212,14 @@ class Scrubbing:
                 values.backup.check_log()
         return healed.scrubbed.has_more
 
-    async def _scrub_values(
-        self, scrub: Scrub, store: BackupStore, cluster: str, inventory: Inventory
-    ) -> bool:
+    async def _scrub_values(self, target: _Target, *, look_for_absent: bool) -> bool:
         """Reads and repairs the objects that are due. Returns True if more is due already."""
-        job, objects = self._job, Objects(store.bucket, cluster)
+        job, store, scrub = self._job, target.store, target.scrub
+        objects = Objects(store.bucket, target.cluster)
+        catalogue = await job.call(partial(store.catalogue, target.cluster))
+        inventory = await take_inventory(self._member, catalogue)
+        if look_for_absent:
+            await self._report_absent(scrub, objects, inventory)
         interval_ms = int(self._interval_s * 1000)
         plan = await job.call(partial(scrub.plan, inventory.sizes, store.now_ms(), interval_ms))
         records = await self._records_of(plan.sizes.keys())
@@ -195,7 +229,7 @@ class Scrubbing:
         for number in done.repaired:
             if not self._is_kept(number):  # The repair may have recreated a part after its deletion.
                 await job.call(partial(objects.remove, number, inventory.sizes[number]))
-        return done.behind
+        return done.has_more
 
     async def _report_absent(self, scrub: Scrub, objects: Objects, inventory: Inventory) -> None:
         """A store that was replaced, or went back to an older copy, lacks many objects at once. A listing

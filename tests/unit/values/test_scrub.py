@@ -22,7 +22,7 @@ def test_damage_beyond_one_round_of_retries_stays_known_and_is_retried_in_turn()
     rounds = [run_round(Scrub(store, None), MANY, NOW_MS, WEEK_MS) for _ in range(3)]
 
     assert [sorted(each.damaged) for each in rounds] == [list(MANY)] * 3
-    assert [(len(each.lost), each.behind) for each in rounds] == [(RETRIES_MAX, False)] * 3
+    assert [(len(each.lost), each.has_more) for each in rounds] == [(RETRIES_MAX, False)] * 3
     assert {number for each in rounds for number in each.lost} == MANY.keys()
 
 
@@ -32,7 +32,7 @@ def test_rounds_follow_each_other_at_once_until_all_damage_is_repaired() -> None
 
     rounds = [run_round(Scrub(store, mirror), MANY, NOW_MS, 0) for _ in range(3)]
 
-    assert [each.behind for each in rounds] == [True, True, False]
+    assert [each.has_more for each in rounds] == [True, True, False]
     assert [number for each in rounds for number in each.repaired] == list(MANY)
     assert rounds[-1].damaged == ()
 

@@ -65,7 +65,7 @@ def test_a_long_scrub_continues_where_its_last_round_ended(monkeypatch: pytest.M
     sizes = dict.fromkeys(range(1, 11), 100)
     store = objects_with(sizes)
     rounds = [run_round(Scrub(store, None), sizes, NOW_MS, WEEK_MS) for _ in range(3)]
-    assert [(report.bytes, report.behind) for report in rounds] == [(400, True), (400, True), (200, False)]
+    assert [(report.bytes, report.has_more) for report in rounds] == [(400, True), (400, True), (200, False)]
 
 
 def test_damage_stays_known_until_the_object_is_repaired_or_unused() -> None:
