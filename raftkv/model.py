@@ -12,6 +12,7 @@ from typing import Annotated, ClassVar
 import msgspec
 
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
+FOUNDED_INDEX = 1  # Every log begins with the founding membership, which counts as committed and applied.
 
 Unsigned = Annotated[int, msgspec.Meta(ge=0, le=1 << 56)]  # small enough that sums fit into 64 bits
 

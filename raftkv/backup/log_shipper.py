@@ -31,12 +31,12 @@ from raftkv.backup.history_check import HistoryCheck
 from raftkv.backup.log_additions import Additions
 from raftkv.backup.log_reader import Newest
 from raftkv.backup.position import Position
-from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.backup.status import LogArchiveStatus
 from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.backup.uploads import Upload
 from raftkv.backup.worker import Run, Worker
 from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
+from raftkv.model import FOUNDED_INDEX
 
 log = logging.getLogger("raftkv.backup")
 

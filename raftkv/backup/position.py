@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from raftkv.backup.ranges import COMMANDS
-from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.kv.command import log_time_of
+from raftkv.model import FOUNDED_INDEX
 
 
 class Journal(Protocol):

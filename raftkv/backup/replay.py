@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Literal
 
 from raftkv.backup import ranges
 from raftkv.backup.changes import Changes
@@ -13,9 +13,8 @@ from raftkv.backup.ranges import Range
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.command import decode_entry
 from raftkv.kv.machine import Machine
+from raftkv.model import FOUNDED_INDEX
 from raftkv.snapshot.codec import Manifest
-
-FOUNDED_INDEX: Final = 1  # where a log begins: the membership entry
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,11 +13,12 @@ from typing import NamedTuple
 
 from raftkv.backup.changes import Changes
 from raftkv.backup.moments import Moment, NotRestorable
-from raftkv.backup.replay import FOUNDED_INDEX, Base, Goal, Replay
+from raftkv.backup.replay import Base, Goal, Replay
 from raftkv.backup.timeline import Timeline
 from raftkv.backup.uploads import Upload
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.machine import Machine
+from raftkv.model import FOUNDED_INDEX
 from raftkv.snapshot.loader import load_machine
 
 Reporter = Callable[[str], None]

@@ -15,11 +15,11 @@ from raftkv.backup import ranges
 from raftkv.backup.catalogue import Extent, Section, Stretch
 from raftkv.backup.log_reader import LogReader
 from raftkv.backup.moments import Block, Moment, NotRestorable, Span, TimeBounds, index_at, spans, text_of
-from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.levels import FIRST_LEVEL
+from raftkv.model import FOUNDED_INDEX
 from raftkv.snapshot.codec import time_of
 
 

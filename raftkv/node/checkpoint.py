@@ -13,12 +13,12 @@ import logging
 from collections.abc import Callable, Sequence
 from functools import cached_property
 
-from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
+from raftkv.backup.replay import apply_entry
 from raftkv.errors import READMIT, JournalDamaged
 from raftkv.journal.record import LogEntry
 from raftkv.journal.writer import journal_failure
 from raftkv.kv.machine import Machine
-from raftkv.model import Membership
+from raftkv.model import FOUNDED_INDEX, Membership
 from raftkv.raft import protocol
 from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.local_snapshots import SNAPSHOTS_KEPT

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftkv.backup.recovery import Recovered, Target
-from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
+from raftkv.backup.replay import apply_entry
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, JournalDamaged, SnapshotDamaged
 from raftkv.journal.disk import OsDisk
@@ -24,6 +24,7 @@ from raftkv.journal.opening import read_all
 from raftkv.journal.record import INDEX, LogEntry
 from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL
+from raftkv.model import FOUNDED_INDEX
 from raftkv.node.startup import reconcile_log
 from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.membership import decode_membership

@@ -19,14 +19,13 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Literal
 
-from raftkv.backup.replay import FOUNDED_INDEX
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import READMIT, JournalDamaged
 from raftkv.journal.disk import Volume
 from raftkv.journal.record import INDEX
 from raftkv.journal.replay import Overflow
 from raftkv.journal.wal import Wal
-from raftkv.model import Membership
+from raftkv.model import FOUNDED_INDEX, Membership
 from raftkv.node.checkpoint import Checkpoint
 from raftkv.raft import protocol
 from raftkv.raft.engine_setup import InitialState

@@ -39,7 +39,7 @@ from collections.abc import Callable, Sequence
 from raftkv.errors import Draining, Fatal, NotReady, RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL, WITH_ANNOUNCEMENTS, WITH_FORWARDING
-from raftkv.model import Membership, StoreList
+from raftkv.model import FOUNDED_INDEX, Membership, StoreList
 from raftkv.raft.agreement import Agreement
 from raftkv.raft.applier import Applier
 from raftkv.raft.catch_up import CatchUp
@@ -47,7 +47,7 @@ from raftkv.raft.compaction import Compaction
 from raftkv.raft.core import Core
 from raftkv.raft.durability_gate import DurabilityGate
 from raftkv.raft.engine_setup import EngineSettings, InitialState
-from raftkv.raft.entries import FOUNDED_INDEX, MEMBERSHIP, NO_OP
+from raftkv.raft.entries import MEMBERSHIP, NO_OP
 from raftkv.raft.first_commands import FirstCommands
 from raftkv.raft.fitness_monitor import FitnessMonitor
 from raftkv.raft.forward_receiver import Receiver

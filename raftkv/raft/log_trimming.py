@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from raftkv.journal.record import PAYLOAD
 from raftkv.journal.wal import Wal
+from raftkv.model import FOUNDED_INDEX
 from raftkv.raft.core import Core
-from raftkv.raft.entries import FOUNDED_INDEX
 from raftkv.raft.local_snapshots import LocalSnapshots
 from raftkv.snapshot.codec import Manifest
 

@@ -36,7 +36,7 @@ from raftkv.backup.moments import NotRestorable, Span
 from raftkv.backup.position import Position
 from raftkv.backup.ranges import Clock
 from raftkv.backup.recovery import History, Recovered, Target, recover
-from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
+from raftkv.backup.replay import apply_entry
 from raftkv.backup.retention import Window
 from raftkv.backup.snapshot_schedule import ArchivePolicy
 from raftkv.backup.store import BackupStore
@@ -44,7 +44,7 @@ from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.errors import RaftkvError, SnapshotMissing, StoreUnavailable
 from raftkv.kv.command import log_time_of
 from raftkv.kv.machine import Machine
-from raftkv.model import StoreList
+from raftkv.model import FOUNDED_INDEX, StoreList
 from raftkv.raft.log_trimming import CompactionLimits
 from tests.sim.bucket import MemoryBucket
 from tests.sim.disk import Crash

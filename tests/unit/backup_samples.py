@@ -11,13 +11,14 @@ from raftkv.backup.bucket import Bucket
 from raftkv.backup.log_reader import Newest
 from raftkv.backup.ranges import Clock, Entry
 from raftkv.backup.recovery import Recovered, Target, recover
-from raftkv.backup.replay import FOUNDED_INDEX, apply_entry
+from raftkv.backup.replay import apply_entry
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Increment, Put
+from raftkv.model import FOUNDED_INDEX
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 from tests.sim.bucket import MemoryBucket
