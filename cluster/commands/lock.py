@@ -72,8 +72,11 @@ def lock(
     client: SyncClient,
 ) -> None:
     """Run COMMAND while holding the lock NAME, and exit with its code. RAFTKV_LOCK_TOKEN has the fencing
-    token. If the lock is lost, COMMAND and its descendants are stopped. Without a COMMAND, hold the lock
-    until Ctrl-C.
+    token. Without a COMMAND, hold the lock until Ctrl-C.
+
+    If the lock is lost, COMMAND and its process group get SIGTERM, and SIGKILL after 5 seconds. In the
+    foreground of a terminal, its descendants may survive: they never get SIGKILL, and get SIGTERM only if
+    raftkv is the first process of the shell's job.
     """
     sys.exit(_hold(client.lock(name, ttl_s=ttl_s, wait_s=wait_s), command))
 
