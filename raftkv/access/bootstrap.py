@@ -22,7 +22,9 @@ from raftkv.access.secret import COST, HASHED_TOKEN, HASHED_TOKEN_COST, SALT_BYT
 from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken
+from raftkv.kv.operations.tokens import TokenCreated
 from raftkv.kv.tokens import Grant, Token
+from raftkv.model import Applied
 
 log = logging.getLogger("raftkv.audit")
 
@@ -37,7 +39,7 @@ async def make_first_token(
     hasher: Hasher,
     machine: Callable[[], Machine],
     leads: Callable[[], bool],
-    propose: Callable[[CreateToken], Awaitable[object]],
+    propose: Callable[[CreateToken], Awaitable[Applied]],
     request_leadership: Callable[[], Awaitable[None]],
     audit: Audit,
 ) -> None:
@@ -49,13 +51,14 @@ async def make_first_token(
             if token is None:  # Hashing is slow, so a retry proposes the same record.
                 token = await first_token(text, hasher)
             try:
-                await propose(CreateToken(token, only_first=True))
+                applied = await propose(CreateToken(token, only_first=True))
             except RaftkvError as error:
                 log.debug("bootstrap_put_off reason=%s", error)
             else:
-                event = 'admin_action who=%s what="%s" token=%s'
-                audit.record(logging.INFO, event, "bootstrap", "first token", f"{token.id}:{NAME}")
-                continue
+                if isinstance(applied.result, TokenCreated):  # It is refused if another came first.
+                    event = 'admin_action who=%s what="%s" token=%s'
+                    audit.record(logging.INFO, event, "bootstrap", "first token", f"{token.id}:{NAME}")
+                    continue
         polls += 1
         if polls % POLLS_BEFORE_TRANSFER == 0 and not leads():
             await request_leadership()

@@ -35,6 +35,7 @@ from raftkv.kv.operations import (
     users,
 )
 from raftkv.kv.tokens import ENDS_WITH_MAKER, Grant, Permission, Role, Token
+from raftkv.model import Applied
 from raftkv.server.log_setup import values_of
 from raftkv.system.clock import deadline_in
 from tests.contract.tokens import SampleToken, make_token
@@ -570,12 +571,12 @@ async def test_bootstrap_token_is_created_once_across_leaders(monkeypatch: pytes
     proposals: list[CreateToken] = []
     failures = [NoLeader("lost"), None]
 
-    async def propose(command: CreateToken) -> None:
+    async def propose(command: CreateToken) -> Applied:
         proposals.append(command)
         failure = failures.pop(0)
         if failure is not None:
             raise failure
-        machine.apply(machine.applied_index + 1, 0, command)
+        return machine.apply(machine.applied_index + 1, 0, command)
 
     requests = 0
 
@@ -587,7 +588,7 @@ async def test_bootstrap_token_is_created_once_across_leaders(monkeypatch: pytes
     leads = iter([False] * 50 + [True])
 
     async def bootstrap(
-        is_leader: Callable[[], bool], submit: Callable[[CreateToken], Awaitable[None]]
+        is_leader: Callable[[], bool], submit: Callable[[CreateToken], Awaitable[Applied]]
     ) -> None:
         hasher = Hasher()
         async with asyncio.timeout(20):
@@ -613,6 +614,31 @@ async def test_bootstrap_token_is_created_once_across_leaders(monkeypatch: pytes
     assert is_secret_of(parts[1], token)
     await bootstrap(lambda: True, propose)  # one exists, so nothing is proposed
     assert len(proposals) == 2
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_bootstrap_token_is_audited_only_if_created(
+    is_first: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "raftkv.audit")
+    machine, hasher = Machine(), Hasher()
+
+    async def propose(command: CreateToken) -> Applied:
+        if not is_first:  # An earlier leader's proposal is applied before this one.
+            machine.apply(1, 0, CreateToken(await first_token(new_token()[1], hasher), only_first=True))
+        return machine.apply(machine.applied_index + 1, 0, command)
+
+    await make_first_token(
+        new_token()[1],
+        hasher=hasher,
+        machine=lambda: machine,
+        leads=lambda: True,
+        propose=propose,
+        request_leadership=lambda: pytest.fail("the node leads already"),
+        audit=Audit(),
+    )
+    hasher.close()
+    assert ('what="first token"' in caplog.text) == is_first
 
 
 # --- Auditing and redaction ------------------------------------------------------------------------------
