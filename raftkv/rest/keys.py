@@ -6,6 +6,9 @@ that needs more than one lookup or one command, such as a long poll, decodes to 
 
 The writes are PUT, DELETE, and POST with `op`. Each operation in `kv/operations/` declares its own
 parameters.
+
+Requests with the same headers share a `Head`, which caches what its `parse_…` methods return. Reading the
+cache first, as in `head.content_type or head.parse_content_type()`, saves most requests a call.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.past import record_at
 from raftkv.values.resolver import blank
 from raftkv.wire.byte_ranges import ByteRange, content_range
-from raftkv.wire.conditions import NO_READ_CONDITIONS, WriteConditions, write_conditions
+from raftkv.wire.conditions import NO_READ_CONDITIONS, ReadConditions, WriteConditions, write_conditions
 from raftkv.wire.parsing import quoted, value_too_large
 from raftkv.wire.problems import KeyNotFound
 from raftkv.wire.responses import (
@@ -56,13 +59,14 @@ async def _receive_read(request: Request) -> bytes:
 def _decode_read(request: Request) -> Plan:
     key, query = key_of(request), request.parsed.values
     if request.head.read_conditions is None:
-        request.head.parse_read_conditions()
+        request.head.parse_read_conditions()  # for validation: a bad header fails before the key is read
     if request.whole_body:
         raise BadRequest("a read takes no body")
     freshness = request.parsed.freshness
     if query:
-        contradictory = freshness.max_staleness_ms is not None and freshness.consistency != "stale"
-        if "after" in query or "revision" in query or contradictory:  # `read_barrier` rejects the last.
+        # Only a stale read may limit its staleness. A `Lookup` doesn't check that, but `read_barrier` does.
+        has_invalid_freshness = freshness.max_staleness_ms is not None and freshness.consistency != "stale"
+        if "after" in query or "revision" in query or has_invalid_freshness:
             return partial(_read_in_steps, request, key)
     # HEAD has no body and a 304 neither, so a cold value is fetched only once it turns out to be needed.
     needs_value = request.endpoint.method != "HEAD" and "If-None-Match" not in request.head.headers
@@ -76,7 +80,7 @@ def _encode_lookup(request: Request, key: bytes, stored: record.Record | None) -
         )
     else:
         request.extra_headers += "Raftkv-Consistency: linearizable\r\n"
-    return _encode_item(request, key, stored)
+    return _answer_read(request, key, stored)
 
 
 async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
@@ -90,11 +94,11 @@ async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
         stored, request.revision = request.service.machine.lookup(key), request.service.machine.revision
     if not changed:
         return not_changed(0 if stored is None else record.mod_revision(stored))
-    response = _encode_item(request, key, stored, revision)
+    response = _answer_read(request, key, stored, revision)
     return response if isinstance(response, Response) else await response()
 
 
-def _encode_item(
+def _answer_read(
     request: Request, key: bytes, stored: record.Record | None, revision: int | None = None
 ) -> Response | Steps:
     """Responds with `stored`, the key's record, which is None if the key is absent. It is from `revision`, or
@@ -109,18 +113,41 @@ def _encode_item(
     as_json = request.parsed.values.get("format") == "json"
     plain = record.revision_and_value(stored)
     if plain is not None and conditions is NO_READ_CONDITIONS and not as_json:
-        mod_revision, value = plain  # the most common read, which needs no `Item`
+        mod_revision, value = plain  # a shortcut for the most common read, with the same result
         return value_response(mod_revision, value)
-    item = record.item(key, stored)
-    if conditions.is_not_modified(item.mod_revision):
-        return not_changed(item.mod_revision)
-    if item.reference is not None and not item.reference.large:
-        if request.method == "HEAD" and not as_json:  # Only the length matters, so the store is not asked.
-            return _encode_item(request, key, blank(stored), revision)
-        return partial(_encode_cold, request, key, stored, revision)
-    if not as_json:
-        return _encode_raw(request, item, conditions.byte_range)
-    return _encode_json(request, item, is_current=revision is None)
+    mod_revision = record.mod_revision(stored)
+    if conditions.is_not_modified(mod_revision):
+        return not_changed(mod_revision)
+    reference = record.reference(stored)
+    if reference is not None and not reference.large:
+        if request.method != "HEAD" or as_json:
+            return partial(_fetch_cold, request, key, stored, conditions, revision)
+        stored = blank(stored)  # Only the length matters, so the store is not asked.
+    return _encode_item(request, key, stored, conditions, revision)
+
+
+async def _fetch_cold(
+    request: Request, key: bytes, stored: record.Record, conditions: ReadConditions, revision: int | None
+) -> Response:
+    """Fetches the value that `stored` refers to, and responds with it."""
+    (fetched,) = await request.service.resolver.records([stored], request.deadline)
+    request.admission.recheck_token(request.caller)
+    response = _encode_item(request, key, fetched, conditions, revision)
+    assert isinstance(response, Response)  # Only a large value needs further steps.
+    return response
+
+
+def _encode_item(
+    request: Request, key: bytes, stored: record.Record, conditions: ReadConditions, revision: int | None
+) -> Response | Steps:
+    """Encodes a record that holds its value, or refers to a large one, which is streamed."""
+    if request.parsed.values.get("format") == "json":
+        return _encode_json(request, record.item(key, stored), is_current=revision is None)
+    plain = record.revision_and_value(stored)
+    if plain is not None and conditions is NO_READ_CONDITIONS:
+        mod_revision, value = plain
+        return value_response(mod_revision, value)
+    return _encode_raw(request, record.item(key, stored), conditions.byte_range)
 
 
 def _encode_json(request: Request, item: Item, *, is_current: bool) -> Response:
@@ -129,14 +156,6 @@ def _encode_json(request: Request, item: Item, *, is_current: bool) -> Response:
     if remaining_ms is not None:
         body["expires_in_ms"] = remaining_ms
     return json_response(200, body, ("ETag", f'"{item.mod_revision}"'))
-
-
-async def _encode_cold(request: Request, key: bytes, stored: record.Record, revision: int | None) -> Response:
-    (stored,) = await request.service.resolver.records([stored], request.deadline)
-    request.admission.recheck_token(request.caller)
-    response = _encode_item(request, key, stored, revision)
-    assert isinstance(response, Response)
-    return response
 
 
 def _encode_raw(request: Request, item: Item, byte_range: ByteRange | None) -> Response | Steps:
@@ -243,11 +262,17 @@ async def _write_if_any_revision(request: Request, command: Command, conditions:
 
 def _encode_result(request: Request, result: Result) -> Response:
     prev = request.parsed.values.get("prev", False)
-    if type(result) is Written and not prev:
-        return written_response(201 if result.created else 200, result.revision)
-    status = 201 if isinstance(result, Written) and result.created else 200
-    revision = getattr(result, "revision", None)
-    tags = () if revision is None or isinstance(result, Deleted) else (("ETag", f'"{revision}"'),)
+    revision: int | None  # of the key as it now exists, for the ETag
+    match result:
+        case Written():
+            status, revision = 201 if result.created else 200, result.revision
+            if not prev:
+                return written_response(status, revision)
+        case Deleted():
+            status, revision = 200, None
+        case _:  # The other results are not listed, so that a new operation needs no change here.
+            status, revision = 200, getattr(result, "revision", None)
+    tags = () if revision is None else (("ETag", f'"{revision}"'),)
     return Response(status, encode_json(result_body(result, prev=prev)), headers=tags)
 
 
@@ -260,9 +285,12 @@ class _PutOfAnySize(Planned):
             put, conditions = _command(request)
             assert isinstance(put, Put)
             refuse_encoding(request)
+            # A follower that redirects or refuses does so before it reads the body. One that forwards must
+            # learn the size first: NotLeader would relay the request, and an upload is never relayed.
             if request.routing != "forward":
                 request.check_writable(keyed="Idempotency-Key" in request.headers)
-            if await request.body.read_if_within(request.limits.value_bytes_max) is None:
+            is_large = await request.body.read_if_within(request.limits.value_bytes_max) is None
+            if is_large:  # Either way, `request.body` keeps what it has read for its next reader.
                 return _encode_upload(request, await large_values.upload(request, put, conditions))
         return await super().__call__(request)
 
