@@ -42,6 +42,7 @@ from raftkv.system.clock import Deadline
 from raftkv.values.cache import Read
 from raftkv.wire.body import Body
 from raftkv.wire.carrier import Carrier
+from raftkv.wire.headers import Routing
 from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import Response
 
@@ -161,7 +162,7 @@ class Endpoint:
     effect: Effect
     times: RequestTimes
     uses_store: bool = False  # It reads or writes replicated data, unlike a probe.
-    routing: str = "forward"  # the default of `Request.routing`
+    routing: Routing = "forward"  # the default of `Request.routing`
     is_administrative: bool = False
     route: Route | None = None
     handler: Handler | None = None
@@ -229,6 +230,27 @@ class Request:
     The pipeline's steps are functions of other modules, such as `authorization.py` and `turns.py`. They keep
     their state in this one flat object, since an object for each step would cost each request an allocation.
 
+    A field holds a placeholder until the stage that sets it. An error skips to the last stage.
+
+        stage           what holds from then on
+        arrived         `head`, `target`, `request_id`, `arrived_at`
+        routed          `endpoint`, `path_argument`, `timeout_s`, `deadline`
+        authenticated   `caller`, and then `parsed`
+        received        `whole_body`, for a `Planned` handler. Other handlers read `body`.
+        answered        `revision`, `extra_headers`
+
+    On the fast path, a request is routed, parsed and received before it is authenticated. It then gets a
+    `plan`, and keeps its answer in `response` until the connection can write it.
+
+    Four methods move the deadline. The two that are named after the timeout also set `timeout_s`.
+
+        method             new deadline                   used for
+        start_timeout      now + seconds, if earlier      the timeout that is known at routing
+        replace_timeout    arrival + seconds              a timeout that the handler finds in the request
+        extend_deadline    deadline + seconds             a wait that should not count against the timeout
+        restart_deadline   now + seconds                  the work after a body's transfer, or each of
+                                                          several operations with their own timeouts
+
     A request should be freed with its response, and not keep its body until the garbage collector runs. So
     nothing that it refers to may refer back to it, except the connection, which drops it after the response.
     """
@@ -286,7 +308,7 @@ class Request:
         # What the client has sent.
         self.head = head
         self.target = target  # the path and the query, still percent-encoded
-        self.whole_body = whole_body  # in a task, empty until a `Planned` handler has received it
+        self.whole_body = whole_body
         self.body_reader: Body | None = None  # None while the request has needed no task; see `body`
 
         # What the router has found. Until then, these are `Router.unmatched`, `Router.no_query` and None.
@@ -372,8 +394,8 @@ class Request:
         return f"{self.endpoint.method} {self.endpoint.label}"
 
     @property
-    def routing(self) -> str:
-        """How a follower handles the request if it needs the leader: forward, redirect or local."""
+    def routing(self) -> Routing:
+        """How a follower handles the request if it needs the leader."""
         return self.head.routing or self.endpoint.routing
 
     @property
@@ -390,7 +412,8 @@ class Request:
         """Raises the error of `Writes.check_leads` unless this node can propose or forward a write. `keyed`
         says that the write has an idempotency key."""
         service = self.pipeline.service
-        if service.leads or not (self.may_forward and service.accepts_writes):
+        will_forward = not service.leads and self.may_forward and service.accepts_writes
+        if not will_forward:
             service.check_leads(keyed=keyed)
 
     def serve(self) -> Awaitable[Response | Streamed]:
@@ -427,22 +450,17 @@ class Request:
         return self.base_deadline if body is None else Deadline(self.base_deadline + body.waited_s)
 
     def start_timeout(self, seconds: float) -> None:
-        """Sets the timeout of a request that has just been routed. An earlier deadline stays in effect."""
         self.timeout_s = seconds
         self.base_deadline = Deadline(min(self.base_deadline, monotonic() + seconds))
 
     def replace_timeout(self, seconds: float) -> None:
-        """Applies a timeout that the handler has found in the request. It counts from the arrival."""
         self.timeout_s = seconds
         self.base_deadline = Deadline(self.arrived_at + seconds)
 
     def extend_deadline(self, seconds: float) -> None:
-        """Moves the deadline later, for a wait that should not count against the request's timeout."""
         self.base_deadline = Deadline(self.base_deadline + seconds)
 
     def restart_deadline(self, seconds: float) -> None:
-        """Sets the deadline to `seconds` from now. This is only for after the transfer of a body, and for
-        requests that carry several operations, each with its own timeout."""
         self.extend_deadline(monotonic() + seconds - self.deadline)
 
     def exclude_from_latency(self, seconds: float) -> None:

@@ -18,6 +18,7 @@ from raftkv.api.routes import ADMINISTRATION, BY_QUERY, KEY_TEMPLATE, ROUTES, ST
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
 from raftkv.metrics import Derive, Metrics
+from raftkv.wire.headers import Routing
 from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import MethodNotAllowed, NoSuchRoute, NotImplementedHere
@@ -63,7 +64,7 @@ class Router:
         limits: Limits,
         metrics: Metrics,
         *,
-        routing: str,
+        routing: Routing,
     ) -> None:
         self._routing = routing
         self.no_query = Query({}, limits)

@@ -47,6 +47,7 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.system.clock import deadline_in
 from raftkv.values.status import values_samples
+from raftkv.wire.headers import Routing
 from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.origins import AllowedSites
 from raftkv.wire.pause_detector import AWAY_S, PauseDetector
@@ -123,7 +124,7 @@ class ApiServer:
         service: KVService,
         *,
         limits: Limits,
-        route: str = "forward",
+        route: Routing = "forward",
         node_samples: Source = tuple,
         tasks_only: bool = False,
         security: Security | None = None,
@@ -203,7 +204,7 @@ class ApiServer:
 
         _register_metrics(self, node_samples)
 
-    def _make_pipeline(self, route: str, other: OtherApi | None) -> Pipeline:
+    def _make_pipeline(self, route: Routing, other: OtherApi | None) -> Pipeline:
         node_handlers = NodeHandlers(self.metrics, self.security)
         turns = Scheduler(
             lambda: self.slots.is_shared,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from typing import Literal, cast
 
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
@@ -18,6 +19,7 @@ from raftkv.wire.responses import NDJSON
 
 FORM = "application/x-www-form-urlencoded"  # what `curl -d` declares, whatever it sends
 
+Routing = Literal["forward", "redirect", "local"]  # what a follower does with a request for the leader
 
 # The headers that raftkv reads, by lower-case name. Only `LIST_HEADERS` may be repeated.
 HEADERS = {
@@ -177,10 +179,10 @@ def check_expect(headers: Mapping[str, str]) -> None:
         raise BadRequest(f"header Expect: must be 100-continue, not {quoted(expect)}")
 
 
-def route_of(headers: Mapping[str, str]) -> str | None:
+def route_of(headers: Mapping[str, str]) -> Routing | None:
     """Returns what a follower is to do if the request needs the leader: `forward`, `redirect`, `local`, or
     None for the node's default. A request that has been relayed once is always `local`."""
     value = headers.get("Raftkv-Route")
     if value is not None and value not in ("forward", "redirect", "local"):
         raise BadRequest(f"header Raftkv-Route: must be forward, redirect or local, not {quoted(value)}")
-    return "local" if "Raftkv-Forwarded-By" in headers else value
+    return "local" if "Raftkv-Forwarded-By" in headers else cast("Routing | None", value)
