@@ -90,6 +90,7 @@ async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
     revision = request.query.get("revision")
     if changed and revision is not None:
         stored = await record_at(lambda: request.service.machine, revision, key)
+        request.admission.recheck_token(request.caller)
     else:
         stored, request.revision = request.service.machine.lookup(key), request.service.machine.revision
     if not changed:

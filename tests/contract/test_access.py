@@ -633,6 +633,21 @@ async def test_a_linearizable_read_rejects_a_previously_revoked_token(guarded: N
         assert (await waiting).status == 401
 
 
+async def test_a_token_that_is_revoked_during_a_read_of_the_past_is_rejected(
+    guarded: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin = install_token(make_token(("admin", b"")), guarded)
+    token = install_token(make_token(("read", b"")), guarded)
+    revision = (await guarded.http("PUT", "/v1/kv/a", headers=admin.headers)).json["revision"]
+
+    async def revoke_while_reading(*_: Any) -> bytes | None:
+        revoke(token, guarded)
+        return guarded.service.machine.lookup(b"a")
+
+    monkeypatch.setattr("raftkv.rest.keys.record_at", revoke_while_reading)
+    assert (await guarded.http("GET", f"/v1/kv/a?revision={revision}", headers=token.headers)).status == 401
+
+
 async def test_a_token_is_rate_limited(guarded: Node) -> None:
     token = install_token(make_token(("admin", b""), rate=5), guarded)
     other = install_token(make_token(("admin", b"")), guarded)
