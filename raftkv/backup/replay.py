@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
+import msgspec
+
 from raftkv.backup import ranges
 from raftkv.backup.changes import Changes
 from raftkv.backup.moments import Moment
@@ -111,7 +113,7 @@ def apply_entry(
     machine: Machine, index: int, payload: bytes, should_stop: Callable[[], bool] = lambda: False
 ) -> bool:
     """Applies one command at a time until `should_stop()` is true. Returns False if some commands were left
-    out. Raises ValueError for an entry of unknown form."""
+    out. Raises ValueError for an entry of unknown form, or one that meets an unreadable row of the state."""
     machine.advance(index)
     if payload[:1] != ranges.COMMANDS:
         return True
@@ -119,5 +121,8 @@ def apply_entry(
     for command in commands:
         if should_stop():
             return False
-        machine.apply(index, log_time_ms, command)
+        try:
+            machine.apply(index, log_time_ms, command)
+        except msgspec.MsgspecError as error:  # Some rows of a snapshot are decoded only when they are used.
+            raise ValueError(f"a row of the state can't be read: {error}") from error
     return True

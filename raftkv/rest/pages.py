@@ -53,7 +53,7 @@ class Range:
         try:
             raw = base64.b64decode(cursor + "=" * (-len(cursor) % 4), altchars=b"-_", validate=True)
             version, position, range_hash = msgspec.msgpack.decode(raw, type=tuple[int, bytes, bytes])
-        except ValueError as error:
+        except (ValueError, msgspec.MsgspecError) as error:
             raise BadRequest(
                 f"query parameter cursor: {cursor[:80]!r} is not a cursor; "
                 "use the next_cursor of the previous page"

@@ -8,19 +8,22 @@ import itertools
 import random
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from raftkv.backup import stored_log
 from raftkv.backup.changes import Changes
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.moments import NotRestorable, text_of
-from raftkv.backup.ranges import object_name
+from raftkv.backup.ranges import COMMANDS, object_name
 from raftkv.backup.recovery import History, Target, recover
+from raftkv.backup.replay import apply_entry
 from raftkv.backup.store import BackupStore
 from raftkv.errors import BadRequest, SnapshotMissing
 from raftkv.kv.command import encode, encode_entry
-from raftkv.kv.operations import CreateToken, RevokeToken, users
+from raftkv.kv.operations import CreateToken, Delete, RevokeToken, users
 from raftkv.kv.tokens import User
 from tests.contract.tokens import make_token
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_ms, same_state
@@ -518,3 +521,9 @@ def test_a_range_from_a_different_history_is_rejected(source: Source, tmp_path: 
     source.memory.objects[name] = other.memory.objects[name]
     with pytest.raises(NotRestorable, match="does not follow"):
         source.recover()
+
+
+def test_replay_reports_an_unreadable_row_as_a_value_error() -> None:
+    machine = Mock(apply=Mock(side_effect=msgspec.DecodeError("truncated")))
+    with pytest.raises(ValueError, match="a row of the state can't be read: truncated"):
+        apply_entry(machine, 2, encode_entry(0, [encode(Delete(b"a"))], COMMANDS))

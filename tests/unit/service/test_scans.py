@@ -5,7 +5,7 @@ from itertools import accumulate
 from unittest.mock import patch
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv.errors import BadRequest
@@ -103,6 +103,7 @@ def test_parts_cover_a_selection_within_their_limits(keys_only, sizes, bytes_max
 
 
 @given(st.text(max_size=60))
+@example("AAAA")  # valid base64, so it reaches msgspec
 def test_arbitrary_text_is_rejected_as_a_cursor(text):
     with pytest.raises(BadRequest, match="cursor"):
         Range().bounds(text)
