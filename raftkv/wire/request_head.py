@@ -24,6 +24,7 @@ from raftkv.errors import BadRequest, RaftkvError
 from raftkv.wire.conditions import ReadConditions, WriteConditions, read_conditions, write_conditions
 from raftkv.wire.content import CLAIMS
 from raftkv.wire.headers import (
+    Routing,
     check_expect,
     collect_headers,
     parse_idempotency_key,
@@ -111,7 +112,7 @@ class Head:
         # Set if the headers are well-formed but unacceptable. The request then fails with this error.
         self.refusal = refusal
         self.request_id = usable_request_id(headers)  # None if the server is to generate one
-        self.routing = _if_valid(lambda: route_of(headers))  # None for the endpoint's default
+        self.routing: Routing | None = _if_valid(lambda: route_of(headers))  # None for the endpoint's default
         self.expects_continue = length != 0 and "Expect" in headers
         self.caller: Caller | None = None  # the owner of its token, set by `api/admission.py`
         self.idempotency_key = _if_valid(lambda: parse_idempotency_key(headers))  # None if absent or invalid
@@ -171,7 +172,7 @@ class Head:
         )
 
 
-def _if_valid(parse: Callable[[], T]) -> T | None:
+def _if_valid(parse: Callable[[], T | None]) -> T | None:
     try:
         return parse()
     except RaftkvError:
