@@ -28,6 +28,8 @@ def count_cut(cluster: LocalCluster) -> int:
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 def test_slow_requests_are_closed_and_idle_connections_are_kept(tmp_path: Path, tls: bool) -> None:
     limit = ("--header-seconds-max", str(HEADER_SECONDS))
+    # On a busy machine, the other two timeouts would close healthy connections.
+    limit += ("--tls-handshake-seconds-max", "60", "--idle-seconds-max", "3600")
     with LocalCluster(tmp_path, nodes=1, base_port=find_base_port(1), tls=tls, extra_args=limit) as cluster:
         cluster.start_all()
         cluster.wait_ready()
