@@ -59,6 +59,7 @@ REGRESSION_SEEDS = {
     "an upload's task keeps its context": 510363,
     "a leader is overloaded just after a handover": 520039,
     "learners are checked only once in an election timeout": 631037,
+    "a node is killed with committed entries to apply": 40057,
 }
 
 

@@ -144,6 +144,7 @@ class Node:
                 disk.kill()
         self.host.network.end_process(process, power_cut=power_cut)
         if self.raft is not None:
+            self.raft._member.halt()  # Closing its coroutines after the run must not drive the engine.
             # This frees the engine, whose queued work the garbage collector can't see.
             self.raft._member = FormingMember(lambda: "killed")
             self.raft = None
