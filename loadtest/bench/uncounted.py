@@ -16,6 +16,7 @@ def _nothing(*_: object) -> None:
     pass
 
 
+# mypy forbids replacing methods, but that leaves the rest of the measured code as it is.
 RequestTimes.add = Histogram.add = _nothing  # type: ignore[method-assign,assignment]
 Measures.synced = Measures.note_leader = _nothing  # type: ignore[method-assign,assignment]
 Measures.watch_collector = _nothing  # type: ignore[method-assign,assignment]

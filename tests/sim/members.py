@@ -177,7 +177,7 @@ class MemberProcess(NodeProcess):
             self._published(manifest)
             publish(manifest, end)
 
-        engine.compaction._adopt_own = published  # type: ignore[method-assign]
+        engine.compaction._adopt_own = published  # type: ignore[method-assign]  # to observe each snapshot
         self._on_membership()
         self._world.joined(self)
         for peer in self.hellos:
