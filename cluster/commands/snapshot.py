@@ -243,7 +243,7 @@ Examples:
 def drill_command(url: str, target: Target, nodes: int) -> None:
     """Test a backup: restore it into temporary nodes on this machine, and compare their state with it.
 
-    Exit code 0 if everything matches, and another one otherwise. Nothing is left behind.
+    Exit code 0 if everything matches, and nonzero otherwise. Nothing is left behind.
     """
     with exit_on_refusal(), tempfile.TemporaryDirectory(prefix="raftkv-drill-") as directory:
         try:
