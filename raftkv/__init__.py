@@ -15,6 +15,7 @@ Each package's `__init__.py` explains its purpose, its design, and where to star
     node/                 one running member: gives the engine time, threads and sockets
     peers/                the connections between members, and who may connect
     raft/                 consensus
+    disk/                 disk space: how much is left, and what a node does when it runs short
     journal/              the log on this node's disk
     snapshot/             all data at one moment, on this node's disk
     backup/               snapshots and the log in a store outside the cluster, and restores from it

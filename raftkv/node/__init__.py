@@ -11,7 +11,7 @@ its result to the loop as a callback. No code here needs a lock.
     running_member.py  the member from then on; `ports.py` and `ticker.py` give its engine I/O and time
     data_directory.py  opens its disk; `startup.py` reconciles the journal and the snapshot
     checkpoint.py      turns the start of a long journal into a snapshot, so that it need not fit in memory
-    disk_space.py      keeps enough room on the disk for the next snapshot, by `raft/disk_stages.py`
+    disk/space.py      keeps enough room on the disk for the next snapshot, by `disk/stages.py`
     settings.py        its settings
     links.py           joins a cluster, admits peers, and delivers their messages
     refusals.py        stops a node that the other members reject

@@ -23,6 +23,7 @@ from contextlib import AsyncExitStack, ExitStack
 from enum import IntEnum, auto
 
 from raftkv.backup.store import BackupStore
+from raftkv.disk.space import DiskSpace
 from raftkv.errors import Draining, Fatal, NotReady, RaftkvError
 from raftkv.journal.kernel_sync import KernelSync
 from raftkv.kv.command import encode
@@ -33,7 +34,6 @@ from raftkv.model import Membership
 from raftkv.net.tls.credentials import Credentials
 from raftkv.node import measures, status
 from raftkv.node.data_directory import DataDirectory
-from raftkv.node.disk_space import DiskSpace
 from raftkv.node.forming_member import FormingMember
 from raftkv.node.links import Links
 from raftkv.node.measures import Measures

@@ -17,12 +17,12 @@ from dataclasses import replace
 
 from msgspec import structs
 
+from raftkv.disk.space import DiskSpace
 from raftkv.errors import Fatal, Overloaded, RaftkvError, TransferFailed
 from raftkv.levels import WITH_HISTORY, WITH_SPACED_FRAMES
 from raftkv.model import Applied, Membership
 from raftkv.node import startup
 from raftkv.node.data_directory import DataDirectory
-from raftkv.node.disk_space import DiskSpace
 from raftkv.node.drill_schedule import Drills
 from raftkv.node.links import Links
 from raftkv.node.ports import LoopPorts
@@ -87,7 +87,7 @@ class RunningMember:
         self._wall_clock_offset_s = time.time() - now_s()  # It changes when the system clock is set.
         self._was_ready = False  # It has been ready at some time, which the status calls "started".
         self.engine = self._make_engine(settings, snapshots, hooks)
-        self.disk_space = DiskSpace(disk, self.engine)
+        self.disk_space = DiskSpace(self.engine, disk.journal, disk.reserve)
         self._drills = None if settings.drill is None else Drills(settings.drill, self.engine)
 
     def _make_engine(self, settings: NodeSettings, snapshots: Snapshots, hooks: Hooks) -> Engine:

@@ -43,7 +43,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     slow_syncs_s: float = 0.0  # the time spent in slow syncs since the disk was last fast
     lacks_room: Sequence[str] = ()  # why it would reject writes that add data
     low_room_bytes: int | None = None  # the room on its disk, if that is below the minimum, even briefly
-    # The room that a better leader needs (`disk_stages.py`). None unless disk space is all that it lacks.
+    # The room that a better leader needs (`disk/stages.py`). None unless disk space is all that it lacks.
     successor_room_bytes_min: int | None = None
     room_bytes: int | None = None  # the room on its disk, low or not; None if it is not measured
     space_bytes: int | None = None  # while its journal waits for space, what a snapshot could still use

@@ -26,7 +26,6 @@ from raftkv.raft.core import Core
 from raftkv.raft.durability_gate import AT_ONCE
 from raftkv.raft.fitness import Condition, Defect, assess, severity, symptoms
 from raftkv.raft.messages import FitnessReport
-from raftkv.raft.peer_rooms import PeerRooms
 from raftkv.raft.quorum import is_majority
 from raftkv.raft.sync_timer import SyncTimer
 
@@ -70,7 +69,6 @@ class FitnessMonitor:
         self._observe = observe
         self._on_room = on_room
         self.defects: tuple[Defect, ...] = ()  # of this node, as last assessed
-        self.rooms = PeerRooms(core, self._current_reports)
         self._core = core
         self._syncs = syncs
         self._clock = clock
@@ -106,7 +104,7 @@ class FitnessMonitor:
         condition = self._observe()
         if self._room_has_changed(condition):
             self._report_at = _OVERDUE
-        stores = max((report.stores for report in self._current_reports().values()), default=0)
+        stores = max((report.stores for report in self.current_reports().values()), default=0)
         self._condition = replace(condition, slow_syncs_s=self._syncs.slow_s, stores_of_others=stores)
         self._note_symptoms()
         self.defects = assess(self._condition)
@@ -179,7 +177,8 @@ class FitnessMonitor:
         valid_s = REPORT_INTERVALS * max(self._core.timing.election_timeout_s_max, ASSESS_S)
         return None if report is None or self._clock() - report.received_at > valid_s else report.reasons
 
-    def _current_reports(self) -> dict[str, FitnessReport]:
+    def current_reports(self) -> dict[str, FitnessReport]:
+        """Returns the latest report of each peer, unless that has expired."""
         return {
             peer: report.message
             for peer, report in self._reports.items()

@@ -12,9 +12,9 @@ from functools import partial
 from typing import Final
 
 from raftkv.config.load import Config
-from raftkv.node.disk_space import DiskSpace
+from raftkv.disk.space import DiskSpace
+from raftkv.disk.stages import Disk, cut_delay_s
 from raftkv.node.raft_node import RaftNode
-from raftkv.raft.disk_stages import Disk, cut_delay_s
 from raftkv.raft.status import Room
 from raftkv.service import resources
 from raftkv.service.history_cut import HistoryCut

@@ -16,12 +16,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raftkv.disk import stages
+from raftkv.disk.stages import Stage
 from raftkv.errors import DiskSpaceLow, MemoryLow, NoRoom, Overloaded
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.operation import Sizes
-from raftkv.raft import disk_stages
-from raftkv.raft.disk_stages import Stage
 from raftkv.service.disks import FOLLOWERS_ARE_LOW, Disks
 from raftkv.service.memory import Memory
 from raftkv.service.quota import Quota
@@ -70,7 +70,7 @@ class Capacity:
         disk is LOW and nothing else is short."""
         if self.disks.own_stage is not Stage.LOW or self._memory.is_low or self.quota.is_full(state_bytes):
             return None
-        return disk_stages.successor_room_bytes_min(self.disks.own_disk())
+        return stages.successor_room_bytes_min(self.disks.own_disk())
 
     @property
     def memory_is_low(self) -> bool:

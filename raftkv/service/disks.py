@@ -2,14 +2,14 @@
 
 A write needs the leader's disk, and those of enough followers for a majority. A disk's *room* is the space
 that will be left after its next snapshot, and its *stage* says how serious a lack of room is.
-`raft/disk_stages.py` has the rules. This module keeps the state that they need from one reading to the next.
+`disk/stages.py` has the rules. This module keeps the state that they need from one reading to the next.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftkv.raft.disk_stages import (
+from raftkv.disk.stages import (
     COPIES_ON_DISK,
     ROOM_BYTES_MIN,
     ROOM_INODES_MIN,

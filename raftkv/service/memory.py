@@ -7,8 +7,8 @@ memory counts toward the minimum, or a node that was full once would reject writ
 
 from __future__ import annotations
 
+from raftkv.disk.stages import clear_level
 from raftkv.kv.machine import Machine
-from raftkv.raft.disk_stages import clear_level
 
 KEY_OVERHEAD_BYTES = 100  # the headers of a key's two objects, and its slot in the table
 # Large values cannot reuse the memory of small ones, so a part of the minimum must be free in any case.

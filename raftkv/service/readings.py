@@ -6,7 +6,7 @@ import logging
 from dataclasses import dataclass
 from typing import Protocol
 
-from raftkv.raft.disk_stages import (
+from raftkv.disk.stages import (
     Stage,
     Usage,
 )

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from raftkv.access.audit import Audit
 from raftkv.backup.status import MoveStatus
+from raftkv.disk.stages import WARNING_BYTES, running_out_of
 from raftkv.net.tls.credentials import Security
-from raftkv.raft.disk_stages import WARNING_BYTES, running_out_of
 from raftkv.raft.status import NodeStatus, Room
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService

@@ -15,7 +15,7 @@ import libcst
 from mutmut.mutation.file_mutation import Mutation, create_mutations
 
 SOURCES = (
-    *(f"raftkv/{package}/**/*.py" for package in ("raft", "journal", "peers", "node", "service")),
+    *(f"raftkv/{package}/**/*.py" for package in ("raft", "journal", "disk", "peers", "node", "service")),
     *(f"raftkv/{package}/**/*.py" for package in ("values", "backup", "access", "objects", "kv")),
     *(f"raftkv/etcd/{module}.py" for module in ("*auth*", "bbolt", "revision_order", "snapshot*")),
     "cluster/**/*.py",

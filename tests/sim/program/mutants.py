@@ -11,13 +11,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.backup import log_shipper, restore_plan
+from raftkv.disk.space import DiskSpace
 from raftkv.etcd import grpc_streams, keys, ranges, watch_queue, watching
 from raftkv.http import http1_connection
 from raftkv.journal import reserve
 from raftkv.kv import history
 from raftkv.kv.operations import transaction
 from raftkv.kv.operations.values import moves
-from raftkv.node import disk_space, witness
+from raftkv.node import witness
 from raftkv.peers import inbound, transport
 from raftkv.peers.moves import Moves
 from raftkv.raft import (
@@ -335,7 +336,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "guard-forgets-the-snapshot",
         "writes are accepted until the disk has no room for the snapshot that would shorten the journal",
-        (Edit(disk_space.DiskSpace, "measure", "snapshot_bytes - replaceable", "0"),),
+        (Edit(DiskSpace, "measure", "snapshot_bytes - replaceable", "0"),),
         exposed_by=plot("fill"),
     ),
     Mutant(

@@ -49,10 +49,12 @@ PARTS = {
     "backup": FOUNDATION | {"encryption", "kv", "snapshot"},
     "values": FOUNDATION | {"backup", "kv", "metrics"},
     "raft": FOUNDATION | {"kv", "journal", "snapshot", "metrics", "backup.status"},
+    "disk": FOUNDATION | {"journal", "kv", "raft", "snapshot"},
     "peers": FOUNDATION | {"net", "raft"},
     "node": FOUNDATION
     | {
         "backup",
+        "disk",
         "encryption",
         "journal",
         "kv",
@@ -63,11 +65,11 @@ PARTS = {
         "snapshot",
         "values",
     },
-    "service": FOUNDATION | {"budget", "backup", "kv", "metrics", "raft", "snapshot", "values"},
+    "service": FOUNDATION | {"budget", "backup", "disk", "kv", "metrics", "raft", "snapshot", "values"},
     "access": FOUNDATION | {"budget", "kv", "net.tls.contexts"},
     "wire": FOUNDATION | {"access", "budget", "config.limits", "kv", "service"},
     # A node that forwards a write is a client of the leader.
-    "api": SERVING | {"backup", "client.responses", "client.retry", "client.sessions"},
+    "api": SERVING | {"backup", "client.responses", "client.retry", "client.sessions", "disk.stages"},
     "rest": SERVING | {"api", "backup", "snapshot"},
     "etcd": SERVING | {"api"},
     "http": SERVING | {"api", "rest"},

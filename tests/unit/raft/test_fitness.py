@@ -7,8 +7,9 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
+from raftkv.disk.peer_rooms import PeerRooms
+from raftkv.disk.stages import Stage
 from raftkv.levels import WITH_FITNESS
-from raftkv.raft.disk_stages import Stage
 from raftkv.raft.election_timer import Timing
 from raftkv.raft.fitness import Condition, assess
 from raftkv.raft.fitness_monitor import PATIENCE_S
@@ -214,7 +215,7 @@ def test_no_fitness_is_reported_to_an_older_release() -> None:
 
 def test_a_leader_knows_the_room_of_the_followers_that_it_cannot_do_without() -> None:
     cluster = Cluster()
-    room_bytes = partial(cluster.leader.engine.fitness.rooms.expected_room_bytes, 0)
+    room_bytes = partial(PeerRooms(cluster.leader.engine).expected_room_bytes, 0)
     afflict(cluster.second, replace(NO_ROOM, room_bytes=200))
     cluster.wait(0.5)
     assert room_bytes() is None
@@ -245,11 +246,11 @@ def test_a_leader_counts_its_own_writes_against_the_room_of_its_followers() -> N
     afflict(cluster.second, Condition(room_bytes=50_000))
     afflict(cluster.third, Condition(room_bytes=20_000))
     cluster.wait(0.5)
-    fitness = cluster.leader.engine.fitness
-    assert fitness.rooms.expected_room_bytes(3) == 50_000
+    rooms = PeerRooms(cluster.leader.engine)
+    assert rooms.expected_room_bytes(3) == 50_000
     cluster.leader.put(b"a" * 10_000)
     cluster.settle()
-    assert 19_000 < fitness.rooms.expected_room_bytes(3) <= 20_000
+    assert 19_000 < rooms.expected_room_bytes(3) <= 20_000
 
 
 @pytest.mark.parametrize(("stores", "reason"), [(0, "store_unreachable"), (1, "mirror_unreachable")])
@@ -282,4 +283,4 @@ def test_a_leader_takes_on_the_stage_of_the_best_majority() -> None:
     for stage, condition in stages.items():
         afflict(cluster.third, condition)
         cluster.wait(0.5)
-        assert cluster.leader.engine.fitness.rooms.followers_stage() is stage
+        assert PeerRooms(cluster.leader.engine).followers_stage() is stage

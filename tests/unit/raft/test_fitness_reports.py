@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.disk.peer_rooms import PeerRooms
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.raft.fitness import SLOW_SYNCS_S_MAX, STORE_SILENCE_S_MAX, Condition, assess
@@ -71,14 +72,10 @@ def test_a_node_without_peers_assesses_itself() -> None:
 
 def test_a_report_counts_until_its_sender_has_missed_several() -> None:
     def known() -> tuple:
-        return (
-            fitness.rooms.least_room_bytes(),
-            fitness.rooms.low_rooms(),
-            fitness.rooms.spaces_of_full_members(),
-        )
+        return rooms.least_room_bytes(), rooms.low_rooms(), rooms.spaces_of_full_members()
 
     cluster = Cluster()
-    fitness = cluster.third.engine.fitness
+    rooms = PeerRooms(cluster.third.engine)
     assert known() == (None, {}, [])
     afflict(cluster.leader, Condition(room_bytes=9))
     afflict(cluster.second, Condition(room_bytes=5, low_room_bytes=4, space_bytes=3))

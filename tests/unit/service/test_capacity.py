@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftkv.disk.stages import RECLAIMING_S_MAX, Stage, Usage
 from raftkv.errors import DiskSpaceLow, MemoryLow, Overloaded, QuotaExceeded
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
@@ -26,7 +27,6 @@ from raftkv.kv.operations import (
 )
 from raftkv.kv.operations.increment import DIGITS_MAX
 from raftkv.kv.operations.operation import Sizes
-from raftkv.raft.disk_stages import RECLAIMING_S_MAX, Stage, Usage
 from raftkv.raft.status import Room
 from raftkv.service import resources
 from raftkv.service.capacity import Capacity

@@ -6,8 +6,8 @@ from math import inf
 
 import pytest
 
+from raftkv.disk.stages import KEPT_BYTES_MIN, Usage
 from raftkv.kv.operations import Delete, Put
-from raftkv.raft.disk_stages import KEPT_BYTES_MIN, Usage
 from raftkv.service.history_cut import HistoryCut
 from raftkv.service.kv_service import KVService
 from raftkv.system.clock import deadline_in

@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from raftkv.raft.disk_stages import (
+from raftkv.disk.stages import (
     CUT_PATIENCE_S,
     RECLAIMING_S_MAX,
     Disk,

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
+from raftkv.disk.space import DiskSpace
+from raftkv.disk.stages import SAVING_BYTES
 from raftkv.journal.reserve import JOURNAL_FILES, LAST_FILES, RESERVE_FILE_BYTES, Reserve
-from raftkv.node.disk_space import DiskSpace
-from raftkv.raft.disk_stages import SAVING_BYTES
 from raftkv.raft.status import Room
 from tests.unit.journal.test_reserve import volume
 from tests.unit.raft.test_compaction import Solo
@@ -20,7 +18,7 @@ class OnVolume(Solo):
         self.volume = volume(100)
         self.volume.free_inodes = lambda: inodes - len(self.volume.names())
         self.reserve = Reserve(lambda: self.volume)
-        self.space = DiskSpace(SimpleNamespace(reserve=self.reserve, journal=self.volume), self.engine)
+        self.space = DiskSpace(self.engine, self.volume, self.reserve)
 
 
 async def test_the_room_includes_the_reserve_and_excludes_the_next_snapshot() -> None:

@@ -1,4 +1,4 @@
-"""What a member knows about the room on the others' disks (`disk_stages.py`). No I/O.
+"""What a member knows about the room on the others' disks (`stages.py`). No I/O.
 
 Followers must store whatever the leader accepts. Once too many of them are full, not even a delete commits.
 So a leader must stop accepting data when the followers that it needs for a majority run short, however much
@@ -7,37 +7,32 @@ room it has itself. The figures come from the members' fitness reports.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from raftkv.raft.core import Core
-from raftkv.raft.disk_stages import Stage
-from raftkv.raft.messages import FitnessReport
+from raftkv.disk.stages import Stage
+from raftkv.raft.engine import Engine
 from raftkv.raft.quorum import is_majority
 
 
 class PeerRooms:
-    """`current_reports` returns the latest report of each peer, unless that has expired."""
-
-    def __init__(self, core: Core, current_reports: Callable[[], dict[str, FitnessReport]]) -> None:
-        self._core = core
-        self._current_reports = current_reports
+    def __init__(self, engine: Engine) -> None:
+        self._core = engine.core
+        self._fitness = engine.fitness
 
     def low_rooms(self) -> dict[str, int]:
         """Returns the room of each other member whose disk is low."""
         return {
             peer: report.low_room_bytes
-            for peer, report in self._current_reports().items()
+            for peer, report in self._fitness.current_reports().items()
             if report.low_room_bytes is not None
         }
 
     def spaces_of_full_members(self) -> list[int]:
         """Returns how large a snapshot each member could take whose journal waits for space."""
-        reports = self._current_reports().values()
+        reports = self._fitness.current_reports().values()
         return [report.space_bytes for report in reports if report.space_bytes is not None]
 
     def least_room_bytes(self) -> int | None:
         """Returns the least room that another member reports, or None if none reports its room."""
-        rooms = (report.room_bytes for report in self._current_reports().values())
+        rooms = (report.room_bytes for report in self._fitness.current_reports().values())
         return min((room for room in rooms if room is not None), default=None)
 
     def followers_stage(self) -> Stage:
@@ -46,7 +41,9 @@ class PeerRooms:
         rooms = self.low_rooms()
         if self._room_of_majority(rooms) is None:
             return Stage.AMPLE
-        unfit = {peer for peer, report in self._current_reports().items() if "no_room" in report.reasons}
+        unfit = {
+            peer for peer, report in self._fitness.current_reports().items() if "no_room" in report.reasons
+        }
         lasting = {peer: room for peer, room in rooms.items() if peer in unfit}
         return Stage.RECLAIMING if self._room_of_majority(lasting) is None else Stage.LOW
 
@@ -57,7 +54,7 @@ class PeerRooms:
         Returns None on other members, and if no report limits the room; see `_room_of_majority`.
         """
         core, rooms = self._core, {}
-        for peer, report in self._current_reports().items():
+        for peer, report in self._fitness.current_reports().items():
             if report.room_bytes is not None:
                 index = min(max(report.applied_index, core.first_index), core.last_index)
                 rooms[peer] = report.room_bytes - copies * core.log.bytes_after(index)

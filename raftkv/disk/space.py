@@ -1,4 +1,4 @@
-"""Measures a node's disk for the rules in `raft/disk_stages.py`, and saves space when they say so.
+"""Measures a node's disk for the rules in `disk/stages.py`, and saves space when they say so.
 
 The *room* is what would be left if the next snapshot were written now.
 Other programs can't take the space that the next snapshot needs, because `journal/reserve.py` holds it.
@@ -10,9 +10,8 @@ import asyncio
 from dataclasses import replace
 from typing import NamedTuple
 
-from raftkv.journal import reserve
-from raftkv.node.data_directory import DataDirectory
-from raftkv.raft.disk_stages import (
+from raftkv.disk.peer_rooms import PeerRooms
+from raftkv.disk.stages import (
     Disk,
     Stage,
     Usage,
@@ -22,6 +21,8 @@ from raftkv.raft.disk_stages import (
     stage_of,
     usable_bytes,
 )
+from raftkv.journal import reserve
+from raftkv.journal.disk import Volume
 from raftkv.raft.engine import Engine
 from raftkv.raft.status import Room
 from raftkv.snapshot.codec import Manifest
@@ -41,10 +42,11 @@ class DiskSpace:
     Only `measure` touches the disk. Between its calls, the readings are extrapolated from the writes.
     """
 
-    def __init__(self, directory: DataDirectory, engine: Engine) -> None:
-        self._directory = directory
+    def __init__(self, engine: Engine, volume: Volume, held: reserve.Reserve) -> None:
+        self._volume = volume
+        self._reserve = held
         self._engine = engine
-        self.others = engine.fitness.rooms
+        self.others = PeerRooms(engine)
         # These three are as of the latest `measure`.
         self._last_sizes = self._current_sizes()
         self._room_bytes_min = 0
@@ -75,7 +77,7 @@ class DiskSpace:
         """While the journal waits for space, how large a snapshot from the leader may be. Else None."""
         if not self._engine.syncs.full_journal.waits:
             return None
-        files = self._directory.reserve.files - reserve.LAST_FILES
+        files = self._reserve.files - reserve.LAST_FILES
         return max(files * reserve.RESERVE_FILE_BYTES, reserve.rescue_bytes())
 
     def usage(self) -> Usage:
@@ -120,7 +122,7 @@ class DiskSpace:
         The reserve counts as free, because it is given up for that snapshot. So the room is the same whether
         or not the reserve could grow, and is negative if the snapshot would not fit.
         """
-        held, disk = self._directory.reserve, self._directory.journal
+        held, disk = self._reserve, self._volume
         held.resize(max(0, needed_bytes))
         inodes = disk.free_inodes()
         return Room(

@@ -16,7 +16,7 @@ From SAVING on, the node keeps one snapshot and takes the next one early. From R
 replace others while the room `holds` them. If the journal still finds the disk full, it waits
 (`full_journal.py`).
 
-`node/disk_space.py` takes the readings. It, `service/disks.py` and `service/history_cut.py` act on them.
+`disk/space.py` takes the readings. It, `service/disks.py` and `service/history_cut.py` act on them.
 """
 
 from __future__ import annotations

@@ -1,0 +1,1 @@
+"""Disk space: how much is left, and what a node does when it runs short. `stages.py` has the rules."""
