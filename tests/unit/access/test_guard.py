@@ -21,7 +21,15 @@ from raftkv.access.guard import Guard, Unverified
 from raftkv.access.hasher import Hasher
 from raftkv.access.rate_limit import Bucket
 from raftkv.access.redaction import REDACTED, Redacting, redacted
-from raftkv.access.secret import COST, RANDOM_SECRET_COST, hashed, is_secret_of, new_token, split
+from raftkv.access.secret import (
+    COST,
+    RANDOM_SECRET_COST,
+    hashed,
+    is_secret_of,
+    new_token,
+    split,
+    without_password,
+)
 from raftkv.errors import Forbidden, NoLeader, NotReady, Overloaded, RateLimited, Unauthenticated
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
@@ -389,6 +397,24 @@ async def test_a_certificate_without_a_token_counts_as_presented(harness: Harnes
     with pytest.raises(Unauthenticated, match="has no token for 'stranger'") as raised:
         await guard.identify(f"Bearer {note}", deadline=deadline_in(60))
     assert raised.value.presented
+
+
+async def test_a_users_note_lasts_as_long_as_the_secret_that_signed_it(harness: Harness) -> None:
+    notes = Notes([b"old"])
+    guard = Guard(lambda: harness.machine.tokens, harness.hasher, harness.refresh, notes=notes)
+    harness.run(users.AddUser(False, without_password("0" * 16, "anna", created_ms=0)))
+    header = f"Bearer {notes.write(Certificate(('anna',), 1e12))}"
+    watcher = await guard.identify(header, deadline=deadline_in(60))
+
+    guard.set_secrets([b"new", b"old"])
+    guard.recheck_token(watcher)
+    assert guard.caller(header) is watcher
+
+    guard.set_secrets([b"new"])
+    with pytest.raises(Unauthenticated):
+        guard.recheck_token(watcher)
+    with pytest.raises(Unauthenticated):
+        await guard.identify(header, deadline=deadline_in(60))
 
 
 async def test_same_id_with_another_secret_is_a_different_token(harness: Harness) -> None:

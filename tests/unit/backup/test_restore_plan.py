@@ -13,6 +13,8 @@ from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.pruning import prune
 from raftkv.backup.recovery import Target
 from raftkv.backup.retention import Newest
+from raftkv.backup.store import BackupStore
+from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import BadRequest, MemberExists, StoreUnavailable
 from raftkv.model import Member
 from raftkv.node import restore
@@ -136,6 +138,17 @@ def test_a_restored_cluster_never_gets_the_id_of_an_old_one(source: Source, tmp_
     with pytest.raises(BadRequest, match="give --new-cluster-id a new id"):
         restore_one(source, "n1", tmp_path / "n1", cluster=CLUSTER)
     assert not (tmp_path / "n1").exists()
+
+
+def test_a_restored_cluster_never_gets_the_id_of_one_in_its_new_store(source: Source, tmp_path: Path) -> None:
+    new_store = BackupStore(DirectoryBucket(tmp_path / "new"))
+    new_store.identify(NEW, None)
+    StoredLog(new_store, NEW).begin(None, 1, 0)
+
+    with pytest.raises(BadRequest, match=f"{new_store.url} has backups of a cluster {NEW} already"):
+        restore_one(source, "n1", tmp_path / "n1", store=tmp_path / "new")
+    assert not (tmp_path / "n1").exists()
+    restore_one(source, "n1", tmp_path / "n1", cluster="ef" * 16, store=tmp_path / "new")
 
 
 def test_prune_keeps_plans_and_claims(source: Source, tmp_path: Path) -> None:

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import closing
+
 import pytest
+from yarl import URL
 
 from raftkv.client import Client
+from raftkv.client.connections import NoResponse
+from raftkv.client.race import Race
 from raftkv.client.timeouts import Pace, Timeouts
 
 
@@ -28,3 +34,38 @@ def test_an_urgent_request_saves_half_of_its_time_until_the_last_attempt(
 def test_an_invalid_timeout_is_rejected_with_the_rule_that_it_breaks(timeout_s: float, rule: str) -> None:
     with pytest.raises(ValueError, match=f"must be {rule}"):
         Client("http://127.0.0.1:8400", timeout_s=timeout_s)
+
+
+class SilentNode:
+    """Stands in for a client's connections. An attempt gets no response, and perhaps no connection."""
+
+    def __init__(self, *, accepts: bool, has_room: bool) -> None:
+        self._accepts, self._has_room = accepts, has_room
+        self.attempt: asyncio.Task | None = None
+        self.overdue = 0
+
+    async def request(self, *_: object, link, **__: object) -> None:
+        self.attempt, link.established = asyncio.current_task(), self._accepts
+        await asyncio.Event().wait()
+
+    def reserve_overdue(self) -> bool:
+        self.overdue += self._has_room
+        return self._has_room
+
+    def release_overdue(self, count: int) -> None:
+        self.overdue -= count
+
+
+@pytest.mark.parametrize("accepts", [False, True])
+@pytest.mark.parametrize("has_room", [False, True])
+async def test_an_overdue_attempt_stays_open_only_if_it_counts_as_sent(accepts: bool, has_room: bool) -> None:
+    """Otherwise a write that has failed as not applied could still happen."""
+    node = SilentNode(accepts=accepts, has_room=has_room)
+    with closing(Race(node, deadline=0)) as race:
+        with pytest.raises(NoResponse) as failure:
+            await race.request("PUT", URL("http://127.0.0.1/"), b"", {}, timeout_s=0)
+        assert failure.value.connected == accepts
+        assert (not node.attempt.cancelling()) == (node.overdue == 1) == (accepts and has_room)
+
+    await asyncio.wait([node.attempt])
+    assert (node.attempt.cancelled(), node.overdue) == (True, 0)

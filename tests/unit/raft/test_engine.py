@@ -246,6 +246,23 @@ def test_write_waits_for_a_majority_of_disks(trio: Trio) -> None:
         assert isinstance(applied(outcome).result, Written)
 
 
+def test_a_repeated_request_gets_the_vote_only_once_that_is_on_disk(trio: Trio) -> None:
+    """A candidate asks again after a reconnect, when the vote may still be in memory only."""
+    candidate, voter = trio.nodes["n1"], trio.nodes["n2"]
+    core = voter.engine.core
+    request = RequestVote(core.term + 1, core.last_index, core.last_term)
+
+    def votes_after_asking() -> int:
+        voter.engine.receive(candidate.name, candidate.instance, request)
+        voter.work()
+        return sum(isinstance(message, VoteReply) and message.granted for _, message in voter.outbox)
+
+    voter.held_lanes = {"journal"}
+    assert [votes_after_asking(), votes_after_asking()] == [0, 0]
+    voter.held_lanes = set()
+    assert [votes_after_asking(), votes_after_asking()] == [3, 4]
+
+
 def test_a_vote_waits_for_the_disk(trio: Trio) -> None:
     for node in trio.nodes.values():
         node.held_lanes = {"journal"}

@@ -47,6 +47,21 @@ def test_an_echo_frees_the_link_but_only_an_acknowledgement_frees_memory() -> No
         progress.restart(sender.last)
 
 
+@pytest.mark.parametrize("echoed", [0, 3, 6], ids=["in transit", "partly received", "received"])
+def test_messages_from_before_a_reconnect_neither_use_nor_free_the_window(echoed: int) -> None:
+    sender = Sender(window_bytes=100)
+    progress, sender.window.bytes_max = sender.progress, 5
+    assert sender.fill() == 5
+    progress.on_echo(echoed, 0, now=11)
+
+    progress.restart(sender.last + 1)
+    assert sender.fill() == 5
+    progress.acknowledged(5, now=12)
+    assert sender.fill() == 0
+    progress.acknowledged(10, now=12)
+    assert sender.fill() == 5
+
+
 def test_the_number_of_messages_in_transit_is_bounded() -> None:
     assert Sender(window_bytes=10_000).fill() == IN_FLIGHT_MESSAGES_MAX
 

@@ -84,6 +84,29 @@ async def test_an_upload_goes_on_without_a_mirror_that_fails(leader: Leader, fau
     assert "upload_not_mirrored" in caplog.text
 
 
+@pytest.mark.parametrize("has_diverged", [False, True])
+async def test_a_new_leaders_scrub_repairs_only_a_mirror_with_its_own_history(
+    leader: Leader, tmp_path: Path, has_diverged: bool
+) -> None:
+    """In another history, an object with the same number holds another value, which looks like damage."""
+    number = leader.upload(b"key", b"ours!")
+    if has_diverged:
+        clone = Leader(tmp_path / "clone")
+        clone.buckets[MIRROR] = leader.buckets[MIRROR]
+        clone.restart(OLD, MIRROR)
+        assert clone.upload(b"key", b"other") == number
+        clone.upload(b"only in the clone")
+        clone.back_up()
+        await clone.run("mirror")
+    else:
+        leader.objects(MIRROR).write(number, b"other")
+
+    leader.restart(OLD, MIRROR)
+    await leader.run("scrub")
+
+    assert leader.objects(MIRROR).read(number, 0, 5) == (b"other" if has_diverged else b"ours!")
+
+
 async def test_no_value_goes_to_a_mirror_with_another_history(leader: Leader, tmp_path: Path) -> None:
     clone = Leader(tmp_path / "clone")
     clone.buckets[MIRROR] = leader.buckets[MIRROR]
