@@ -62,7 +62,7 @@ Life of a GET
     With `consistency=stale` it responds at once, and reports the revision that it has applied.
 
 Life of a watch
-    1. A watch is a position in the history of changes (`kv/history.py`), which is the same on every node.
+    1. A watch is a position in the history of changes (`kv/history/`), which is the same on every node.
     2. An applied entry wakes the watches whose keys it changed (`service/watches.py`).
     3. A slow reader delays nobody. A watch can continue on any other node, and ends if its node is cut off.
 

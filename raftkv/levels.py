@@ -43,6 +43,6 @@ WITH_UNIQUE_OBJECTS: Final = 6  # object numbers that never repeat, and uploads 
 WITH_NAMED_STORES: Final = 6  # members name their store and their mirror (`kv.operations.values`)
 
 WITH_SHORT_REVISIONS: Final = 7  # revisions of at most 14 digits after a restore (`node.restore`)
-WITH_SHARED_RECORDS: Final = 7  # snapshots hold each recent value once (`kv.history_pages`)
+WITH_SHARED_RECORDS: Final = 7  # snapshots hold each recent value once (`kv.history.format_6`)
 WITH_PINGS: Final = 7  # pings between members, as soon as both ends support them (`peers.pings`)
 WITH_STORE_LIST: Final = 7  # the list of stores, agreed retention, and log patches (`backup.stores`)

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from itertools import groupby
 from operator import itemgetter
 
-from raftkv.kv.bounds import Window
-from raftkv.kv.changes import is_gone
-from raftkv.kv.history import EXPIRED
+from raftkv.kv.history.bounds import Window
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.history.history import EXPIRED
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key
 

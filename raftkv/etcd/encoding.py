@@ -16,8 +16,8 @@ from typing import Final
 
 from raftkv.etcd.conversions import not_inline
 from raftkv.kv import record
-from raftkv.kv.changes import is_gone
-from raftkv.kv.history import Change
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.history.history import Change
 from raftkv.kv.record import Key, Record
 
 _KVS: Final = b"\x12"  # RangeResponse.kvs, and Event.kv

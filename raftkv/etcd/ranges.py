@@ -21,12 +21,11 @@ from raftkv.etcd.encoding import Piece, key_values, key_values_size, range_strea
 from raftkv.etcd.errors import INVALID_SORT, NO_KEY, Refused
 from raftkv.etcd.messages_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from raftkv.etcd.responses import LargeMessage
-from raftkv.kv.columns import Items
 from raftkv.kv.operations import GetRange
 from raftkv.kv.operations.get import GotRange, Order
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
-from raftkv.kv.record import Key
+from raftkv.kv.record import Items, Key
 from raftkv.service import scans
 from raftkv.service.reads import Freshness
 from raftkv.service.scans import Selection

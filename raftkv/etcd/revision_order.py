@@ -21,9 +21,8 @@ from typing import Final, NamedTuple
 
 from raftkv.kv import record
 from raftkv.kv.collector import untracked
-from raftkv.kv.columns import Heads
 from raftkv.kv.image import PAGE_RECORDS
-from raftkv.kv.record import Key, Record
+from raftkv.kv.record import Heads, Key, Record
 from raftkv.kv.table import Block, Table
 from raftkv.values.resolver import BATCH_BYTES
 

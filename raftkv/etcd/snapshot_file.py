@@ -29,7 +29,7 @@ from raftkv.etcd.conversions import unsigned
 from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
 from raftkv.etcd.revision_order import POSITION
 from raftkv.kv import record
-from raftkv.kv.bounds import Window
+from raftkv.kv.history.bounds import Window
 from raftkv.kv.image import MachineState, Page, Section
 from raftkv.kv.machine import Machine
 from raftkv.kv.state_hash import HASH_BYTES

@@ -23,8 +23,8 @@ from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
 from raftkv.etcd.revision_order import POSITION, Batch, deal, positions, sorted_batches
 from raftkv.etcd.snapshot_file import ACCESS_BUCKET, COMPACTION_KEYS, LEVEL_KEY, TOMBSTONE, token_records
 from raftkv.kv import record
-from raftkv.kv.changes import is_gone
 from raftkv.kv.collector import release
+from raftkv.kv.history.changes import is_gone
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.leases import LeaseTable
 from raftkv.kv.machine import Machine

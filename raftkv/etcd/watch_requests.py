@@ -14,8 +14,8 @@ from raftkv.etcd.encoding import watch_event
 from raftkv.etcd.errors import EMPTY_WATCH, Refused
 from raftkv.etcd.messages_pb2 import WatchCreateRequest
 from raftkv.etcd.ranges import bounds
-from raftkv.kv.changes import is_gone
-from raftkv.kv.history import Change
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.history.history import Change
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Record
 from raftkv.service.feeds import Range, Revision

@@ -6,33 +6,36 @@ Time comes with the entries. Commands run one at a time, so a command's cost mus
 
 **Where to start.**
 
+    machine.py       applies the log, and commits or rolls back transactions
     operations/      one file per operation: its encoding, its effect, and who may request it
-    machine.py       applies the log
     command.py       the format of log entries
-    table.py         an ordered table, stored in small blocks; `portions.py` reads its ranges
-    record.py        what is stored for one key
-    columns.py       reads a field of a whole block of records at once
-    changes.py       the changes of the entry or the transaction that is being applied
-    undo.py          commits or rolls back a transaction
-    history.py       recent changes, for watches and reads at past revisions
-    eviction.py      decides which changes leave the history
-    bounds.py        which revisions can be read; `adoption.py` makes them jump after a restore
-    segment.py       a part of the history, and the index of its keys
-    history_pages.py the history in a snapshot; `format_5.py` is the same for older releases
-    sorting.py       orders a range by key, value or revision
-    past.py          reads a range at a past revision
-    idempotency.py   stored outcomes, so that a retried write is applied once; `results.py` encodes them
-    tokens.py        tokens, users and roles
-    leases.py        keys that expire together
-    lock_holders.py  finds the holder of a lock
-    objects.py       the objects in the store that hold values
     work.py          counts the keys that a transaction would visit
-    image.py         a point-in-time view that stays valid while writes continue
+
+The parts of the state:
+
+    record.py        what is stored for one key
+    history/         recent changes, for watches and reads at past revisions
+    leases.py        keys that expire together, and the holders of locks
+    idempotency.py   stored outcomes, so that a retried write is applied once
+    tokens.py        tokens, users and roles
+    objects.py       the objects in the store that hold values
+    image.py         a point-in-time view of all parts, which stays valid while writes continue
+    state_hash.py    a hash of every change, which nodes compare to detect divergence
+
+What they are built from:
+
+    table.py         an ordered table, stored in small blocks; `portions.py` reads its ranges
+    prefixes.py      converts between prefixes and ranges of keys
+    sorting.py       orders a range by key, value or revision
+    collector.py     keeps Python's garbage collector away from the data
 
 **Concepts.**
 
 - Each write that changes a key gets the next **revision**. A transaction's writes share one.
 - **Log time** is the only time here: a monotonic count of milliseconds, carried in each entry.
 - `apply` never raises. "Not a number" or "the condition is false" are results, and the same on every node.
-- The **state hash** covers every change to the data. Nodes compare it to detect divergence.
+
+**Threads.** A machine, with all its parts, belongs to one thread at a time, so nothing here has a lock. A
+node's current machine belongs to the event loop. Another thread may `load` a new one, work on a `copy`, or
+`discard` a replaced one.
 """

@@ -35,6 +35,15 @@ The queue drives expiry. It is first in, first out, and its head is due once it 
 
 Expiry is part of applying commands, so it is the same on every node. A command adds at most one outcome, and
 takes up to `STEPS_PER_COMMAND` steps of expiry.
+
+A result is stored as plain arrays:
+
+    result = [tag, field*]
+    item   = [key, value, content_type, create_revision, mod_revision, version, lease?, reference?]
+
+An item's last two elements are left out if they are not set, since older releases don't know them.
+A field may be a result, an item, or an array of either. A tag is text and a key is bytes, so the type of the
+first element tells the three apart.
 """
 
 from __future__ import annotations
@@ -43,13 +52,16 @@ import re
 import struct
 from collections.abc import Generator
 from contextlib import closing
+from dataclasses import replace
+from functools import cache
 from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
+from msgspec.structs import astuple
 
-from raftkv.kv.results import from_array, to_array
+from raftkv.kv.record import Items
 from raftkv.kv.table import Table
-from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Result
+from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Item, Reference, Refused, Result
 
 KEEP_MS: Final = 120_000
 WINDOW: Final = 1_024  # four times the 256 that a client may have in flight
@@ -70,7 +82,6 @@ _QUEUE_KEY = struct.Struct(">Qc")
 _CLIENT = struct.Struct("<QQQQ")
 _OUTCOME_KEY = struct.Struct(">QQ")
 _DROPPING = struct.Struct("<cQQQ")
-
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
@@ -107,7 +118,7 @@ class Slot(NamedTuple):
 
 class _Outcome(NamedTuple):
     fingerprint: bytes
-    result: list[Any]  # as `results.to_array` returns it
+    result: list[Any]  # as `_to_array` returns it
 
 
 class IdempotencyTable:
@@ -205,7 +216,7 @@ class IdempotencyTable:
                 while not view.is_over:
                     _, rows = view.read(_SCANNED_AT_ONCE, _SCANNED_BYTES_MAX)
                     if rows:
-                        yield [from_array(_outcome(row).result) for row in rows if _DIGEST_HEADER in row]
+                        yield [_from_array(_outcome(row).result) for row in rows if _DIGEST_HEADER in row]
 
     def adds_outcome(self, keyed: Keyed) -> bool:
         """Whether the key needs more memory, and not just a place in the window of a known client."""
@@ -233,7 +244,7 @@ class IdempotencyTable:
         """Stores a command's outcome at the `slot` that `lookup_and_touch` has just returned."""
         name, n, session, highest, queued_ms = slot
         if n is None:
-            self.plain.set(name, _encode((now_ms, fingerprint, to_array(result))))
+            self.plain.set(name, _encode((now_ms, fingerprint, _to_array(result))))
             self._enqueue(_PLAIN_TAG, name, now_ms)
             return
         if session is None:
@@ -246,7 +257,7 @@ class IdempotencyTable:
                 self.outcomes.delete(_OUTCOME_KEY.pack(session, passed))
             highest = n
         self.clients.set(name, _CLIENT.pack(session, highest, now_ms, queued_ms))
-        self.outcomes.set(_OUTCOME_KEY.pack(session, n), _encode((fingerprint, to_array(result))))
+        self.outcomes.set(_OUTCOME_KEY.pack(session, n), _encode((fingerprint, _to_array(result))))
 
     def expire(self, now_ms: int) -> None:
         """Expires a few entries at the head of the queue. Call this when `now_ms >= due_ms`."""
@@ -325,4 +336,52 @@ def _outcome(row: bytes) -> _Outcome:
 def _replay(outcome: _Outcome, fingerprint: bytes) -> Known:
     if outcome.fingerprint != fingerprint:
         return Known(IdempotencyMismatch(), replayed=False)
-    return Known(from_array(outcome.result), replayed=True)
+    return Known(_from_array(outcome.result), replayed=True)
+
+
+def _to_array(result: Result) -> list[Any]:
+    return [_tag_of(type(result)), *map(_plain, astuple(result))]
+
+
+def _plain(field: Any) -> Any:
+    """Converts one field of a result."""
+    if isinstance(field, tuple) or type(field) is Items:
+        return list(map(_plain, field))
+    if isinstance(field, Result):
+        return _to_array(field)
+    if isinstance(field, Item):
+        known = (field.key, field.value, field.content_type)
+        revisions = (field.create_revision, field.mod_revision, field.version)
+        if field.reference is not None:
+            return (*known, *revisions, field.lease, field.reference)
+        return (*known, *revisions, field.lease) if field.lease else known + revisions
+    return field
+
+
+def _from_array(stored: Any) -> Any:
+    """Reverses `_to_array`, for a result or for any of its fields."""
+    match stored:
+        case [str(tag), *fields]:
+            return _kind_of(tag)(*map(_from_array, fields))
+        case [bytes(), *_, list(reference)]:
+            return replace(Item(*stored[:-1]), reference=Reference(*reference))
+        case [bytes(), *_]:
+            return Item(*stored)
+        case [*several]:
+            return tuple(map(_from_array, several))
+        case _:
+            return stored
+
+
+@cache
+def _tag_of(kind: type[Result]) -> str:
+    tag = kind.__struct_config__.tag
+    assert isinstance(tag, str), f"{kind.__name__} has no tag, so it can't be stored"
+    return tag
+
+
+@cache
+def _kind_of(tag: str) -> type[Result]:
+    kinds = [*Result.__subclasses__(), *Refused.__subclasses__()]
+    (match,) = (kind for kind in kinds if kind.__struct_config__.tag == tag)
+    return match

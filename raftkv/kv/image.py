@@ -13,9 +13,10 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import Protocol
 
-from raftkv.kv import format_5, history_pages, record
-from raftkv.kv.history import History
-from raftkv.kv.history_pages import HistoryView, ItemsView, Sharing
+from raftkv.kv import record
+from raftkv.kv.history import format_5, format_6
+from raftkv.kv.history.format_6 import HistoryView, ItemsView, Sharing
+from raftkv.kv.history.history import History
 from raftkv.kv.table import Table
 from raftkv.levels import WITH_SHARED_RECORDS
 from raftkv.model import Item
@@ -43,8 +44,8 @@ class Section(IntEnum):
 class Layout(Enum):
     """How an image holds the records that belong to both the items and the history."""
 
-    SHARED = auto()  # once: see `history_pages.py`
-    REPEATED = auto()  # twice: see `format_5.py`
+    SHARED = auto()  # once: see `history/format_6.py`
+    REPEATED = auto()  # twice: see `history/format_5.py`
 
     @classmethod
     def at(cls, level: int) -> Layout:
@@ -138,11 +139,11 @@ def take_image(
     """Opens an image of the tables and the history. Nothing is encoded until it is read."""
     table_views = {section: table.view_as_stored() for section, table in tables.items()}
     views: dict[Section, View] = dict(table_views)
-    changes = history_pages.numbered_changes(history)
+    changes = format_6.numbered_changes(history)
     if layout is Layout.SHARED and history.window is not None:
         sharing = Sharing()
         views[Section.ITEMS] = ItemsView(table_views[Section.ITEMS], history.floor, sharing.left_out)
-        views[Section.HISTORY] = HistoryView(history_pages.encode(changes, history.floor, sharing.supplied))
+        views[Section.HISTORY] = HistoryView(format_6.encode(changes, history.floor, sharing.supplied))
     else:
         sharing = None
         views[Section.HISTORY] = HistoryView(format_5.encode(changes, history.floor))
@@ -155,7 +156,7 @@ def load_pages(
 ) -> None:
     """Reverses `take_image`: fills empty tables and an empty history. Raises ValueError for invalid pages."""
     # The items and the history share their records in memory, so one loader builds both.
-    loader_type = history_pages.Loader if layout is Layout.SHARED else format_5.Loader
+    loader_type = format_6.Loader if layout is Layout.SHARED else format_5.Loader
     loader = loader_type(tables[Section.ITEMS], history)
     for page in pages:
         if page.section is Section.ITEMS:

@@ -1,4 +1,4 @@
-"""Leases: keys that are deleted together when nobody keeps their lease alive.
+"""Leases, whose keys are deleted together when nobody keeps them alive, and the locks built on them.
 
 The replicated state has the leases, their TTLs and their keys. From level 5 on it also has the log time of
 each lease's last renewal. The leader's timers (`raft/lease_deadlines.py`) end a lease by a command.
@@ -9,6 +9,9 @@ each lease's last renewal. The leader's timers (`raft/lease_deadlines.py`) end a
 
 `granted` is the index of the log entry that created the lease. An `own` lease was made for a key with a time
 to live, and is deleted with its last key.
+
+A lock is a prefix. Each client that wants it creates a *claim*: a key with that prefix and a lease. The
+oldest claim holds the lock, and its create revision is the *fencing token*.
 """
 
 from __future__ import annotations
@@ -19,7 +22,9 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
 from typing import Final, NamedTuple
 
-from raftkv.kv.prefixes import shared_prefix
+from raftkv.kv import record
+from raftkv.kv.prefixes import prefix_end, shared_prefix
+from raftkv.kv.record import Key
 from raftkv.kv.table import Table
 
 NO_LEASE: Final = 0  # in place of an id
@@ -34,6 +39,8 @@ _NO_WAITER = b"k"  # A table's values must not be empty.
 _NUMBER_BITS = 20  # A generated id is a log index, followed by a number of this width.
 _IDS_END = 1 << 64  # above every id
 _READ_AT_ONCE = 1_000
+
+NO_HOLDER: Final = 0  # No key has this create revision.
 
 
 class Lease(NamedTuple):
@@ -205,6 +212,41 @@ class LeaseTable:
         keys += delta
         self.leases.set(packed_id, _LEASE.pack(ttl_ms, granted, keys, own) + encoded[_LEASE.size :])
         return keys, own != 0
+
+
+class _Lookup(NamedTuple):
+    lock: Key
+    revision: int
+    token: int
+
+
+class LockHolders:
+    """Looks up the holders of locks, and caches the last result until the next write.
+
+    A lookup scans all claims. A rejected write leaves the revision as it is, so a series of writes from a
+    client that has lost its lock costs only one scan.
+    """
+
+    __slots__ = ("_last",)
+
+    def __init__(self) -> None:
+        self._last: _Lookup | None = None
+
+    def token(self, lock: Key, items: Table, *, revision: int, keys_max: int) -> int:
+        """Returns the holder's fencing token, or `NO_HOLDER` if the lock is free or has more than `keys_max`
+        keys. `revision` is the current one of `items`."""
+        last = self._last
+        if last is None or last.lock != lock or last.revision != revision:
+            last = self._last = _Lookup(lock, revision, _oldest_claim(lock, items, keys_max))
+        return last.token
+
+
+def _oldest_claim(lock: Key, items: Table, keys_max: int) -> int:
+    records = items.read(lock, prefix_end(lock), keys_max + 1).values
+    if len(records) > keys_max:  # The oldest claim may be among the keys that were not read.
+        return NO_HOLDER
+    claims = filter(record.lease, records)
+    return min(map(record.create_revision, claims), default=NO_HOLDER)
 
 
 def _is_lock_key(key: bytes, lease: int) -> bool:

@@ -13,7 +13,7 @@ A command takes three steps:
 
 1. `apply` returns the stored outcome if the command is a retry. Otherwise it runs the operation.
 2. The operation changes keys through `write`, `remove` and `remove_range`. They update the items at once,
-   and collect the changes. Within `atomically`, they collect them in an undo log (`undo.py`).
+   and collect the changes. Within `atomically`, they collect them in an undo log.
 3. After the last command of the log entry, `seal` adds the collected changes to the history and the state
    hash. Doing so once for the whole entry is much cheaper than once for each write.
 
@@ -29,24 +29,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Protocol
+from typing import NoReturn, Protocol
 
+from raftkv.errors import NotReady
 from raftkv.kv import record
-from raftkv.kv.bounds import Window
-from raftkv.kv.changes import DELETED, DeletedRun, lease_of
-from raftkv.kv.history import History
+from raftkv.kv.collector import untracked
+from raftkv.kv.history import history
+from raftkv.kv.history.bounds import Window
+from raftkv.kv.history.changes import DELETED, Changes, DeletedRun, lease_of
+from raftkv.kv.history.history import History
 from raftkv.kv.idempotency import IdempotencyTable, Keyed, Known
 from raftkv.kv.image import Image, Layout, MachineState, Page, Section, load_pages, take_image
-from raftkv.kv.leases import LOCK_KEYS_MAX, NO_LEASE, Lease, LeaseTable
-from raftkv.kv.lock_holders import LockHolders
+from raftkv.kv.leases import LOCK_KEYS_MAX, NO_LEASE, Lease, LeaseTable, LockHolders
 from raftkv.kv.objects import Mode, ObjectTable
 from raftkv.kv.prefixes import prefix_end
-from raftkv.kv.range_deletion import delete_in_runs
 from raftkv.kv.record import Key, Record, Value
 from raftkv.kv.state_hash import GENESIS, Hash, HashChain
 from raftkv.kv.table import Block, Table, TableView
 from raftkv.kv.tokens import TokenTable
-from raftkv.kv.undo import UndoLog
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, Cold, Item, Reference, Refused, Result
 
@@ -64,11 +64,7 @@ class Command(Protocol):
 
 
 class Machine:
-    """The state that the log produces, and the primitives with which operations change it.
-
-    A machine has no lock, because it belongs to one thread at a time. A node's current machine belongs to the
-    event loop. Another thread may `load` a new one, work on a `copy`, or `discard` a replaced one.
-    """
+    """The state that the log produces, and the primitives with which operations change it."""
 
     __slots__ = (
         "_hashes",
@@ -103,7 +99,7 @@ class Machine:
         self.applied_index = 0  # While an entry is being applied, this is already its index.
 
         # The command that is being applied.
-        self._undo: UndoLog | None = None  # None outside of a transaction
+        self._undo: _UndoLog | None = None  # None outside of a transaction
         self.attached: dict[bytes, Value] = {}  # the cold values that it may read, by digest
 
         # These are local to the node.
@@ -223,7 +219,7 @@ class Machine:
 
     def remove_range(self, start: Key, end: Key | None, limit: int, revision: int) -> list[DeletedRun]:
         """Deletes the first `limit` keys of the range, and returns them in runs of consecutive keys."""
-        runs = delete_in_runs(self.items, self._hashes, start, end, limit=limit, revision=revision)
+        runs = self._delete_in_runs(start, end, limit, revision)
         if runs:
             self.revision = revision
         for run in runs:
@@ -235,6 +231,26 @@ class Machine:
             if self.leases.keys.count:
                 for key, lease in run.leased():
                     self.leases.detach(lease, key)
+        return runs
+
+    def _delete_in_runs(self, start: Key, end: Key | None, limit: int, revision: int) -> list[DeletedRun]:
+        """Deletes the items in parts, so that even millions of keys never form one list. Each part has about
+        the size of a segment, so the history can adopt it without copying."""
+        items = self.items
+        runs = []
+        while limit > 0:
+            # The bound is rounded up to whole blocks, so asking for half a segment gives about a whole one.
+            run_end = items.bound_after(start, end, history.SEGMENT_CHANGES // 2)
+            bytes_before = items.bytes
+            keys, olds = items.delete_first(start, run_end, limit)
+            if keys:
+                size = bytes_before - items.bytes
+                runs.append(DeletedRun(revision, untracked(tuple(keys)), untracked(tuple(olds)), size))
+            if run_end is None or run_end == end:
+                break
+            start = run_end
+            limit -= len(keys)
+            self._hashes.pack()
         return runs
 
     def add_lease(self, lease: int, ttl_ms: int, *, own: bool = False) -> None:
@@ -263,7 +279,7 @@ class Machine:
     def atomically(self, work: Callable[[], Result]) -> Result:
         """Runs `work`, and rolls back its changes if it returns `Refused`. Calls must not be nested."""
         revision_before = self.revision
-        undo = self._undo = UndoLog()
+        undo = self._undo = _UndoLog()
         result = work()
         self._undo = None
         if isinstance(result, Refused):
@@ -298,7 +314,7 @@ class Machine:
         return self.items.view(start, end)
 
     def fencing_token(self, lock: Key) -> int:
-        """Returns the fencing token of the lock's holder. It is `lock_holders.NO_HOLDER` if the lock is free,
+        """Returns the fencing token of the lock's holder. It is `leases.NO_HOLDER` if the lock is free,
         or has too many keys to scan."""
         return self._lock_holders.token(lock, self.items, revision=self.revision, keys_max=LOCK_KEYS_MAX)
 
@@ -420,3 +436,55 @@ class Machine:
             Section.LEASE_KEYS: self.leases.keys,
             Section.OBJECTS: self.objects.table,
         }
+
+
+class _UndoLog:
+    """What one transaction has done so far, so that it can be rolled back.
+
+    A transaction writes to the items at once, so that each of its operations sees the effects of the earlier
+    ones. The history and the leases learn of those writes only at the commit. So a rollback has just two
+    things to undo: the writes to the items, and the leases that were created for keys with a time to live.
+    """
+
+    __slots__ = ("changes", "created_leases")
+
+    def __init__(self) -> None:
+        self.changes = Changes()
+        self.created_leases: list[int] = []  # by `Machine.add_own_lease`; they have no keys before the commit
+
+    def roll_back(self, items: Table, leases: LeaseTable) -> None:
+        """Restores the old records. It goes backwards, because a key may have changed more than once."""
+        for _, key, old, _ in reversed(list(self.changes)):
+            if old is None:
+                items.delete(key)
+            else:
+                items.set(key, old)
+        for lease_id in self.created_leases:
+            leases.remove(lease_id)
+
+    def commit(self, history: History, leases: LeaseTable) -> None:
+        """Passes the net change of each key on to the history and the leases."""
+        changes = self.changes.net()
+        history.new.extend(changes)
+        if leases.count:
+            leases.move_all(changes.lease_moves())
+        for lease_id in self.created_leases:
+            lease = leases.get(lease_id)
+            if lease is not None and not lease.keys:  # A later operation has replaced or deleted its key.
+                leases.remove(lease_id)
+
+
+class DiscardedTable(Table):
+    """The items of a node that has freed them in order to load a snapshot. It rejects every read, so that
+    none can mistake the missing data for missing keys."""
+
+    __slots__ = ()
+
+    def __init__(self, discarded: Table) -> None:
+        super().__init__()
+        self.count, self.bytes = discarded.count, discarded.bytes  # for status and metrics
+
+    def _reject(self, *_: object, **__: object) -> NoReturn:
+        raise NotReady("the node is loading a snapshot from the leader; try another node")
+
+    get = locate = read = count_within = view = view_as_stored = blocks = _share_with = _reject

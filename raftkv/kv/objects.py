@@ -35,7 +35,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftkv.kv import record
-from raftkv.kv.changes import Changed, is_gone
+from raftkv.kv.history.changes import Changed, is_gone
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.table import Table
 

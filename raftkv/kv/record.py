@@ -18,6 +18,11 @@ from __future__ import annotations
 
 import hashlib
 import struct
+import sys
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
+from typing import Final, Literal, get_args, overload
 
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Reference
 
@@ -46,6 +51,13 @@ unpack_head = _HEAD.unpack_from  # the first four fields, for hot paths
 _unpack_u64 = _U64.unpack_from
 assert _HEAD.size == HEAD_BYTES
 assert _REFERENCE.size == REFERENCE_BYTES
+
+Field = Literal["create_revision", "mod_revision", "version"]
+
+FIELDS: Final[tuple[Field, ...]] = get_args(Field)  # in the order of a record's head
+_ROW_BYTES: Final = 32  # a record's head, padded to a multiple of 8 bytes
+_EXTRAS_AT: Final = 24  # the length of the content type, with the flags for a lease and a reference
+_ROWS_PER_CALL: Final = 128  # There is a cached `Struct` for each number up to this.
 
 
 def pack(
@@ -220,3 +232,98 @@ def _with_tail(record: Record, flag: int, tail: bytes) -> Record:
     if extras == _IN_STORE:  # It has neither a content type nor a lease.
         return head + tail
     return b"".join((head, record[HEAD_BYTES : _tail_at(extras)], tail))
+
+
+class Heads:
+    """Reads one field of many records at once. The loop runs in C, at about a fifth of the cost of calling a
+    function for each record. It holds the interpreter's lock, so pass a block or a page, not a whole table.
+
+    The heads are rows of equal length in one buffer. Read as an array of numbers, the buffer has the same
+    field at a fixed stride, so one slice extracts it from all records.
+    """
+
+    __slots__ = ("_rows",)
+
+    def __init__(self, records: Iterable[Record]) -> None:
+        rows = tuple(records)
+        if len(rows) <= _ROWS_PER_CALL:  # as in the short ranges of locks
+            self._rows = _cutter(len(rows)).pack(*rows)
+            return
+        parts = [rows[at : at + _ROWS_PER_CALL] for at in range(0, len(rows), _ROWS_PER_CALL)]
+        self._rows = b"".join([_cutter(len(part)).pack(*part) for part in parts])
+
+    def column(self, field: Field) -> array[int]:
+        """Returns the field of each record, in the order of the records."""
+        words = array("Q", self._rows)
+        numbers = words[FIELDS.index(field) :: _ROW_BYTES // words.itemsize]
+        if sys.byteorder == "big":
+            numbers.byteswap()
+        return numbers
+
+    @property
+    def are_plain(self) -> bool:
+        """Whether no record has a content type, a lease or a reference."""
+        words = array("I", self._rows)
+        return not any(words[_EXTRAS_AT // words.itemsize :: _ROW_BYTES // words.itemsize])
+
+
+class Items(Sequence[Item]):
+    """Items that are built only when they are read. It equals a tuple of the same items.
+
+    Every node applies the reads of a transaction, but only one responds. It can encode the records directly.
+    """
+
+    __slots__ = ("keys", "keys_only", "records")
+
+    def __init__(self, keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool = False) -> None:
+        self.keys = keys
+        self.records = records
+        self.keys_only = keys_only
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def __iter__(self) -> Iterator[Item]:
+        for key, stored in zip(self.keys, self.records, strict=True):
+            yield self._item(key, stored)
+
+    @overload
+    def __getitem__(self, at: int) -> Item: ...
+    @overload
+    def __getitem__(self, at: slice) -> Items: ...
+    def __getitem__(self, at: int | slice) -> Item | Items:
+        if isinstance(at, slice):
+            return Items(self.keys[at], self.records[at], keys_only=self.keys_only)
+        return self._item(self.keys[at], self.records[at])
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Items | tuple) and tuple(self) == tuple(other)
+
+    def __hash__(self) -> int:
+        return hash(tuple(self))
+
+    def __repr__(self) -> str:
+        return repr(tuple(self))
+
+    def value_bytes(self) -> int:
+        """Returns the size of the values in a response, which has the cold ones but not the large ones."""
+        if self.keys_only:
+            return 0
+        if Heads(self.records).are_plain:
+            return sum(map(len, self.records)) - HEAD_BYTES * len(self)
+        return sum(value_length(stored) for stored in self.records if not _is_large(stored))
+
+    def _item(self, key: Key, stored: Record) -> Item:
+        return item(key, without_value(stored) if self.keys_only else stored)
+
+
+def _is_large(stored: Record) -> bool:
+    stored_at = reference(stored)
+    return stored_at is not None and stored_at.large
+
+
+@cache
+def _cutter(count: int) -> struct.Struct:
+    """Returns a `Struct` that packs `count` records into their rows. It cuts off the rest of each record,
+    because packing bytes into a field that is too short keeps their beginning."""
+    return struct.Struct(f"{HEAD_BYTES}s{_ROW_BYTES - HEAD_BYTES}x" * count)

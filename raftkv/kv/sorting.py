@@ -17,8 +17,7 @@ import msgspec
 
 from raftkv.kv import record
 from raftkv.kv.collector import release, untracked
-from raftkv.kv.columns import Heads
-from raftkv.kv.record import Key, Record
+from raftkv.kv.record import Heads, Key, Record
 from raftkv.kv.table import Block
 
 Order = Literal["key", "value", "version", "create_revision", "mod_revision"]

@@ -31,7 +31,7 @@ from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, Fatal
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
-from raftkv.kv.adoption import LONG_REVISION
+from raftkv.kv.history.bounds import LONG_REVISION
 from raftkv.levels import FIRST_LEVEL, WITH_SHORT_REVISIONS
 from raftkv.model import Member, Membership
 from raftkv.node import startup
@@ -96,8 +96,8 @@ def restore(
 def choose_revisions(recovered: Recovered, report: Callable[[str], None], wanted: Revisions) -> None:
     """Lets the new cluster have short revisions, unless clients may have seen long ones.
 
-    Revisions jump ahead at a restore (`kv/adoption.py`), and earlier releases jumped to long ones, of 16
-    digits. Such a restore leaves no trace in the backup. So "auto" allows short revisions only if the
+    Revisions jump ahead at a restore (`kv/history/bounds.py`), and earlier releases jumped to long ones, of
+    16 digits. Such a restore leaves no trace in the backup. So "auto" allows short revisions only if the
     backup's level is too new for those releases. With "short", the operator vouches that there was no such
     restore. "long" leaves the state exactly as it was saved.
     """

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raftkv.backup.snapshot_schedule import ArchivePolicy
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
-from raftkv.kv.bounds import Window
+from raftkv.kv.history.bounds import Window
 from raftkv.model import Member
 from raftkv.node.drill_schedule import DrillSettings
 from raftkv.peers.transport import Limits

@@ -12,8 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftkv.kv.command import decode_entry
-from raftkv.kv.discarded import DiscardedTable
-from raftkv.kv.machine import Machine
+from raftkv.kv.machine import DiscardedTable, Machine
 from raftkv.kv.operations import Forwarded
 from raftkv.metrics import SHORT_BUCKETS, Histogram
 from raftkv.model import Applied, Reconfigured

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from raftkv.journal.wal import Wal
-from raftkv.kv.bounds import Window
+from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.model import Membership
 from raftkv.raft.election_timer import Timing

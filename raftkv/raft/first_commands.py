@@ -1,9 +1,10 @@
 """The commands that a new leader logs ahead of every client's write. No I/O.
 
 The first one sets the history's window, the leader's clock and the cluster's level. If the state was restored
-from another cluster, the leader then **adopts** it: revisions jump ahead (`kv/adoption.py`), and every lease
-that holds a lock or waits for one is revoked. The restore may have rolled back the release of that lock, and
-a former holder must not get it back. No linearizable read is served until the adoption is applied.
+from another cluster, the leader then **adopts** it: revisions jump ahead (`kv/history/bounds.py`), and every
+lease that holds a lock or waits for one is revoked. The restore may have rolled back the release of that
+lock, and a former holder must not get it back. No linearizable read is served until the adoption is
+applied.
 """
 
 from __future__ import annotations

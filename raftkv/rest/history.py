@@ -11,8 +11,8 @@ from raftkv.api.writes import write
 from raftkv.backup.moments import text_of
 from raftkv.errors import BadRequest
 from raftkv.kv import record
-from raftkv.kv.changes import is_gone
-from raftkv.kv.history import EXPIRED, Change
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.history.history import EXPIRED, Change
 from raftkv.kv.operations import Compact
 from raftkv.kv.operations.history import HistoryKept
 from raftkv.kv.prefixes import prefix_end

@@ -18,8 +18,8 @@ from typing import Any, Literal
 
 from msgspec import Raw
 
-from raftkv.kv.changes import is_gone
-from raftkv.kv.history import Change
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.history.history import Change
 from raftkv.kv.record import Record
 from raftkv.rest.history import change_body
 from raftkv.service.feeds import Revision

@@ -27,7 +27,7 @@ from raftkv.config.load import Config
 from raftkv.config.secrets import read_secrets
 from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError
-from raftkv.kv import bounds
+from raftkv.kv.history import bounds
 from raftkv.net.addresses import parse_address
 from raftkv.net.tls.credentials import Credentials, Security
 from raftkv.net.tls.files import ApiFiles, PeerFiles

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftkv.errors import Compacted
+from raftkv.kv.history.history import Segment
 from raftkv.kv.machine import Machine
-from raftkv.kv.segment import Segment
 
 INDEXED_CHANGES_MIN: Final = 64  # A shorter segment is simply scanned.
 POSITIONS_MAX: Final = 16  # Each keeps two copied segments.

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from raftkv.errors import BadRequest
 from raftkv.kv import record
-from raftkv.kv.changes import DELETED, is_gone
+from raftkv.kv.history.changes import DELETED, is_gone
 from raftkv.kv.leases import LOCK_KEYS_MAX
 from raftkv.kv.machine import Machine
 from raftkv.kv.prefixes import prefix_end

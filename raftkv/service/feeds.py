@@ -19,10 +19,9 @@ from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
 from raftkv.errors import ValueNotInline
-from raftkv.kv.history import Change
+from raftkv.kv.history.history import Change, Segment
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record
-from raftkv.kv.segment import Segment
 from raftkv.model import Reference
 from raftkv.service.backlog import Backlog
 from raftkv.service.watchers import Roster

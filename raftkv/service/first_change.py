@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from raftkv.errors import Compacted, RaftkvError
-from raftkv.kv.history import Change
+from raftkv.kv.history.history import Change
 from raftkv.service.feeds import Feed, Revision
 from raftkv.service.watchers import Taken, Watcher
 

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftkv.errors import BadRequest, Compacted, NotReady
-from raftkv.kv.changes import is_gone
-from raftkv.kv.history import Change
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.history.history import Change
+from raftkv.kv.history.past import Past
 from raftkv.kv.machine import Machine
-from raftkv.kv.past import Past
 from raftkv.kv.record import Key, Record, cold_bytes
 from raftkv.kv.table import Table
 

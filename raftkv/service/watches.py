@@ -1,6 +1,6 @@
 """Schedules a node's watchers, reports their progress, and ends them when the node falls behind.
 
-A watcher is a cursor into the history (`kv/history.py`). It holds no changes, so a slow reader costs nothing
+A watcher is a cursor into the history (`kv/history/`). It holds no changes, so a slow reader costs nothing
 here; it gets Compacted once the history's window has passed it. A watcher that has caught up *waits* until
 one of its keys changes, and is then *due* for a turn. `watchers.py` has all states and their transitions.
 
@@ -26,9 +26,8 @@ from itertools import chain
 from typing import Final
 
 from raftkv.errors import InternalError, NoLeader, RaftkvError
-from raftkv.kv.history import History
+from raftkv.kv.history.history import History, Segment
 from raftkv.kv.machine import Machine
-from raftkv.kv.segment import Segment
 from raftkv.service.backlog import Backlog
 from raftkv.service.feed_index import FeedIndex
 from raftkv.service.feeds import Feed, Form, Range

@@ -11,7 +11,7 @@ A snapshot is a manifest and numbered chunks:
          | key lengths           u32 × count
          | record lengths        u32 × count
          | keys                  ascending within a section, over all its pages
-         | records               `kv.record` for items; see `kv.idempotency`, `kv.tokens`, `kv.history_pages`
+         | records               `kv.record` for items; see `kv.idempotency`, `kv.tokens`, `kv.history`
 
 Where a chunk ends depends only on the records near its end (`chunk_ends`). So two snapshots have equal chunks
 wherever they have equal records, even if records before them were added or deleted. `backup/` sends such a

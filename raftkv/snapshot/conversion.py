@@ -1,6 +1,6 @@
 """Converts a snapshot from format 6 to format 5, for the downloads of older clients. Every function blocks.
 
-In format 6, the items leave out the records that they share with the history (`kv/history_pages.py`). The
+In format 6, the items leave out the records that they share with the history (`kv/history/format_6.py`). The
 conversion fills those in, and encodes the history in the older way. All other pages stay as they are.
 
 A node has no room for a second copy of its state, in memory or on disk. So the snapshot is converted once to
@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from raftkv.kv import format_5, history_pages
-from raftkv.kv.changes import is_gone
+from raftkv.kv.history import format_5, format_6
+from raftkv.kv.history.changes import is_gone
 from raftkv.kv.image import Page, Section
 from raftkv.kv.record import Key, Record
 from raftkv.snapshot.codec import (
@@ -101,7 +101,7 @@ class Conversion:
                 if page.section < Section.HISTORY:
                     return shared
                 if page.section is Section.HISTORY:
-                    for *_, key, _, new in history_pages.decode(page.keys[::-1], page.records[::-1]):
+                    for *_, key, _, new in format_6.decode(page.keys[::-1], page.records[::-1]):
                         shared.setdefault(key, new)
         return shared
 
@@ -136,7 +136,7 @@ class Conversion:
         if page.section is Section.HISTORY:
             # `decode` yields only old records that must be stored. With the snapshot's revision as the floor,
             # `encode` leaves none of them out.
-            pairs = format_5.encode(history_pages.decode(page.keys, page.records), self._original.revision)
+            pairs = format_5.encode(format_6.decode(page.keys, page.records), self._original.revision)
             yield Page(page.section, *zip(*pairs, strict=True))
         elif page.section is Section.ITEMS and not all(page.records):
             yield from self._filled(page)

@@ -1,7 +1,7 @@
 """The formats of snapshots that are written below level 7, or that have no history. PURE.
 
 Each snapshot has the lowest format that can hold it, so that as many releases as possible can read it. All
-formats have the same pages and chunks. `kv/format_5.py` has the layout of the history in these.
+formats have the same pages and chunks. `kv/history/format_5.py` has the layout of the history in these.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from raftkv.errors import SnapshotDamaged
-from raftkv.kv.history_pages import Sharing
+from raftkv.kv.history.format_6 import Sharing
 from raftkv.kv.image import Image, Layout, Page, Section
 from raftkv.kv.machine import Machine
 from raftkv.model import Membership

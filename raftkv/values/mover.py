@@ -34,7 +34,7 @@ from typing import Final
 from raftkv.backup.failures import is_full
 from raftkv.errors import StoreUnavailable, ValueLost
 from raftkv.kv import record
-from raftkv.kv.history import History
+from raftkv.kv.history.history import History
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.values import (
     ObjectReserved,

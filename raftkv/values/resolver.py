@@ -32,10 +32,9 @@ from raftkv.errors import (
     ValueNotInline,
 )
 from raftkv.kv import record
-from raftkv.kv.columns import Items
-from raftkv.kv.history import Change
+from raftkv.kv.history.history import Change
 from raftkv.kv.operations.put import Written
-from raftkv.kv.record import Record
+from raftkv.kv.record import Items, Record
 from raftkv.model import Applied, Item, Reference, Result
 from raftkv.system.clock import Deadline, deadline_in
 from raftkv.values.cache import Cache, Read, Values

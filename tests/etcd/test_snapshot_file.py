@@ -23,7 +23,7 @@ from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import key_value
 from raftkv.etcd.snapshot_writer import SnapshotWriter
 from raftkv.kv import record
-from raftkv.kv.bounds import Window
+from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put, Transaction, users
 from raftkv.kv.tokens import User
@@ -394,7 +394,9 @@ def test_a_file_that_an_earlier_release_may_have_restored_gets_long_revisions(
 @pytest.mark.parametrize(("options", "is_short"), [((), True), (("--long-revisions",), False)])
 def test_a_file_gets_long_revisions_on_request(tmp_path, monkeypatch, options, is_short):
     allowed = []
-    monkeypatch.setattr("raftkv.kv.history.History.allow_short_revisions", lambda _: allowed.append(True))
+    monkeypatch.setattr(
+        "raftkv.kv.history.history.History.allow_short_revisions", lambda _: allowed.append(True)
+    )
     (tmp_path / "db").write_bytes(saved(machine_of([]), level=7))
     restore(tmp_path / "db", tmp_path, *options)
     assert bool(allowed) == is_short

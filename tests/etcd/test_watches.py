@@ -19,8 +19,8 @@ from raftkv.etcd.api import etcd_api
 from raftkv.etcd.conversions import key_value
 from raftkv.etcd.errors import COMPACTED, STALE_MEMBER, Code, grpc_status
 from raftkv.kv import record
-from raftkv.kv.changes import DELETED
-from raftkv.kv.history import Change
+from raftkv.kv.history.changes import DELETED
+from raftkv.kv.history.history import Change
 from raftkv.kv.operations import Adopt, Compact, DeletePrefix, Put, Transaction
 from raftkv.service import watches
 from raftkv.system.clock import deadline_in

@@ -16,8 +16,8 @@ from typing import get_args, get_type_hints
 
 from msgspec.structs import replace
 
-from raftkv.kv import history, table
 from raftkv.kv import operations as op
+from raftkv.kv import table
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.get import Order
 from raftkv.kv.operations.operation import ALL_KEYS
@@ -120,6 +120,7 @@ def dump(machine: Machine) -> bytes:
 
 def transcript(seed: int) -> Iterator[object]:
     rng = random.Random(seed)
+    history = sys.modules[type(Machine().history).__module__]  # Its path differs between releases.
     history.SEGMENT_CHANGES = rng.choice((2, 8, 30))
     machine, commands = Machine(), Commands(rng)
     window = rng.choice((20, 200, 10_000)), rng.choice((5_000, 1 << 20)), rng.choice((200, 10_000))

@@ -30,9 +30,9 @@ import msgspec
 
 from raftkv.errors import Compacted, RaftkvError
 from raftkv.kv import command, operations
-from raftkv.kv.bounds import Window
-from raftkv.kv.changes import is_gone
-from raftkv.kv.history import Change
+from raftkv.kv.history.bounds import Window
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.history.history import Change
 from raftkv.kv.operations.fenced import LockLost
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.kv.prefixes import prefix_end

@@ -17,9 +17,8 @@ from typing import Final, Literal, assert_never
 import msgspec
 
 from raftkv.kv import record
-from raftkv.kv.columns import Field, Heads
 from raftkv.kv.machine import Machine
-from raftkv.kv.record import Key, Record
+from raftkv.kv.record import Field, Heads, Key, Record
 from raftkv.kv.table import Block, Table
 
 CompareTarget = Literal["value", "mod_revision", "create_revision", "version", "exists"]

@@ -8,7 +8,6 @@ from typing import ClassVar, Final, Self
 import msgspec
 
 from raftkv.kv import record
-from raftkv.kv.columns import Items
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import (
     ALL_KEYS,
@@ -25,7 +24,7 @@ from raftkv.kv.operations.operation import (
 )
 from raftkv.kv.operations.parameter import PREV, Parameter
 from raftkv.kv.prefixes import prefix_end
-from raftkv.kv.record import Key, Record
+from raftkv.kv.record import Items, Key, Record
 from raftkv.kv.table import Block
 from raftkv.levels import WITH_RANGES, WITH_UNLIMITED_KEYS
 from raftkv.model import Item, Result

@@ -15,7 +15,6 @@ from typing import ClassVar, Final, Self, get_args
 import msgspec
 
 from raftkv.kv import record
-from raftkv.kv.columns import Field, Heads, Items
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import (
@@ -29,7 +28,7 @@ from raftkv.kv.operations.operation import (
     references,
 )
 from raftkv.kv.operations.parameter import Parameter
-from raftkv.kv.record import Key, Record
+from raftkv.kv.record import Field, Heads, Items, Key, Record
 from raftkv.kv.sorting import Order as Order
 from raftkv.kv.sorting import Sorting
 from raftkv.kv.table import Block

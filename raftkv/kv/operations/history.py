@@ -1,4 +1,4 @@
-"""The commands that configure and compact the history (`kv/history.py`).
+"""The commands that configure and compact the history (`kv/history/`).
 
 Every replica must keep the same history, whatever its own flags say. So the history's limits, its **window**,
 are those of the leader, and reach the state machine through the log.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from raftkv.kv.bounds import Window
+from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import ClusterOperation, Idempotency
 from raftkv.levels import WITH_ANNOUNCEMENTS, WITH_HISTORY, WITH_LASTING_HISTORY, WITH_LOGGED_LEASES
@@ -84,7 +84,7 @@ class MakeHistoryLast(ClusterOperation, frozen=True, tag="M"):
 
 class Adopt(ClusterOperation, frozen=True, tag="C"):
     """Assigns the state to the cluster with this id. If it belonged to another cluster, it was restored, and
-    its revision jumps above any that the other cluster can have issued: see `kv.adoption`.
+    its revision jumps above any that the other cluster can have issued: see `kv.history.bounds`.
     """
 
     since: ClassVar[int] = WITH_HISTORY

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import ClassVar, Literal
 
-from raftkv.kv.changes import DELETED
-from raftkv.kv.history import EXPIRED
+from raftkv.kv.history.changes import DELETED
+from raftkv.kv.history.history import EXPIRED
 from raftkv.kv.leases import KEYS_MAX, LEASES_MAX, is_id
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import NOMINAL_GROWTH, Idempotency, Operation, Rights, Sizes

@@ -19,7 +19,6 @@ from typing import ClassVar, Final, Literal, Self
 import msgspec
 
 from raftkv.kv import operations
-from raftkv.kv.columns import Items
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.append import Append
 from raftkv.kv.operations.compare import Compare, Extremes, RangeCompare, holds_for, orders_values
@@ -36,6 +35,7 @@ from raftkv.kv.operations.operation import (
     references,
 )
 from raftkv.kv.operations.put import Written
+from raftkv.kv.record import Items
 from raftkv.levels import WITH_RANGES, WITH_UNLIMITED_KEYS
 from raftkv.model import Reference, Refused, Result
 
@@ -62,11 +62,11 @@ class TooMuchToRead(Refused, frozen=True, gc=False, tag="m!"):
     limit: int
 
 
-class Plan(msgspec.Struct, gc=False):
-    """The branch that a transaction has chosen. Each nested transaction in it is replaced by its own plan."""
+class _Branch(msgspec.Struct, gc=False):
+    """The branch that a transaction has chosen. Each nested transaction in it is replaced by its branch."""
 
     succeeded: bool
-    steps: Sequence[operations.Step | Plan]
+    steps: Sequence[operations.Step | _Branch]
 
     def apply(self, machine: Machine, revision: int) -> Result:
         """Stops at the first refusal. The caller then rolls back the steps before it."""
@@ -109,15 +109,15 @@ class Transaction(Operation, frozen=True, tag="t"):
             if result.failed:
                 return result
             return TransactionDone(succeeded, machine.revision, (result,))
-        return machine.atomically(partial(self._plan(machine, succeeded).apply, machine, revision))
+        return machine.atomically(partial(self._branch(machine, succeeded).apply, machine, revision))
 
-    def _plan(self, machine: Machine, succeeded: bool) -> Plan:
+    def _branch(self, machine: Machine, succeeded: bool) -> _Branch:
         branch = self.success if succeeded else self.failure
         steps = [
-            step._plan(machine, step.holds(machine)) if isinstance(step, Transaction) else step
+            step._branch(machine, step.holds(machine)) if isinstance(step, Transaction) else step
             for step in branch
         ]
-        return Plan(succeeded, steps)
+        return _Branch(succeeded, steps)
 
     def holds(self, machine: Machine) -> bool:
         for compare in self.compare:  # noqa: SIM110  # a loop avoids a generator on the hot path

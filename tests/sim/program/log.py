@@ -9,8 +9,8 @@ from collections.abc import Hashable
 from typing import TYPE_CHECKING
 
 from raftkv.kv import command, record
-from raftkv.kv.changes import is_gone
-from raftkv.kv.history import EXPIRED
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.history.history import EXPIRED
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.values import TrimHistory
 from tests.model.history import History, Revision, Violation

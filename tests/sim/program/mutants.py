@@ -15,7 +15,7 @@ from raftkv.disk.space import DiskSpace
 from raftkv.etcd import grpc_streams, keys, ranges, watch_queue, watching
 from raftkv.http import http1_connection
 from raftkv.journal import reserve
-from raftkv.kv import history
+from raftkv.kv.history import history
 from raftkv.kv.operations import transaction
 from raftkv.kv.operations.values import moves
 from raftkv.node import witness

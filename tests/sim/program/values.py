@@ -21,7 +21,7 @@ from unittest import mock
 from raftkv.backup.store import BackupStore
 from raftkv.errors import ValueLost
 from raftkv.kv import record
-from raftkv.kv.changes import is_gone
+from raftkv.kv.history.changes import is_gone
 from raftkv.kv.machine import Machine
 from raftkv.model import Reference
 from raftkv.service import cold_writes, reservations, stored_values

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from raftkv.kv import history
-from raftkv.kv.changes import DELETED
+from raftkv.kv.history import history
+from raftkv.kv.history.changes import DELETED
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Compact, Delete, DeleteRange, Put, RangeTransaction, Step
 from raftkv.kv.operations.operation import ALL_KEYS

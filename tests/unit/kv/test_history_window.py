@@ -11,8 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.errors import Compacted
-from raftkv.kv import history as history_module
-from raftkv.kv.changes import is_gone
+from raftkv.kv.history import history as history_module
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.history.past import Past
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Adopt,
@@ -27,7 +28,6 @@ from raftkv.kv.operations import (
 )
 from raftkv.kv.operations.history import HistoryKept, NotInHistory
 from raftkv.kv.operations.put import Written
-from raftkv.kv.past import Past
 from raftkv.kv.record import Record, value
 from raftkv.service.past import check_after, check_revision, latest_changes
 from raftkv.snapshot.codec import encode_page
@@ -219,8 +219,8 @@ def test_every_revision_in_the_window_can_be_read(
 def test_a_past_revision_has_the_first_key_of_each_folded_prefix(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.kv.past.SCANNED_AT_ONCE", 2)
-    monkeypatch.setattr("raftkv.kv.history.SEGMENT_CHANGES", 3)
+    monkeypatch.setattr("raftkv.kv.history.past.SCANNED_AT_ONCE", 2)
+    monkeypatch.setattr("raftkv.kv.history.history.SEGMENT_CHANGES", 3)
     machine, rng = Machine(), random.Random(seed)
 
     def write(count: int) -> None:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.kv.history import EXPIRED
+from raftkv.kv.history.history import EXPIRED
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Append,

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.kv import record, work
-from raftkv.kv.history import SEGMENT_CHANGES, SEGMENTS_FREED_AT_ONCE
+from raftkv.kv.history.history import SEGMENT_CHANGES, SEGMENTS_FREED_AT_ONCE
 from raftkv.kv.operations import (
     Append,
     Compact,

@@ -12,7 +12,6 @@ import msgspec
 import pytest
 
 from raftkv.kv import record
-from raftkv.kv.columns import Items
 from raftkv.kv.image import Layout, Section
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
@@ -53,6 +52,7 @@ from raftkv.kv.operations.values import (
     ValuesNotInStore,
     WithValues,
 )
+from raftkv.kv.record import Items
 from raftkv.model import Applied, Cold, Item, Reference, Result
 from tests.seeds import seeds
 from tests.unit.snapshot_samples import dump, reloaded

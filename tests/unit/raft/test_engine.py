@@ -25,8 +25,8 @@ from raftkv.errors import (
     RaftkvError,
 )
 from raftkv.journal.wal import SEGMENT_BYTES_MAX, Wal
-from raftkv.kv.bounds import Window
 from raftkv.kv.command import encode
+from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.kv.operations.put import Written

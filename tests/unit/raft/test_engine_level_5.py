@@ -11,8 +11,8 @@ import pytest
 from raftkv.config.limits import Limits, with_lasting_history
 from raftkv.errors import NoLeader, NotReady
 from raftkv.kv import state_hash
-from raftkv.kv.bounds import Window
 from raftkv.kv.command import decode, encode
+from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Adopt,

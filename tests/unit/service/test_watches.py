@@ -12,12 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.errors import Compacted, NoLeader, NotReady, RaftkvError
-from raftkv.kv import history
-from raftkv.kv.history import Change
+from raftkv.kv.history import history
+from raftkv.kv.history.history import Change, Segment
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, Compact, Delete, DeletePrefix, KeepHistory, Put, Transaction
 from raftkv.kv.prefixes import prefix_end
-from raftkv.kv.segment import Segment
 from raftkv.service import feeds, watches
 from raftkv.service.backlog import Backlog
 from raftkv.service.feed_index import FeedIndex

@@ -10,7 +10,8 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from raftkv.kv import history, record, table
+from raftkv.kv import record, table
+from raftkv.kv.history import history
 from raftkv.kv.image import Layout, Page, Section
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, BeginTerm, Compact, Delete, Put

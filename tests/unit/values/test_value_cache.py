@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.errors import InternalErrorOnWrite, ResultUnavailable, StoreUnavailable
 from raftkv.kv import record
-from raftkv.kv.history import Change
+from raftkv.kv.history.history import Change
 from raftkv.kv.operations import Delete
 from raftkv.kv.operations.get import Got
 from raftkv.model import Applied, Reference

@@ -1,7 +1,7 @@
-"""The store's recent changes, in order, for watches, reads at a past revision and `/v1/history`.
+"""Holds the recent changes, and decides which of them leave.
 
 A change is `(revision, key, old record, new record)`. It shares its records with the table of items, and
-keeps alive what was replaced or deleted. Changes are stored by column, in segments (`segment.py`).
+keeps alive what was replaced or deleted. Changes are stored by column, in segments.
 
 `floor` is the oldest revision that can be read: the state at it, and every change after it, are here. The
 `Window` is bounded by count, bytes and log time, which are the same on every replica. When it is full, a 64th
@@ -16,25 +16,21 @@ holds on to them for a moment (`overflow`), so that watchers that were up to dat
 
 No history is kept until a log entry enables it (`begin`), for the sake of older releases: see
 `raft/protocol.py`.
-
-`bounds.py` has what is stored beside the changes, `eviction.py` decides which changes leave, and
-`history_pages.py` puts them into a snapshot.
 """
 
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, repeat
+from itertools import accumulate, chain, repeat
 from typing import Final, NamedTuple
 
-from raftkv.kv.bounds import Bounds, ClockMark, Window
-from raftkv.kv.changes import Changed, Changes, DeletedRun
-from raftkv.kv.eviction import last_evicted
+from raftkv.kv.collector import untracked
+from raftkv.kv.history.bounds import Bounds, ClockMark, Window
+from raftkv.kv.history.changes import DELETED, Changed, Changes, DeletedRun, is_gone
 from raftkv.kv.record import Key, Record
-from raftkv.kv.segment import Segment
 
 EXPIRED: Final = b"x"  # in place of a change's new record, if the key's lease ended
 
@@ -44,6 +40,10 @@ SEGMENT_BYTES: Final = 1 << 20
 SEGMENTS_FREED_AT_ONCE: Final = 8  # That takes about 2 ms.
 _SEGMENTS_FREED_PER_SEAL: Final = 2  # A replay has no ticks, and must still free more than it adds.
 _ABOVE_ALL_REVISIONS: Final = 1 << 64
+
+OVERHEAD_BYTES: Final = 100  # per change, in addition to its key and records
+
+_SLACK: Final = 64  # A full window drops a 64th more than it must, so that most entries drop nothing.
 
 
 class Change(NamedTuple):
@@ -71,7 +71,7 @@ class History(Bounds):
 
     The machine appends changes to `new`, and `settle` moves them into the history at the end of each log
     entry. Read the changes only between entries. Commands may use `begin` and the methods of `Bounds` within
-    one. A history belongs to the thread of its machine, so it has no lock.
+    one.
     """
 
     __slots__ = (
@@ -140,7 +140,7 @@ class History(Bounds):
             self._absorb(singles, log_time_ms)
         singles.clear()
         if self.window is not None:
-            evicted = last_evicted(self._segments, self.window, self._count, self._bytes, log_time_ms)
+            evicted = _last_evicted(self._segments, self.window, self._count, self._bytes, log_time_ms)
             if evicted is not None and evicted > self.floor:
                 self.raise_floor(evicted)
         if self._dropped_to < self.floor:
@@ -293,6 +293,239 @@ class History(Bounds):
         while self._dropped:
             self.free_some()
         self._count = self._bytes = 0
+
+
+class Segment:
+    """Consecutive changes, stored by column, with an index of their keys.
+
+        revisions  57      58      58      59
+        times      8120    8121    8121    8121       log time, in ms
+        keys       a       b       a       b
+        olds       None    None    r57     r58        the record before; None: the key was absent
+        news       r57     r58     r58     DELETED    the record after; DELETED or EXPIRED: the key is gone
+
+    In columns, a change takes five words of memory, and no object of its own. The changes are in order of
+    revision, but readers ask for a range of keys. So a segment that is sealed, and thus final, sorts its keys
+    when it is first searched. Writes never pay for that index.
+
+    Only the last segment of a history ever changes; others are replaced.
+    """
+
+    __slots__ = (
+        "_growth",
+        "_order",
+        "_sorted_keys",
+        "bytes",
+        "keys",
+        "news",
+        "olds",
+        "revisions",
+        "sealed",
+        "times",
+    )
+
+    def __init__(
+        self,
+        revisions: array[int],
+        times: array[int],
+        keys: Sequence[Key],
+        olds: Sequence[Record | None],
+        news: Sequence[Record],
+    ) -> None:
+        self.revisions = revisions
+        self.times = times
+        self.keys = keys  # While the segment grows, these three are lists. `seal` turns them into tuples.
+        self.olds = olds
+        self.news = news
+        self.sealed = False  # it is full, and will not change
+        self.bytes = 0  # the `_size_of` its changes; not counted in the `part` that a reader gets
+        # The index of a sealed segment. The first reader that needs a part of it builds that part.
+        self._sorted_keys: Sequence[Key] | None = None
+        self._order: Sequence[int] = ()  # the position of each of the sorted keys
+        self._growth: Sequence[int] = ()  # at n, the `growth` from the first n changes in that order
+
+    @classmethod
+    def of_run(cls, run: DeletedRun, log_time_ms: int) -> Segment:
+        """Returns a sealed segment for deleted keys. They ascend, so they are their own index."""
+        count = len(run.keys)
+        revisions, times = array("Q", [run.revision]) * count, array("Q", [log_time_ms]) * count
+        segment = cls(revisions, times, run.keys, run.olds, (DELETED,) * count)
+        segment.bytes = run.bytes + OVERHEAD_BYTES * count
+        segment.seal()
+        segment._sorted_keys, segment._order = segment.keys, range(count)
+        return segment
+
+    @property
+    def is_run(self) -> bool:
+        """Whether it is part of a deleted range, so that its keys ascend."""
+        return self._sorted_keys is self.keys
+
+    def add(self, change: Changed, log_time_ms: int) -> int:
+        """Appends one change to a segment that is not sealed. Returns its `_size_of`."""
+        assert isinstance(self.keys, list)
+        assert isinstance(self.olds, list)
+        assert isinstance(self.news, list)
+        revision, key, old, new = change
+        self.revisions.append(revision)
+        self.times.append(log_time_ms)
+        self.keys.append(key)
+        self.olds.append(old)
+        self.news.append(new)
+        size = len(key) + len(old or b"") + len(new) + OVERHEAD_BYTES
+        self.bytes += size
+        return size
+
+    def extend(
+        self,
+        revisions: Iterable[int],
+        times: Iterable[int],
+        keys: Sequence[Key],
+        olds: Sequence[Record | None],
+        news: Sequence[Record],
+    ) -> int:
+        """Like `add`, for several changes that are given by column."""
+        assert isinstance(self.keys, list)
+        assert isinstance(self.olds, list)
+        assert isinstance(self.news, list)
+        self.revisions.extend(revisions)
+        self.times.extend(times)
+        self.keys += keys
+        self.olds += olds
+        self.news += news
+        size = _size_of(keys, olds, news)
+        self.bytes += size
+        return size
+
+    def seal(self) -> None:
+        """Makes the segment final."""
+        self.keys = untracked(tuple(self.keys))
+        self.olds = untracked(tuple(self.olds))
+        self.news = untracked(tuple(self.news))
+        self.sealed = True
+
+    def may_have(self, start: Key, end: Key | None) -> bool:
+        """Returns False only if no key in `start <= key < end` changed here. This lets readers of a few keys
+        skip most of the history."""
+        if not self.sealed:
+            return True
+        keys = self._sorted_keys or self._sort()
+        at = bisect_left(keys, start)
+        return at < len(keys) and (end is None or keys[at] < end)
+
+    def within(self, start: Key, end: Key | None) -> Sequence[int]:
+        """Returns the positions of the changes with `start <= key < end`, oldest first."""
+        if not self.sealed:
+            return [at for at, key in enumerate(self.keys) if key >= start and (end is None or key < end)]
+        first, stop = self._span(start, end)
+        if stop - first == len(self.keys):
+            return range(len(self.keys))
+        return sorted(self._order[first:stop])
+
+    def growth(self, start: Key, end: Key | None) -> int:
+        """Returns how many keys the changes have created in the range, less those that they have removed."""
+        if not self.sealed:
+            return sum(self._growths(self.within(start, end)))
+        first, stop = self._span(start, end)
+        if first == stop:
+            return 0
+        if not self._growth:
+            self._growth = array("i", accumulate(self._growths(self._order), initial=0))
+        return self._growth[stop] - self._growth[first]
+
+    def _growths(self, positions: Iterable[int]) -> Iterator[int]:
+        """Yields by how much each of these changes has altered the number of keys."""
+        for at in positions:
+            before = 0 if self.olds[at] is None else 1
+            after = 0 if is_gone(self.news[at]) else 1
+            yield after - before
+
+    def _span(self, start: Key, end: Key | None) -> tuple[int, int]:
+        """Returns where the range begins and ends among the sorted keys."""
+        keys = self._sorted_keys or self._sort()
+        first = bisect_left(keys, start)
+        return first, len(keys) if end is None else bisect_left(keys, end, first)
+
+    def _sort(self) -> Sequence[Key]:
+        """Builds the index, and returns the sorted keys."""
+        key_at = list(self.keys).__getitem__  # A tuple's method is slower.
+        self._order = array("I", sorted(range(len(self.keys)), key=key_at))
+        self._sorted_keys = untracked(tuple(map(key_at, self._order)))
+        return self._sorted_keys
+
+    def part(self, begin: int, end: int | None = None) -> Segment:
+        """Returns a copy of the changes from `begin` to `end`."""
+        return Segment(
+            self.revisions[begin:end],
+            self.times[begin:end],
+            self.keys[begin:end],
+            self.olds[begin:end],
+            self.news[begin:end],
+        )
+
+    def without_first(self, count: int) -> Segment:
+        """Returns a copy of the later changes, which can take this segment's place in a history."""
+        rest = self.part(count)
+        rest.bytes = self.bytes - _size_of(self.keys[:count], self.olds[:count], self.news[:count])
+        if self.sealed:
+            rest.seal()
+        return rest
+
+
+def _size_of(keys: Sequence[Key], olds: Sequence[Record | None], news: Sequence[Record]) -> int:
+    """Returns what the changes count towards the history's window. All releases must agree on this, because
+    it decides when the floor rises."""
+    records = sum(map(len, filter(None, olds))) + sum(map(len, news))
+    return sum(map(len, keys)) + records + OVERHEAD_BYTES * len(keys)
+
+
+def _last_evicted(
+    segments: Sequence[Segment], window: Window, count: int, size: int, log_time_ms: int
+) -> int | None:
+    """Returns the revision up to which changes must be dropped, or None if all fit the window.
+
+    `segments` are oldest first. Together they have `count` changes of `size` bytes.
+
+    The floor is replicated, and enters the state hash. So the result may depend only on the changes, and not
+    on where their segments end, which differs between nodes.
+    """
+    first = segments[0]
+    if not first.times:  # The history is empty.
+        return None
+    excess_changes = count - window.changes
+    excess_bytes = size - window.bytes
+    oldest_ms = log_time_ms - window.age_ms
+    is_too_old = first.times[0] < oldest_ms
+    if not is_too_old and excess_changes <= 0 and excess_bytes <= 0:
+        return None
+    # Only a limit that is exceeded gets the slack.
+    keep_since_ms = oldest_ms + window.age_ms // _SLACK if is_too_old else 0
+    if excess_changes > 0:
+        excess_changes += window.changes // _SLACK
+    if excess_bytes > 0:
+        excess_bytes += window.bytes // _SLACK
+    return _floor_that_drops(segments, excess_changes, excess_bytes, keep_since_ms)
+
+
+def _floor_that_drops(segments: Sequence[Segment], changes: int, size: int, since_ms: int) -> int | None:
+    """Returns the lowest floor that drops at least `changes` changes, `size` bytes, and every change before
+    the log time `since_ms`. Returns None if nothing has to go."""
+    floor = None
+    for segment in segments:
+        count = len(segment.keys)
+        if segment.sealed and (changes >= count or size >= segment.bytes or segment.times[-1] < since_ms):
+            floor = segment.revisions[-1]  # The whole segment goes, so its totals are enough.
+            changes -= count
+            size -= segment.bytes
+            continue
+        for revision, time_ms, key, old, new in zip(
+            segment.revisions, segment.times, segment.keys, segment.olds, segment.news, strict=True
+        ):
+            if changes <= 0 and size <= 0 and time_ms >= since_ms:
+                return floor
+            floor = revision
+            changes -= 1
+            size -= len(key) + len(old or b"") + len(new) + OVERHEAD_BYTES
+    return floor
 
 
 def _up_to(segments: list[Segment], revision: int) -> list[Segment]:

@@ -1,4 +1,4 @@
-"""The history in snapshots of formats 3 to 5, which are written below level 7. See `history_pages.py`.
+"""The history in snapshots of formats 3 to 5, which are written below level 7. See `format_6.py`.
 
 Every item has its record, even if the history has it too. Each change is one pair:
 
@@ -14,12 +14,11 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 
 from raftkv.kv import record
-from raftkv.kv.changes import is_gone
-from raftkv.kv.history import History
-from raftkv.kv.history_pages import NumberedChange
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.history.format_6 import NumberedChange, TableDraft
+from raftkv.kv.history.history import History
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Table
-from raftkv.kv.table_draft import TableDraft
 
 _KEY = struct.Struct(">QI")
 _RECORD = struct.Struct("<QII")
@@ -36,7 +35,7 @@ def encode(changes: Iterable[NumberedChange], floor: int) -> Iterator[tuple[byte
 
 
 class Loader:
-    """Like `history_pages.Loader`. In memory, the changes share their records with the items."""
+    """Like `format_6.Loader`. In memory, the changes share their records with the items."""
 
     def __init__(self, items: Table, history: History) -> None:
         self._items = items  # empty until `finish`

@@ -13,10 +13,9 @@ from itertools import compress
 
 from raftkv.errors import Compacted
 from raftkv.kv import record
-from raftkv.kv.columns import Heads
+from raftkv.kv.history.history import Segment
 from raftkv.kv.machine import Machine
-from raftkv.kv.record import Key, Record
-from raftkv.kv.segment import Segment
+from raftkv.kv.record import Heads, Key, Record
 from raftkv.kv.table import Table
 
 SCANNED_AT_ONCE = 1_000

@@ -1,6 +1,6 @@
 """The changes of the log entry or the transaction that is being applied, before they enter the history.
 
-They come in two forms. A *single* is the change of one key. A *run* is a stretch of a deleted range, held as
+They come in two forms. A *single* is the change of one key. A *run* is a part of a deleted range, held as
 one tuple of keys and one of records, so that deleting a million keys does not create a million objects.
 """
 
@@ -11,9 +11,8 @@ from itertools import repeat
 from typing import Final, NamedTuple
 
 from raftkv.kv import record
-from raftkv.kv.columns import Heads
 from raftkv.kv.leases import NO_LEASE
-from raftkv.kv.record import Key, Record
+from raftkv.kv.record import Heads, Key, Record
 
 DELETED: Final = b""  # in place of a change's new record
 

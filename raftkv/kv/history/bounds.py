@@ -6,7 +6,7 @@ All of it is replicated, and is stored in one small table. The first three rows 
     "window"     -> msgpack of the `Window` in use
     "clock"      -> msgpack of a `ClockMark` for the start of each term, oldest first
     "cluster"    -> the id of the cluster that owns the state, or "short" between a restore and its adoption
-    "gaps"       -> msgpack of a `Gap` for each restore (`adoption.py`), oldest first
+    "gaps"       -> msgpack of a `Gap` for each restore, oldest first
     "compacted"  -> present if a client has compacted the history up to its first revision
 
 From level 5 on, there are three more:
@@ -17,6 +17,11 @@ From level 5 on, there are three more:
 
 Of all this, only the rises of the floor enter the state hash. A restored cluster has the same state as the
 old one, although it has another id and other leaders.
+
+A restore creates a new cluster, which *adopts* a state that may be older than what clients have seen. Its
+revisions therefore jump to a number that grows with the clock, faster than a cluster writes. No revision or
+fencing token is reused, and a revision in the gap is recognized as rolled back. The target of the jump is a
+*point*, which stands for a thousand revisions.
 """
 
 from __future__ import annotations
@@ -27,7 +32,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftkv.kv.adoption import LONG_REVISION, LONG_SCALE, REVISIONS_PER_POINT, SHORT_SCALE, choose_point
 from raftkv.kv.table import Table
 from raftkv.levels import WITH_LASTING_HISTORY
 
@@ -37,6 +41,10 @@ _SHORT: Final = "short"  # in place of a cluster's id
 _COMPACTOR_MS = 86_400_000  # A client that has not compacted for a day is presumed to have stopped.
 _U64 = struct.Struct("<Q")
 _encode = msgspec.msgpack.Encoder().encode
+
+REVISIONS_PER_POINT: Final = 1_000
+LONG_REVISION: Final = 10**14  # Lua's cjson, and so APISIX, rounds numbers from here on
+_SKIPPED_POINTS: Final = 1 << 26  # as many revisions as a month at 25,000 writes per second
 
 
 class Window(NamedTuple):
@@ -139,15 +147,15 @@ class Bounds:
             self.table.set(_CLUSTER, _SHORT.encode())
 
     def adoption_point(self, revision: int, clock_ms: int) -> int:
-        """Returns the point (`adoption.py`) at which a restored state continues. `clock_ms` is Unix time.
+        """Returns the point at which a restored state continues. `clock_ms` is Unix time.
 
         Releases up to 0.3.0 used the long scale, and may have restored this very state. So that scale applies
         unless the restore has ruled that out (`allow_short_revisions`).
         """
         is_short = self.cluster == _SHORT and revision < LONG_REVISION
-        scale = SHORT_SCALE if is_short else LONG_SCALE
+        scale = _SHORT_SCALE if is_short else _LONG_SCALE
         state_ms = max((mark.unix_ms for mark in self.clock), default=0)
-        return choose_point(scale, revision=revision, state_ms=state_ms, clock_ms=clock_ms)
+        return _choose_point(scale, revision=revision, state_ms=state_ms, clock_ms=clock_ms)
 
     def adopt(self, cluster: str, revision: int, point: int) -> int:
         """Assigns the state to `cluster`, and returns the revision to continue from."""
@@ -253,3 +261,30 @@ class Bounds:
     def _store_clock(self, clock: tuple[ClockMark, ...]) -> None:
         self.clock = clock
         self.table.set(_CLOCK, _encode(clock))
+
+
+class _Scale(NamedTuple):
+    """Converts Unix times to points: there is one for every `point_ms` since `epoch_ms`."""
+
+    epoch_ms: int
+    point_ms: int
+
+    def point_at(self, unix_ms: int) -> int:
+        return (unix_ms - self.epoch_ms) // self.point_ms
+
+
+# Its revisions have 16 digits, which some clients round.
+_LONG_SCALE: Final = _Scale(epoch_ms=0, point_ms=1)
+# It begins with 2026, allows for 100,000 revisions per second, and reaches `LONG_REVISION` in 2057.
+_SHORT_SCALE: Final = _Scale(epoch_ms=1_767_225_600_000, point_ms=10)
+
+
+def _choose_point(scale: _Scale, *, revision: int, state_ms: int, clock_ms: int) -> int:
+    """`state_ms` is the latest Unix time that the state at `revision` knows, and `clock_ms` this host's."""
+    state_point = max(scale.point_at(state_ms), revision // REVISIONS_PER_POINT + 1)
+    clock_point = scale.point_at(clock_ms)
+    if clock_point >= state_point:
+        return clock_point
+    # This host's clock is behind the state, so it can't tell how far the old cluster got. Skip a wide margin,
+    # and use the clock only to make several restores differ.
+    return state_point + _SKIPPED_POINTS + clock_point % _SKIPPED_POINTS
