@@ -41,8 +41,7 @@ from raftkv.kv.record import Key
 from raftkv.kv.table import TableView
 from raftkv.model import Item, key_fields
 from raftkv.values.objects import Objects
-from raftkv.wire.responses import encode_json
-from raftkv.wire.results import envelope
+from raftkv.wire.responses import encode_json, envelope
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,8 @@
     recheck_token     checks the token again after a wait, in case it was revoked   401
 
 `access/caller.py` defines the required permissions. A route without an `access` is denied. Checks that depend
-on stored data are made where that is read: see `write_access.py` for leases, and `rest/tokens.py` for tokens.
+on stored data are made where that is read: see `authorization.py` for leases, and `rest/tokens.py` for
+tokens.
 
 With `--auth off`, no request needs a token until etcd's `auth enable`. `check_site` still applies, and
 administrative actions are still audited.
@@ -39,8 +40,6 @@ class Admission:
     """Decides who a caller is, and what it may do.
 
     `required` is set by `--auth tokens`. No replicated state can override it.
-
-    Only the event loop's thread uses it, so it needs no lock.
     """
 
     def __init__(

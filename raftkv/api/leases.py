@@ -7,11 +7,10 @@ from contextlib import closing
 from functools import partial
 from typing import Final
 
-from raftkv.api import costs, turns
-from raftkv.api.authorization import permit
+from raftkv.api import turns
+from raftkv.api.authorization import permit, permit_lease
 from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
-from raftkv.api.write_access import permit_lease
 from raftkv.api.writes import write
 from raftkv.kv.leases import Lease
 from raftkv.kv.operations import EndLease, Fenced, GrantLease, Put
@@ -50,7 +49,7 @@ async def revoke(request: Request, lease: int) -> LeaseEnded:
 async def lock_turn(request: Request, prefix: bytes) -> None:
     """Waits for a turn to scan all keys under a lock's prefix, as a fenced write does."""
     fenced_write = Fenced(lock=prefix, token=0, command=Put(prefix, b""))  # only measured, never proposed
-    costs.charge(request, keys=await costs.range_turn(request, fenced_write))
+    turns.charge(request, keys=await turns.range_turn(request, fenced_write))
 
 
 def lock_client(request: Request) -> Client:

@@ -9,41 +9,113 @@
     audit          records administrators' actions, denials, and which keys were used
     measure        metrics, the request log and spans, once the response is written
 
-`Pipeline.serve` runs these steps in a task, and can serve any request. But a task costs more than a small
-write, so HTTP/1.1 and gRPC first try `fast_path.py`, which runs the same steps through callbacks. That leaves
-plain HTTP/2, and the requests that wait for anything but consensus: the rest of their body, the check of a
-new token, their turn, or a handler with several steps.
+**In a task.** `Pipeline.serve` runs these steps in a task, and can serve any request. Other requests run
+during each `await`, so a step can't rely on state that it read before one.
 
-`at_leader.py` deals with requests that only the leader can serve.
+**On the fast path.** A task costs more than a small write, so HTTP/1.1 and gRPC first try `Pipeline.start`,
+which runs the same steps through callbacks. That leaves plain HTTP/2, and the requests that wait for anything
+but consensus: the rest of their body, the check of a new token, their turn, or a handler with several steps.
+Each kind of plan has a chain of callbacks, which carry the request and its plan:
+
+    Write     _write         ->  _written                                         ->  _finish
+    Renewal   _renew         ->  _renewed                                         ->  _finish
+    Lookup    _read_barrier  ->  _fresh  ->  _lookup  ->  (_resolve)  ->  _found  ->  _finish
+
+The Raft engine makes most of these calls, and an exception there would stop the node. So a step turns its
+errors into a response. If a request has to wait for something else after all, such as a long value or the
+relay, a task completes it.
+
+**At the leader.** A handler runs on this node first, and raises NotLeader if only the leader can serve the
+request. `Request.routing` says what happens then:
+
+    forward    the whole request is relayed to the leader (`relay/`), whose response the client gets
+    redirect   307, with the leader's URL
+    local      503 not_leader
+
+A value is *cold* if it is in the external store, and its record holds only a reference. A request is *next*
+once all earlier responses on its connection have been written.
 """
 
 from __future__ import annotations
 
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import partial
+from typing import Any, Final, Protocol, cast
 
-from raftkv.api import write_access, writes
+from raftkv.api import turns, writes
 from raftkv.api.admission import Admission
-from raftkv.api.at_leader import serve_or_relay
-from raftkv.api.authorization import audit_request, authorize_route, permit
-from raftkv.api.fast_path import FastPath, Spawn
-from raftkv.api.inputs import refuse_conditions
+from raftkv.api.authorization import (
+    audit_keys,
+    audit_request,
+    authorize_route,
+    forwarded_check,
+    permit,
+    permit_renewal,
+)
 from raftkv.api.relay.relay import Relay
-from raftkv.api.request import Lookup, Plan, Renewal, Request, RequestPipeline, Streamed, Write
+from raftkv.api.request import (
+    Lookup,
+    Prefetch,
+    Renewal,
+    Request,
+    RequestPipeline,
+    RequestPlan,
+    Steps,
+    Streamed,
+    Write,
+    refuse_conditions,
+)
 from raftkv.api.router import Router
 from raftkv.api.scheduler import Scheduler
-from raftkv.api.steps import begin_span, error_response, lookup_in_turn
 from raftkv.api.telemetry.causes import Causes
-from raftkv.api.telemetry.request_log import Ended, RequestLog
+from raftkv.api.telemetry.request_log import Ended, RequestLog, Spans
+from raftkv.api.telemetry.trace import trace_context
 from raftkv.config.limits import Limits
-from raftkv.errors import RaftkvError
+from raftkv.errors import (
+    Draining,
+    InternalError,
+    InternalErrorOnWrite,
+    NoLeader,
+    NotLeader,
+    Overloaded,
+    RaftkvError,
+)
+from raftkv.kv.operations import Put
+from raftkv.kv.record import Record, is_reference
+from raftkv.levels import WITH_HISTORY
+from raftkv.model import Applied
 from raftkv.net.tls.credentials import Credentials
+from raftkv.service.consensus import Consensus
 from raftkv.service.forwarded_writes import ForwardedIntake
-from raftkv.service.kv_service import KVService
+from raftkv.service.kv_service import LONG_BYTES, KVService
+from raftkv.service.reads import LINEARIZABLE
+from raftkv.system.clock import seconds_until
+from raftkv.values.cache import Read, Values, when_read
+from raftkv.values.resolver import filled, has_cold_value
 from raftkv.wire.content import CLAIMS, BodyClaims
 from raftkv.wire.origins import PREFLIGHT
-from raftkv.wire.parsing import split_target
-from raftkv.wire.query import parse_timeout
-from raftkv.wire.responses import Response
+from raftkv.wire.parsing import origin_form, parse_timeout, split_target
+from raftkv.wire.problems import PROBLEM, problem, problem_headers
+from raftkv.wire.responses import JSON, Response, encode_json
+
+log = logging.getLogger("raftkv.http")
+
+PREFETCHES_MAX: Final = 4  # With more waiting reads, a second lookup would cost more time than it saves.
+HISTORY_POLL_S: Final = 0.01  # between checks of `_awaits_history`
+
+_Work = Coroutine[Any, Any, Response | Streamed | Steps]
+Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
+
+
+class Restarting(Protocol):
+    """A connection that starts reads without a task, although their response may have to be streamed."""
+
+    def restart_in_task(self, request: Request) -> None:
+        """Serves the request, which is next in line, again from the beginning."""
+        ...
 
 
 class Pipeline(RequestPipeline):
@@ -51,9 +123,6 @@ class Pipeline(RequestPipeline):
 
     `spawn` runs a coroutine in a task that ends with the server. `credentials` are used to relay requests to
     a leader of an older release.
-
-    Its methods run on the event loop, so it needs no lock. Other requests run during each `await`, so a step
-    can't rely on state that it read before one.
     """
 
     def __init__(
@@ -77,8 +146,8 @@ class Pipeline(RequestPipeline):
         self.spawn = spawn
         self.causes = Causes()
         self.relay = Relay(service, limits, credentials)
-        self.fast_path = FastPath(service, admission, self.relay, requests, spawn)
-        authorizer = partial(write_access.forwarded_check, service, admission)
+        self._consensus = service.consensus  # for its machine, without the cost of a property
+        authorizer = partial(forwarded_check, service, admission)
         service.consensus.on_forwarded(ForwardedIntake(service.consensus, service.writes, authorizer).accept)
 
     async def serve(
@@ -102,8 +171,8 @@ class Pipeline(RequestPipeline):
                 await self._authenticate(request)
             if not ops and request.route.access != "open":
                 authorize_route(request)
-            begin_span(request, self.requests.spans)
-            response = await serve_or_relay(request, self.relay)
+            _begin_span(request, self.requests.spans)
+            response = await _serve_or_relay(request, self.relay)
         except ConnectionError:
             raise
         except Exception as error:  # noqa: BLE001  # the edge: the client gets a response in any case
@@ -151,12 +220,12 @@ class Pipeline(RequestPipeline):
         if request.caller is not connection.caller:
             connection.identified(request)
 
-    async def execute(self, request: Request, plan: Plan) -> Response | Streamed:
+    async def execute(self, request: Request, plan: RequestPlan) -> Response | Streamed:
         """Executes a plan, and raises its errors."""
         if isinstance(plan, Write):
             return plan.encode(request, await writes.write(request, plan.command, size_bytes=plan.size_bytes))
         if isinstance(plan, Renewal):
-            write_access.permit_renewal(request, (plan.lease,))
+            permit_renewal(request, (plan.lease,))
             (ttl_ms,) = await self.service.leases.renew_all((plan.lease,), deadline=request.deadline)
             return plan.encode(request, plan.lease, ttl_ms)
         if not isinstance(plan, Lookup):
@@ -164,8 +233,234 @@ class Pipeline(RequestPipeline):
         if plan.operation is not None:
             permit(request, plan.operation)
         await self.service.read_barrier(plan.freshness, deadline=request.deadline)
-        response = await lookup_in_turn(request, plan)
+        response = await _lookup_in_turn(request, plan)
         return response if isinstance(response, Response) else await response()
+
+    def start(self, request: Request) -> bool:
+        """Starts a request on the fast path. Its endpoint, query and whole body must be known. The
+        connection's `responded` is called with the response, possibly before this returns.
+
+        Returns False, having done nothing, if the request needs `serve`. That includes a request
+        that can't be authenticated or decoded, so that there is one order in which errors are reported.
+        """
+        admission = self.admission
+        guarded = admission.guard is not None
+        try:
+            if guarded:
+                request.caller = admission.known_caller(request.head, request.connection.certificate)
+            plan = request.endpoint.decode(request)  # type: ignore[misc]  # only such endpoints come here
+            if not self._can_start(request, plan):
+                return False
+        except Exception:  # noqa: BLE001  # `serve` hits the same error, and reports it
+            return False
+        request.plan = plan
+        try:
+            is_checked = guarded or admission.audit.writes
+            if is_checked:
+                self._count_and_authorize(request, plan)
+            if type(plan) is Write:
+                self._write(request, plan, is_checked=is_checked)
+            elif type(plan) is Lookup:
+                self._read_barrier(request, plan)
+            else:
+                assert type(plan) is Renewal
+                self._renew(request, plan)
+        except Exception as error:  # noqa: BLE001  # the edge: the client gets a response in any case
+            self.fail(request, error)
+        return True
+
+    def _can_start(self, request: Request, plan: RequestPlan) -> bool:
+        """Whether the plan has nothing to wait for but consensus."""
+        consensus = self._consensus
+        if type(plan) is Write:
+            if consensus.leadership_moves and not (request.may_forward and consensus.forwards_writes):
+                return False  # It waits for the next leader in a task.
+            command = writes.fenced(request, plan.command) if request.parsed.values else plan.command
+            if type(command) is Put:
+                return True
+            # A transaction that only reads bypasses the log, and one over many keys waits for its turn.
+            is_short = plan.is_short or not (command.only_reads or turns.many_range_keys(request, command))
+            return is_short and not _awaits_history(consensus)
+        if type(plan) is Lookup:
+            revision = plan.freshness.min_revision  # It may have to wait until this is applied here.
+            return revision is None or revision <= self.service.machine.revision
+        return type(plan) is Renewal and self.service.leases.are_logged and not consensus.leadership_moves
+
+    def _count_and_authorize(self, request: Request, plan: RequestPlan) -> None:
+        if request.caller is not request.connection.caller:
+            request.connection.identified(request)
+        self.admission.check_rate(request.caller)
+        authorize_route(request)
+        if type(plan) is Lookup and plan.operation is not None:
+            permit(request, plan.operation)
+
+    def _write(self, request: Request, plan: Write, *, is_checked: bool) -> None:
+        self.service.writes.write_soon(
+            (writes.prepare(request, plan.command, request.head.idempotency_key, is_checked=is_checked),),
+            partial(self._written, request, plan),
+            deadline=request.base_deadline,
+            size_bytes=plan.size_bytes,
+            owner=request.caller.id,
+            forward=request.may_forward,
+        )
+
+    def _written(self, request: Request, plan: Write, outcome: Sequence[Applied] | RaftkvError) -> None:
+        if isinstance(outcome, RaftkvError):
+            self.fail(request, outcome)
+            return
+        applied = outcome[0]  # of the request's only command
+        # A result may refer to a value that is only in the store. That is fetched, and this step runs again.
+        # Most clusters have no objects there, which is cheaper to check than the result.
+        if self._consensus.machine.objects.count and has_cold_value(applied.result):
+            self.service.resolver.committed_soon(
+                applied, partial(self._written, request, plan), request.deadline
+            )
+            return
+        try:
+            response = plan.encode(request, writes.result_of(request, applied))
+        except Exception as error:  # noqa: BLE001  # the edge, as in `start`
+            response = error_response(request, error)
+        self._finish(request, response)
+
+    def _renew(self, request: Request, plan: Renewal) -> None:
+        permit_renewal(request, (plan.lease,))
+        self.service.leases.renew_soon(
+            plan.lease, partial(self._renewed, request, plan), deadline=request.base_deadline
+        )
+
+    def _renewed(self, request: Request, plan: Renewal, outcome: int | RaftkvError) -> None:
+        if isinstance(outcome, NoLeader) and self._consensus.leadership_moves:  # Repeating it is safe.
+            self._continue_in_task(request, _serve_or_relay(request, self.relay))
+            return
+        if isinstance(outcome, RaftkvError):
+            self.fail(request, outcome)
+            return
+        try:
+            response = plan.encode(request, plan.lease, outcome)
+        except Exception as error:  # noqa: BLE001  # the edge, as in `start`
+            response = error_response(request, error)
+        self._finish(request, response)
+
+    def _read_barrier(self, request: Request, plan: Lookup) -> None:
+        reads = self.service.reads
+        others = reads.in_flight
+        reads.read_barrier_soon(
+            plan.freshness, partial(self._fresh, request, plan), deadline=request.base_deadline
+        )
+        if not self._consensus.machine.objects.count:  # No value is cold.
+            return
+        is_waiting = reads.in_flight > others  # or else the barrier has passed at once
+        if is_waiting and others < PREFETCHES_MAX:
+            self._prefetch(request, plan)
+
+    def _prefetch(self, request: Request, plan: Lookup) -> None:
+        """Reads a cold value while the request waits for its barrier. The key will rarely change."""
+        record = self.service.machine.lookup(plan.key)
+        if record is not None and plan.needs_value and request.connection.is_next(request):
+            read = self.service.resolver.start_read(record, LONG_BYTES)
+            plan.prefetch = None if read is None else Prefetch(record, read)
+
+    def _fresh(self, request: Request, plan: Lookup, error: RaftkvError | None) -> None:
+        """Looks up a pipelined read only when its response is next, so that it holds no memory meanwhile."""
+        if error is not None:
+            self.fail(request, error)
+        elif request.connection.is_next(request):
+            self._lookup(plan, request)
+        else:
+            request.deferred = partial(self._lookup, plan)
+
+    def _lookup(self, plan: Lookup, request: Request) -> None:
+        """`request` comes last, so that `Request.deferred` need not refer back to its own request."""
+        record = self._consensus.machine.lookup(plan.key)
+        if record is not None and is_reference(record):
+            self._resolve(request, plan, record)
+        elif record is not None and len(record) > LONG_BYTES:
+            self._continue_in_task(request, _lookup_in_turn(request, plan))
+        else:
+            self._found(request, plan, record)
+
+    def _resolve(self, request: Request, plan: Lookup, record: Record) -> None:
+        """Responds with a cold value: from a prefetch, the cache or the store. A long one needs a task."""
+        resolver = self.service.resolver
+        if plan.prefetch is not None and plan.prefetch.record == record:
+            read: Read | None = plan.prefetch.read
+        else:
+            cached = resolver.cached(record, LONG_BYTES)
+            if cached is not None or not plan.needs_value:
+                self._found(request, plan, record if cached is None else cached)
+                return
+            read = resolver.start_read(record, LONG_BYTES)
+        # The value is too long, or the cache can't start another read.
+        if read is None:
+            self._continue_in_task(request, _lookup_in_turn(request, plan))
+            return
+
+        def fetched(values: Values | Exception) -> None:
+            if isinstance(values, Exception):
+                self.fail(request, values)
+            elif self.service.machine.lookup(plan.key) == record:
+                self._found(request, plan, filled(record, values))
+            else:  # The response must have the key as it is at the revision that it reports.
+                self._continue_in_task(request, _lookup_in_turn(request, plan))
+
+        when_read(read, fetched, request.deadline)
+
+    def _found(self, request: Request, plan: Lookup, record: Record | None) -> None:
+        try:
+            response = _encode_record(request, plan, record)
+        except Exception as error:  # noqa: BLE001  # the edge, as in `start`
+            response = error_response(request, error)
+        self._finish(request, response)
+
+    def fail(self, request: Request, error: Exception) -> None:
+        """Completes a request that `start` has begun, or that a connection rejects."""
+        if not isinstance(error, NotLeader) or request.connection.gone:
+            self._finish(request, error_response(request, error))
+            return
+        response = _instead_of_relay(request, error)
+        if response is not None:
+            self._finish(request, response)
+            return
+        request.queued_for_relay = True
+        if request.connection.is_next(request):
+            self._start_relay(request)
+        else:  # Pipelined writes are relayed one by one, so that a retry can't reorder them.
+            request.deferred = self._start_relay
+
+    def _start_relay(self, request: Request) -> None:
+        if not seconds_until(request.deadline):
+            detail = "earlier requests on the connection used up its timeout; nothing was written, try again"
+            self.fail(request, Overloaded(detail))
+            return
+        _begin_span(request, self.requests.spans)
+        self._continue_in_task(request, self.relay.relay(request))
+
+    def _continue_in_task(self, request: Request, work: _Work) -> None:
+        self.spawn(self._finish_with(request, work))
+
+    async def _finish_with(self, request: Request, work: _Work) -> None:
+        try:
+            response = cast(Response | Steps, await work)
+        except ConnectionError:
+            return  # the client is gone
+        except Exception as error:  # noqa: BLE001  # the edge, as in `start`
+            response = error_response(request, error)
+        self._finish(request, response)
+
+    def _finish(self, request: Request, response: Response | Steps) -> None:
+        """Hands the response to the connection. Never raises."""
+        try:
+            if not isinstance(response, Response):  # The response takes more steps after all.
+                cast(Restarting, request.connection).restart_in_task(request)
+                return
+            if request.touched is not None:
+                audit_keys(request, response.status)
+            if response.status == 429 and "Raftkv-Forwarded-By" not in request.headers:
+                request.connection.throttle()  # a relaying node's connection also carries other clients
+            request.response = response
+            request.connection.responded(request)
+        except Exception:
+            log.exception("internal_error request_id=%s route=%s", request.request_id, request.endpoint.label)
 
     def measure(self, request: Request, response: Response, now: float, *, streamed: bool = False) -> None:
         """Call this once for each request, when its response has been written."""
@@ -187,6 +482,140 @@ class Pipeline(RequestPipeline):
             self.requests.ended(ended, request.span)
         if endpoint.uses_store and self.causes.count_request():
             self.causes.sample(request.caller.who, _key_or_prefix(request))
+
+
+def error_response(request: Request, error: Exception) -> Response:
+    """Turns an error into a problem document, and audits it if it is a denial.
+
+    Anything but a `RaftkvError` is a bug. It is logged, and the client gets a 500 without its details.
+    """
+    write = request.endpoint.effect == "write"
+    if not isinstance(error, RaftkvError):
+        log.error(
+            "internal_error request_id=%s route=%s",
+            request.request_id,
+            request.endpoint.label,
+            exc_info=error,
+        )
+        kind = InternalErrorOnWrite if write else InternalError
+        error = kind(f"internal error; see request id {request.request_id} in this node's log")
+    error.bare()  # A frame of its traceback may refer to it, and that cycle would keep the body.
+    request.pipeline.admission.audit_denial(request.caller, request.log_name, error, request.request_id)
+    leader_url = request.service.leadership.leader_url
+    body = problem(error, request_id=request.request_id, leader_url=leader_url, write=write)
+    return Response(
+        body.status, encode_json(body), PROBLEM, problem_headers(error), close=isinstance(error, Draining)
+    )
+
+
+async def _lookup_in_turn(request: Request, plan: Lookup) -> Response | Steps:
+    """Reads the key after the read barrier. It may wait for the caller's turn, and for the store."""
+    if request.service.has_long_value(plan.key):
+        await turns.take(request)
+    if not plan.needs_value:
+        return _encode_record(request, plan, request.service.machine.lookup(plan.key))
+    return _encode_record(request, plan, await request.service.queries.lookup(plan.key, request.deadline))
+
+
+def _encode_record(request: Request, plan: Lookup, record: Record | None) -> Response | Steps:
+    """Responds with a record, which must be from the revision that this node has applied now."""
+    # The token may have been revoked during the wait.
+    request.pipeline.admission.recheck_token(request.caller)
+    request.revision = request.pipeline.service.consensus.machine.revision
+    return plan.encode(request, plan.key, record)
+
+
+def _allow_origin(request: Request) -> None:
+    """Lets the web page that has sent the request read the response (CORS)."""
+    request.add_header("Access-Control-Allow-Origin", request.headers["Origin"])
+    request.add_header("Access-Control-Expose-Headers", "*")
+    request.add_header("Vary", "Origin")
+
+
+def _key_or_prefix(request: Request) -> bytes:
+    """Returns what the load statistics attribute the request to, or b"" if it names no key."""
+    subject = request.plan.command if isinstance(request.plan, Write) else request.plan
+    key = getattr(subject, "key", None)  # Only lookups and the commands on one key have this.
+    return key or request.path_argument or request.query.get("prefix") or b""
+
+
+async def _serve_or_relay(request: Request, relay: Relay) -> Response | Streamed:
+    """Returns this node's response or the leader's. Raises the errors of the handler and of the relay."""
+    try:
+        return await _serve_with_leader(request)
+    except NotLeader as error:
+        response = _instead_of_relay(request, error)
+    return response or await _relay_to_leader(request, relay)
+
+
+def _instead_of_relay(request: Request, error: NotLeader) -> Response | None:
+    """Returns a redirect or an error as `Request.routing` says, or None if the request is to be relayed."""
+    routing = request.routing
+    if routing == "forward":
+        return None
+    return error_response(request, error) if routing == "local" else _redirect(request.target, error)
+
+
+def _awaits_history(consensus: Consensus) -> bool:
+    """Whether the cluster has a history, but this node has yet to apply the entry that begins it. That is
+    so just after a start, when the node would reject every write but a plain put."""
+    return consensus.machine.open_history.window is None and consensus.leadership.level >= WITH_HISTORY
+
+
+async def _serve_with_leader(request: Request) -> Response | Streamed:
+    """Runs the handler, and lets the request wait out an election or a handover.
+
+    A write waits before its handler runs, which may consume the body. A read is repeated instead, because
+    only its handler knows whether it needs a leader."""
+    consensus, effect = request.pipeline.service.consensus, request.route.effect
+    if effect == "write" and consensus.leadership_moves:
+        await consensus.wait_for_leader(deadline=request.deadline)
+    while effect == "write" and _awaits_history(consensus) and seconds_until(request.deadline):
+        if consensus.leadership.leader is None:
+            break
+        await asyncio.sleep(HISTORY_POLL_S)
+    try:
+        return await request.serve()
+    except NoLeader as error:
+        if effect != "read" or not consensus.leadership_moves:
+            raise
+        no_leader = error.bare()  # Compiled code must not await while it handles an exception.
+    await consensus.wait_for_leader(deadline=request.deadline)
+    if request.service.leadership.leader is None:
+        raise no_leader
+    return await request.serve()
+
+
+async def _relay_to_leader(request: Request, relay: Relay) -> Response | Streamed:
+    """Relays the request to the leader.
+
+    After a change of users or roles through etcd's API, this also waits until the change is applied here.
+    etcd's clients expect it to be in effect on the member that acknowledged it.
+    """
+    response = await relay.relay(request)
+    route = request.route
+    if not request.endpoint.is_native and (route.access, route.effect) == ("cluster", "write"):
+        with suppress(RaftkvError):  # the change is made in any case
+            await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+    return response
+
+
+def _redirect(target: bytes, error: NotLeader) -> Response:
+    """Redirects to the leader's advertised URL, with the path and query unchanged."""
+    body = encode_json({"leader": error.leader, "location": error.leader_url})
+    return Response(307, body, JSON, (("Location", error.leader_url + origin_form(target)),))
+
+
+def _begin_span(request: Request, spans: Spans | None) -> None:
+    """Starts the span of a request in a task, or of one that the fast path relays. If the request is relayed,
+    the leader needs the span as the parent of its own.
+
+    Other requests get theirs afterwards, in `Pipeline.measure`. `spans` is None if tracing is off.
+    """
+    if spans is not None:
+        request.span, request.trace = spans.begin(
+            request.method, request.endpoint.label, trace_context(request.headers)
+        )
 
 
 def _allow_origin(request: Request) -> None:

@@ -5,33 +5,40 @@ kinds:
 
 - An ordinary `Handler` is a coroutine that returns a `Response`, or a `Streamed` one.
 - A `Planned` handler only decodes the request to a *plan*: a `Write`, a `Lookup` or a `Renewal`. The pipeline
-  executes the plan, and can often do so without a task (`fast_path.py`).
+  executes the plan, and can often do so without a task.
 
 These types share a module because they refer to each other: a request has an endpoint, the endpoint decodes
 it to a plan, and the plan encodes its result for the request.
 
 Requests and plans are plain classes with `__slots__`, because compiled code creates those faster than
 dataclasses. For speed, too, their constructors are called without keywords.
+
+The functions at the end read the parts of a request for its handler, and reject those that it would ignore.
 """
 
 from __future__ import annotations
 
 import asyncio
+from codecs import BOM_UTF8
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from time import monotonic
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+import msgspec
 
 from raftkv.access.audit import Touched
 from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.certificates import Certificate
 from raftkv.api.admission import Admission
-from raftkv.api.routes import Effect, Route
+from raftkv.api.routes import CONDITION_HEADERS, Effect, Route
 from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import AnySpan
 from raftkv.api.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest, RaftkvError
 from raftkv.kv.operations import Command, Get
 from raftkv.kv.record import Record
 from raftkv.levels import WITH_OWNED_KEYS
@@ -40,11 +47,15 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.reads import Freshness
 from raftkv.system.clock import Deadline
 from raftkv.values.cache import Read
-from raftkv.wire.body import Body
-from raftkv.wire.carrier import Carrier
-from raftkv.wire.headers import Routing
+from raftkv.wire.body import Body, Carrier
+from raftkv.wire.headers import Routing, media_type
+from raftkv.wire.parsing import body_too_large, check_key, decoded, quoted
+from raftkv.wire.problems import UnsupportedMediaType
 from raftkv.wire.request_head import PERSISTENT, Head
-from raftkv.wire.responses import Response
+from raftkv.wire.responses import JSON, Response
+
+PERCENT: Final = ord("%")
+_Body = TypeVar("_Body")
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +145,7 @@ class Renewal:
         self.encode = encode
 
 
-Plan = Write | Lookup | Renewal | Steps
+RequestPlan = Write | Lookup | Renewal | Steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +154,7 @@ class Planned:
     have no side effects, because the pipeline may call it twice."""
 
     receive: Callable[[Request], Awaitable[bytes]]
-    decode: Callable[[Request], Plan]
+    decode: Callable[[Request], RequestPlan]
 
     async def __call__(self, request: Request) -> Response | Streamed:
         request.whole_body = await self.receive(request)
@@ -166,7 +177,7 @@ class Endpoint:
     is_administrative: bool = False
     route: Route | None = None
     handler: Handler | None = None
-    decode: Callable[[Request], Plan] | None = None  # of a `Planned` handler
+    decode: Callable[[Request], RequestPlan] | None = None  # of a `Planned` handler
     render: Callable[[Request, Response], Response] | None = None  # converts to the other API's format
 
     @property
@@ -198,7 +209,7 @@ class RequestPipeline(Protocol):
     limits: Limits
     turns: Scheduler
 
-    async def execute(self, request: Request, plan: Plan) -> Response | Streamed: ...
+    async def execute(self, request: Request, plan: RequestPlan) -> Response | Streamed: ...
 
 
 class RequestConnection(Carrier, Protocol):
@@ -330,7 +341,7 @@ class Request:
 
         # Only the fast path sets these. A request is "next" once all earlier ones on its connection have
         # responded.
-        self.plan: Plan | None = None
+        self.plan: RequestPlan | None = None
         self.deferred: Callable[[Request], None] | None = None  # a step to run once the request is next
         self.queued_for_relay = False  # or being relayed. No later write may overtake the request.
 
@@ -422,10 +433,6 @@ class Request:
         self.went_to_leader = False
         return self.endpoint.handler(self)
 
-    def mark_relayed(self) -> None:
-        """Notes that this attempt goes to the leader, and leaves the auditing to that node."""
-        self.went_to_leader = True
-
     def name_audit_target(self, target: str) -> None:
         """Tells the audit log what an administrator acts on, such as a member or a token."""
         self.audit_target = target
@@ -475,3 +482,77 @@ class Request:
         """Hands the response to the connection, which writes it once the request is next."""
         self.response = response
         self.connection.responded(self)
+
+
+def key_of(request: Request) -> bytes:
+    """Returns the key from the path or from `?key=`. Raises BadRequest or KeyTooLarge."""
+    in_path = request.path_argument
+    if in_path is None:
+        key: bytes = request.query["key"]
+        return key
+    limits = request.pipeline.limits
+    if PERCENT not in in_path and 0 < len(in_path) <= limits.key_bytes_max:  # a request line is ASCII
+        return in_path
+    return check_key(decoded(in_path, "path: key"), "path: key", limits)
+
+
+def path_parameter(request: Request, name: str) -> str:
+    """Returns the variable part of the path, decoded. `name` is for the error. Raises BadRequest."""
+    assert request.path_argument is not None
+    return decoded(request.path_argument, f"path: {name}").decode()
+
+
+def refuse_conditions(request: Request) -> None:
+    """Rejects conditional headers that the route would ignore, making the write unconditional."""
+    headers = request.head.headers
+    for name in CONDITION_HEADERS:
+        if name in headers and request.route.effect == "write" and name not in request.route.headers:
+            raise BadRequest(
+                f"header {name}: {request.log_name} does not take it; conditions apply to a write of one "
+                "key, or use compare in /v1/txn"
+            )
+
+
+async def no_body(request: Request, instead: str = "send an empty body") -> None:
+    """Rejects a body that the route would ignore."""
+
+    def not_allowed(size: int | None) -> RaftkvError:
+        return BadRequest(f"body: {request.method} takes no body here; {instead}")
+
+    await request.body.read(0, not_allowed)
+
+
+async def read_body(request: Request, shape: type[_Body], allowed: str) -> _Body:
+    """Decodes the JSON body, or `{}` if empty. Raises BadRequest, BodyTooLarge or UnsupportedMediaType."""
+    refuse_media_type(request, JSON)
+    limits = request.limits
+    data = await request.body.read(limits.body_bytes_max, partial(body_too_large, limits))
+    try:
+        return msgspec.json.decode(data.removeprefix(BOM_UTF8) or b"{}", type=shape)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise BadRequest(f"body: {error}; expected {allowed}") from error
+
+
+def refuse_encoding(request: Request) -> None:
+    """Rejects a Content-Encoding. It is not stored, so readers could not decode the value."""
+    encoding = request.head.headers.get("Content-Encoding")
+    if encoding is not None and encoding.lower() != "identity":
+        raise UnsupportedMediaType(
+            f"header Content-Encoding: {quoted(encoding)} is not supported; use identity, or omit the header"
+        )
+
+
+def refuse_media_type(request: Request, *allowed: str) -> None:
+    refuse_encoding(request)
+    sent = request.head.headers.get("Content-Type")
+    kind = sent if sent in allowed else media_type(sent)
+    if kind is not None and kind not in allowed:
+        raise UnsupportedMediaType(
+            f"header Content-Type: {quoted(sent or '')} is not supported here; allowed: {', '.join(allowed)}"
+        )
+
+
+def bounded(request: Request, name: str, limit_name: str) -> int:
+    """Returns a query parameter, which defaults to its limit."""
+    value: int = request.query.get(name, getattr(request.limits, limit_name))
+    return value

@@ -20,9 +20,8 @@ from raftkv.errors import BadRequest
 from raftkv.metrics import Derive, Metrics
 from raftkv.wire.headers import Routing
 from raftkv.wire.http2.grpc_calls import Grpc
-from raftkv.wire.parsing import quoted
+from raftkv.wire.parsing import parse_query, query_names, quoted
 from raftkv.wire.problems import MethodNotAllowed, NoSuchRoute, NotImplementedHere
-from raftkv.wire.query import parse_query, query_names
 from raftkv.wire.responses import Response
 
 UNMATCHED: Final = "unmatched"  # the route label in the metrics of requests that match no route
@@ -53,8 +52,7 @@ class Router:
     `routing` is what a follower does by default with a request for the leader. It applies only to the native
     API, since the other API's clients can't follow a redirect.
 
-    Endpoints and parsed queries are cached on first use. Only the event loop's thread uses the router, so it
-    needs no lock.
+    Endpoints and parsed queries are cached on first use.
     """
 
     def __init__(
@@ -102,7 +100,7 @@ class Router:
         return endpoint
 
     def planned(self) -> dict[tuple[bytes, bytes | None], Endpoint]:
-        """Returns our API's endpoints that `FastPath.start` can run, by method and path. The path is None
+        """Returns our API's endpoints that `Pipeline.start` can run, by method and path. The path is None
         for `/v1/kv/{key}`."""
         endpoints: dict[tuple[bytes, bytes | None], Endpoint] = {}
         for route in ROUTES:

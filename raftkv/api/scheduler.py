@@ -43,8 +43,6 @@ class Scheduler:
     `soon` schedules a callback for the next loop iteration, and `later` after a delay in seconds. `shared`
     returns whether several callers are connected. `last_caller` returns the last caller to send a short
     request since it was last called, or None if there was none.
-
-    Only the event loop's thread uses it, so it needs no lock.
     """
 
     def __init__(

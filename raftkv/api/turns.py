@@ -1,16 +1,30 @@
 """Makes a request wait for its turn before it blocks the event loop. `scheduler.py` decides the order.
 
 A turn is not returned. It ends with the current iteration of the loop, so take it right before the work.
+
+A write is applied on every node, so a short request such as a range delete can stall the whole cluster. Its
+cost is estimated from this node's state before it is proposed. An expensive write waits for its caller's
+turn, and the caller is charged afterwards.
 """
 
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 from raftkv.api.request import Request
-from raftkv.errors import Overloaded
+from raftkv.errors import BadRequest, Overloaded
+from raftkv.kv.operations import Command, Fenced, Transaction
+from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.system.clock import seconds_until
-from raftkv.wire.carrier import no_room
+from raftkv.wire.body import no_room
+
+# Event loop time per byte that each node spends to receive, log, send and apply a large write.
+SECONDS_PER_BYTE: Final = 4e-9
+SECONDS_PER_KEY: Final = 0.7e-6  # to delete, read or search one key of a range
+RANGE_KEYS_LONG: Final = 1_000  # a write that scans more keys waits for its turn
+# --transaction-keys-max is meant for this timeout. A client that waits longer can get more work done.
+KEYS_LIMIT_TIMEOUT_S: Final = 5.0
 
 
 async def take(request: Request) -> None:
@@ -47,3 +61,48 @@ async def take_next(request: Request) -> None:
 def charged_to(request: Request) -> str:
     """Returns whose turns the request uses: the token's id, or without a token the client's address."""
     return request.caller.id or request.connection.who
+
+
+def many_range_keys(request: Request, command: Command) -> int:
+    """Returns the number of keys that every node will scan for this write, or 0 if they are few."""
+    keys = command.range_keys(request.pipeline.service.consensus.machine)
+    return keys if keys > RANGE_KEYS_LONG else 0
+
+
+async def check_work(
+    request: Request, command: Command, keys: int, freshness: Freshness = LINEARIZABLE
+) -> int:
+    """Raises BadRequest if a transaction would visit too many keys. Other commands visit each key only
+    once, and a range that could not be deleted would be worse than a slow delete.
+
+    `keys` is the estimate of `many_range_keys`, and is returned if it is within the limit. Otherwise the keys
+    are counted more closely, after a read barrier, and that count decides and is returned."""
+    limit = int(request.limits.transaction_keys_max * max(1.0, request.timeout_s / KEYS_LIMIT_TIMEOUT_S))
+    transaction = command.command if isinstance(command, Fenced) else command
+    if keys <= limit or not isinstance(transaction, Transaction):
+        return keys
+    await request.service.read_barrier(freshness, deadline=request.deadline)
+    visited = await request.service.queries.visited_keys(transaction, limit, request.deadline)
+    if visited > limit:
+        raise BadRequest(
+            f"the ranges of this transaction count as at least {visited} keys, and the limit is {limit} "
+            "(--transaction-keys-max); use fewer or smaller ranges, or a longer timeout"
+        )
+    return visited
+
+
+async def range_turn(request: Request, command: Command) -> int:
+    """Waits for the caller's turn if the write scans many keys, and returns their number, or else 0. Raises
+    like `check_work` and `take_for_write`."""
+    keys = many_range_keys(request, command) if request.service.accepts_writes else 0
+    if not keys:
+        return 0
+    keys = await check_work(request, command, keys)
+    await take_for_write(request)
+    request.pipeline.turns.keep(keys * SECONDS_PER_KEY)
+    return keys
+
+
+def charge(request: Request, *, keys: int, size_bytes: int = 0) -> None:
+    """Charges the caller for an applied write of `size_bytes` that scanned `keys` keys."""
+    request.pipeline.turns.spent(charged_to(request), size_bytes * SECONDS_PER_BYTE + keys * SECONDS_PER_KEY)

@@ -11,10 +11,9 @@ from typing import Final
 
 import msgspec
 
-from raftkv.api import costs, turns
-from raftkv.api.authorization import permit
+from raftkv.api import turns
+from raftkv.api.authorization import permit, permit_lease
 from raftkv.api.request import Request
-from raftkv.api.write_access import permit_lease
 from raftkv.errors import BadRequest, NotReady
 from raftkv.kv.operations import Command, Condition, Fenced, KeyWrites, Put
 from raftkv.kv.record import Key
@@ -26,7 +25,7 @@ from raftkv.service.past import check_kept
 from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.wire.conditions import WriteConditions
 from raftkv.wire.headers import parse_idempotency_key
-from raftkv.wire.refusals import refusal
+from raftkv.wire.problems import refusal
 
 # Larger writes are fingerprinted in a thread. This size takes 0.5 ms, and a 4 MiB transaction takes 7 ms.
 HASHED_BYTES_MAX: Final = 256 << 10
@@ -61,7 +60,7 @@ async def write(
         command = await asyncio.to_thread(_under_key, request, authorized, key, extra, requested)
     if conditions is not None and conditions.revisions:
         command = await choose_revision(request, command, conditions.revisions)
-    scanned = await costs.range_turn(request, command)
+    scanned = await turns.range_turn(request, command)
     applied = await request.service.write(
         command,
         deadline=request.deadline,
@@ -70,7 +69,7 @@ async def write(
         forward=request.may_forward,
     )
     deleted = getattr(applied.result, "deleted", 0)  # Only some kinds of results have this count.
-    costs.charge(request, keys=max(scanned, deleted), size_bytes=size_bytes)
+    turns.charge(request, keys=max(scanned, deleted), size_bytes=size_bytes)
     return result_of(request, applied, first=not attempt)
 
 
@@ -78,7 +77,7 @@ async def read_only(request: Request, command: Command, freshness: Freshness) ->
     """Runs a transaction that writes nothing on this node. It is not logged, so it needs no key."""
     command = prepare(request, command)
     await request.service.read_barrier(freshness, deadline=request.deadline)
-    await costs.check_work(request, command, costs.many_range_keys(request, command), freshness)
+    await turns.check_work(request, command, turns.many_range_keys(request, command), freshness)
     await turns.take(request)
     result = await request.service.queries.run(command, request.deadline)
     request.admission.recheck_token(request.caller)

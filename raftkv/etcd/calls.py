@@ -6,7 +6,7 @@ from functools import partial
 
 from google.protobuf.message import DecodeError, Message
 
-from raftkv.api.request import Plan, Request, Streamed
+from raftkv.api.request import Request, RequestPlan, Streamed
 from raftkv.errors import BadRequest
 from raftkv.etcd.conversions import serialized, serialized_stream
 from raftkv.etcd.methods import Method
@@ -14,7 +14,7 @@ from raftkv.etcd.responses import MESSAGE, LargeMessage
 from raftkv.wire.responses import Response
 
 
-def decode(method: Method, request: Request) -> Plan:
+def decode(method: Method, request: Request) -> RequestPlan:
     try:
         message = method.request.FromString(request.whole_body)
     except DecodeError as error:
@@ -22,7 +22,7 @@ def decode(method: Method, request: Request) -> Plan:
     return plan_call(method, request, message)
 
 
-def plan_call(method: Method, request: Request, message: Message) -> Plan:
+def plan_call(method: Method, request: Request, message: Message) -> RequestPlan:
     if method.keeps_history:
         request.pipeline.service.make_history_last()
     plan = None if method.plan is None else method.plan(request, message)

@@ -15,9 +15,8 @@ from urllib.parse import quote
 
 from raftkv.access.caller import ANYONE
 from raftkv.api import turns
-from raftkv.api.pipeline import Pipeline
+from raftkv.api.pipeline import Pipeline, error_response
 from raftkv.api.request import Endpoint, Request, Streamed
-from raftkv.api.steps import error_response
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, NoLeader, Overloaded, RaftkvError
 from raftkv.etcd.error_responses import response_status
@@ -29,7 +28,7 @@ from raftkv.etcd.responses import MESSAGE
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.system.futures import for_each
 from raftkv.wire import grpc
-from raftkv.wire.carrier import BodyServer, no_room
+from raftkv.wire.body import BodyServer, no_room
 from raftkv.wire.headers import as_bearer, collect_headers
 from raftkv.wire.http2.frames import INTERNAL_ERROR
 from raftkv.wire.http2.grpc_calls import Unary
@@ -137,7 +136,7 @@ class UnaryCalls:
             return
         pipeline = self._pipeline
         needs_task = compressed or len(message) > LONG_BYTES or endpoint.decode is None
-        if needs_task or not pipeline.fast_path.start(request):
+        if needs_task or not pipeline.start(request):
             pipeline.spawn(self._respond(request, stream, compressed=compressed))
 
     def check_wanted_leader(self, stream: Stream) -> None:

@@ -57,11 +57,7 @@ class _KeepAliveCall(Call):
             request = self.calls.request(self._endpoint, self, message, monotonic())
         except RaftkvError:
             return False
-        return (
-            not compressed
-            and len(message) <= STREAMED_BYTES_MAX
-            and self.server.pipeline.fast_path.start(request)
-        )
+        return not compressed and len(message) <= STREAMED_BYTES_MAX and self.server.pipeline.start(request)
 
     def responded(self, request: Request) -> None:
         """Sends the renewal's response, and then handles whatever has arrived meanwhile."""

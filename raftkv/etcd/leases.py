@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftkv.api import leases, turns
+from raftkv.api.authorization import permit_renewal
 from raftkv.api.reads import leader_read
 from raftkv.api.request import Renewal, Request
-from raftkv.api.write_access import permit_renewal
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header, signed, unsigned
 from raftkv.etcd.encoding import keep_alive_response

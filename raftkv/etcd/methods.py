@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from raftkv.api.request import Plan, Request
+from raftkv.api.request import Request, RequestPlan
 from raftkv.api.routes import Access, Effect
 from raftkv.etcd import auth, cluster, keys, leases, locks, members, ranges, snapshots, transactions
 from raftkv.etcd import messages_pb2 as pb
@@ -40,7 +40,7 @@ OBSERVE: Final = f"/{ELECTION}/Observe"
 BLOCKING: Final = frozenset({WATCH, OBSERVE, f"/{LOCK}/Lock", f"/{ELECTION}/Campaign"})
 
 UnaryHandler = Callable[[Request, Any], Awaitable[Message | bytes | LargeMessage]]
-Planner = Callable[[Request, Any], Plan | None]
+Planner = Callable[[Request, Any], RequestPlan | None]
 Responses = Callable[[Request, Any], AsyncGenerator[Message | bytes, None]]
 
 

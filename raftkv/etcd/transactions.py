@@ -18,7 +18,7 @@ from functools import partial
 from typing import Literal
 
 from raftkv.api.authorization import permit
-from raftkv.api.request import Plan, Request, Write
+from raftkv.api.request import Request, RequestPlan, Write
 from raftkv.api.writes import read_only, write
 from raftkv.etcd import keys, unreadable_branches
 from raftkv.etcd.keeping_puts import write_keeping
@@ -43,7 +43,7 @@ _Work = Literal[
 ]
 
 
-def plan(request: Request, message: TxnRequest) -> Plan:
+def plan(request: Request, message: TxnRequest) -> RequestPlan:
     """A transaction that needs no read first, and whose response is small, is a plain write."""
     command = Translator(request, keys.find_nothing).translate(message)
     only_reads = command.only_reads

@@ -4,7 +4,6 @@
 
     app.py               the server: builds the pipeline, and owns what connections share
     listeners.py         the listening sockets
-    flusher.py           lets responses that are ready together share a write
     connection.py        what both versions of HTTP have in common; `response_heads.py` has their headers
     http1_connection.py  one HTTP/1.1 connection; it names its parts
     http2_connection.py  one HTTP/2 connection; it names its parts

@@ -31,8 +31,7 @@ from raftkv.api.telemetry.samples import access_samples, http_samples, samples, 
 from raftkv.budget import Budget
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady
-from raftkv.http.connection import RETIRED, SERVING, STOP_ANNOUNCED, AnyConnection
-from raftkv.http.flusher import Flusher
+from raftkv.http.connection import RETIRED, SERVING, STOP_ANNOUNCED, AnyConnection, Flusher
 from raftkv.http.http1_connection import Connection
 from raftkv.http.http2_connection import Http2Connection
 from raftkv.http.listeners import Listeners, explain_bind_errors

@@ -16,10 +16,9 @@ from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.budget import Budget
 from raftkv.errors import RaftkvError
-from raftkv.http.flusher import Flusher
 from raftkv.http.response_heads import ResponseHeads
 from raftkv.net.tls.transports import client_certificate, unsent_mark
-from raftkv.wire.carrier import EVICTION_GRACE_S, BodyServer
+from raftkv.wire.body import EVICTION_GRACE_S, BodyServer
 from raftkv.wire.pause_detector import PauseDetector
 from raftkv.wire.request_head import Heads
 
@@ -80,6 +79,42 @@ class Server(BodyServer, Protocol):
     new_request_id: Callable[[], str]
 
     def speak_http2(self, *, ops: bool) -> asyncio.Protocol: ...
+
+
+class Flushable(Protocol):
+    def flush(self) -> None:
+        """Writes the output that is ready."""
+
+
+class Flusher:
+    """Delays the output of connections until the loop's next iteration, so that responses share a write."""
+
+    __slots__ = ("_flushes", "_last_immediate")
+
+    def __init__(self) -> None:
+        self._last_immediate: int | None = None  # the `id` of the connection with the last immediate response
+        self._flushes: dict[Flushable, None] = {}  # an ordered set; `_flush` is scheduled if it has any
+
+    def flush_soon(self, connection: Flushable) -> None:
+        """Flushes after the callbacks that are ready now, so that many responses share one write."""
+        if not self._flushes:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._flushes[connection] = None
+
+    def flush_immediate_response(self, connection: Flushable) -> None:
+        """Flushes a response that needed no waiting, such as a stale read. With several active clients, all
+        pending requests are read first, which saves a quarter of the time per request. A lone client gets its
+        response at once."""
+        before, self._last_immediate = self._last_immediate, id(connection)
+        if before == id(connection):
+            connection.flush()
+        else:
+            self.flush_soon(connection)
+
+    def _flush(self) -> None:
+        flushes, self._flushes = self._flushes, {}
+        for connection in flushes:
+            connection.flush()
 
 
 class Stall:

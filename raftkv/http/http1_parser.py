@@ -1,6 +1,6 @@
 """The receiving half of an HTTP/1.1 connection: finds the requests in its bytes, and starts them.
 
-A small, complete request starts on the fast path (`api/fast_path.py`) if it can. Any other gets a task, which
+A small, complete request starts on the fast path (`api/pipeline.py`) if it can. Any other gets a task, which
 reads its body as that arrives.
 
 Complete single-key requests run concurrently if all of them are reads or all are writes (RFC 9112 §9.3.2). So
@@ -185,7 +185,7 @@ class Parser:
         requests.append(request)
         server.requests_in_flight += 1
         server.last_client = responder.who
-        if pipeline.fast_path.start(request):
+        if pipeline.start(request):
             return True
         requests.pop()
         server.requests_in_flight -= 1

@@ -38,8 +38,7 @@ from raftkv.http.http1_states import (
     State,
 )
 from raftkv.http.http1_streaming import write_streamed
-from raftkv.wire.body import Body
-from raftkv.wire.carrier import no_room
+from raftkv.wire.body import Body, no_room
 from raftkv.wire.pause_detector import reset
 from raftkv.wire.request_head import CLOSES, NO_HEAD, NO_LINE, PERSISTENT, Head
 from raftkv.wire.responses import Response, fields_of
@@ -132,7 +131,7 @@ class Responder:
         """Responds with an error instead of parsing a request, and closes the connection afterwards."""
         request = self.add_request(NO_LINE, NO_HEAD)
         self.enter(CLOSING)
-        self._pipeline.fast_path.fail(request, error)
+        self._pipeline.fail(request, error)
 
     def responded(self, request: Request) -> None:
         """Writes the response, unless it has to wait for an earlier one, or can share a write."""

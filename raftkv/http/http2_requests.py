@@ -18,8 +18,7 @@ from raftkv.api.request import Request, Streamed
 from raftkv.errors import Overloaded, RaftkvError
 from raftkv.http.connection import Server, send_streamed
 from raftkv.http.http2_transport import StreamTransport
-from raftkv.wire.body import Body
-from raftkv.wire.carrier import no_room
+from raftkv.wire.body import Body, no_room
 from raftkv.wire.http2.frames import INTERNAL_ERROR, PROTOCOL_ERROR, Broken, header_frames
 from raftkv.wire.http2.header_blocks import RequestHeaders, encoded, encoded_once
 from raftkv.wire.http2.streams import Link, Stream
@@ -48,7 +47,7 @@ class RequestStream(Stream):
         try:
             line, head = _read_head(self.received, self.server, ends=ends)
         except RaftkvError as error:
-            self.server.pipeline.fast_path.fail(self._add_request(NO_LINE, NO_HEAD), error)
+            self.server.pipeline.fail(self._add_request(NO_LINE, NO_HEAD), error)
             return None
         self._remaining = head.length
         self._count_body(0, ends=ends)

@@ -7,4 +7,6 @@ the event loop or flood the log.
     resolver.py       resolves names off the event loop
     tls/              TLS contexts, certificate reloading and handshakes
     throttled_log.py  limits log lines that a remote peer can cause
+
+State belongs to the event loop. Only name lookups and the watching of certificate files run on threads.
 """

@@ -51,7 +51,7 @@ def lookup(host: str) -> list[Address]:
 class Resolver:
     """A resolver for one event loop. It also implements aiohttp's resolver interface.
 
-    A lookup's thread hands its result to the loop and changes nothing itself, so no lock is needed.
+    A lookup's thread hands its result to the loop and changes nothing itself.
     """
 
     def __init__(

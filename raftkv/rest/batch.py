@@ -25,10 +25,9 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from raftkv.api import costs
+from raftkv.api import turns
 from raftkv.api.authorization import audit_operation, check_auditable, permit
-from raftkv.api.inputs import refuse_media_type
-from raftkv.api.request import Request, Streamed
+from raftkv.api.request import Request, Streamed, refuse_media_type
 from raftkv.api.writes import fence_of, prepare
 from raftkv.config.limits import Limits
 from raftkv.errors import BodyTooLarge, Overloaded, RaftkvError
@@ -44,10 +43,8 @@ from raftkv.service.writes import Outcome
 from raftkv.system.clock import Deadline, seconds_until
 from raftkv.wire.headers import parse_idempotency_key
 from raftkv.wire.parsing import over_limit, quoted
-from raftkv.wire.problems import KeyNotFound, status_of
-from raftkv.wire.refusals import refusal
-from raftkv.wire.responses import JSON, NDJSON, Response
-from raftkv.wire.results import envelope
+from raftkv.wire.problems import KeyNotFound, refusal, status_of
+from raftkv.wire.responses import JSON, NDJSON, Response, envelope
 
 # Limits on the lines that are proposed together: enough to amortize their shared cost, but few enough that
 # other work can run and several parts are in flight at once.
@@ -145,7 +142,7 @@ class Batch:
                 self._write_and_clear(together)
                 self._write([line], pipelined=False)
                 await self._window.wait_for_responses()
-            elif isinstance(line.operation, Fenced) and costs.many_range_keys(self._request, line.operation):
+            elif isinstance(line.operation, Fenced) and turns.many_range_keys(self._request, line.operation):
                 self._write_and_clear(together)
                 await self._write_in_turn(line, line.operation)
             else:
@@ -160,11 +157,11 @@ class Batch:
         """Writes a line whose lock has many keys. Every node scans them all, so it waits for the caller's
         turn."""
         try:
-            keys = await costs.range_turn(self._request, operation)
+            keys = await turns.range_turn(self._request, operation)
         except Overloaded as error:
             self._window.add_response(error_line(self._request, error))
             return
-        costs.charge(self._request, keys=keys)
+        turns.charge(self._request, keys=keys)
         self._write([line])
         await self._window.wait_for_responses()
 

@@ -10,10 +10,8 @@ from raftkv.errors import InternalErrorOnWrite, RaftkvError
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
 from raftkv.rest.batch_lines import Line
-from raftkv.wire.problems import problem
-from raftkv.wire.refusals import refusal
-from raftkv.wire.responses import encode_json
-from raftkv.wire.results import result_body
+from raftkv.wire.problems import problem, refusal
+from raftkv.wire.responses import encode_json, result_body
 
 log = logging.getLogger("raftkv.http")
 

@@ -9,8 +9,7 @@ import hashlib
 from functools import cache
 from importlib import resources
 
-from raftkv.api.inputs import no_body, path_parameter
-from raftkv.api.request import Request
+from raftkv.api.request import Request, no_body, path_parameter
 from raftkv.wire.headers import accepts_gzip
 from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import NoSuchRoute

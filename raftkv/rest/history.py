@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.api.inputs import bounded, no_body
 from raftkv.api.reads import read_barrier
-from raftkv.api.request import Request
+from raftkv.api.request import Request, bounded, no_body
 from raftkv.api.writes import write
 from raftkv.backup.moments import text_of
 from raftkv.errors import BadRequest
@@ -19,8 +18,7 @@ from raftkv.kv.prefixes import prefix_end
 from raftkv.model import key_fields
 from raftkv.rest.schemas import keys as schemas
 from raftkv.service.past import check_revision, latest_changes
-from raftkv.wire.responses import Response, json_response
-from raftkv.wire.results import envelope
+from raftkv.wire.responses import Response, envelope, json_response
 
 
 def range_of(request: Request) -> tuple[bytes, bytes | None]:

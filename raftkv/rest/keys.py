@@ -19,9 +19,20 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from raftkv.api import turns
-from raftkv.api.inputs import key_of, no_body, refuse_encoding
 from raftkv.api.reads import has_changed, not_changed, read_barrier
-from raftkv.api.request import Lookup, Plan, Planned, Query, Request, Steps, Streamed, Write
+from raftkv.api.request import (
+    Lookup,
+    Planned,
+    Query,
+    Request,
+    RequestPlan,
+    Steps,
+    Streamed,
+    Write,
+    key_of,
+    no_body,
+    refuse_encoding,
+)
 from raftkv.api.routes import POSTED, WRITES
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest
@@ -35,19 +46,26 @@ from raftkv.rest import large_values
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.past import record_at
 from raftkv.values.resolver import blank
-from raftkv.wire.byte_ranges import ByteRange, content_range
-from raftkv.wire.conditions import NO_READ_CONDITIONS, ReadConditions, WriteConditions, write_conditions
+from raftkv.wire.conditions import (
+    NO_READ_CONDITIONS,
+    ByteRange,
+    ReadConditions,
+    WriteConditions,
+    content_range,
+    write_conditions,
+)
 from raftkv.wire.parsing import quoted, value_too_large
 from raftkv.wire.problems import KeyNotFound
 from raftkv.wire.responses import (
     Response,
     encode_json,
+    envelope,
     item_response,
     json_response,
+    result_body,
     value_response,
     written_response,
 )
-from raftkv.wire.results import envelope, result_body
 
 
 async def _receive_read(request: Request) -> bytes:
@@ -56,7 +74,7 @@ async def _receive_read(request: Request) -> bytes:
     return b""
 
 
-def _decode_read(request: Request) -> Plan:
+def _decode_read(request: Request) -> RequestPlan:
     key, query = key_of(request), request.parsed.values
     if request.head.read_conditions is None:
         request.head.parse_read_conditions()  # for validation: a bad header fails before the key is read
@@ -193,7 +211,7 @@ async def _receive_write(request: Request) -> bytes:
     return value
 
 
-def _decode_write(request: Request) -> Plan:
+def _decode_write(request: Request) -> RequestPlan:
     command, conditions = _command(request)
     if conditions.revisions:
         return partial(_write_if_any_revision, request, command, conditions)

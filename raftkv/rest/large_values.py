@@ -45,7 +45,7 @@ from raftkv.values.transfer import DOWNLOAD_BYTES, UPLOAD_BYTES, Parts, read_ran
 from raftkv.wire.conditions import WriteConditions
 from raftkv.wire.headers import parse_idempotency_key
 from raftkv.wire.parsing import over_limit, value_too_large
-from raftkv.wire.refusals import refusal
+from raftkv.wire.problems import refusal
 from raftkv.wire.responses import Response, head_only
 
 FIRST_RESERVED_BYTES: Final = 4 * PART_BYTES  # For a body of unknown length. It doubles as needed.

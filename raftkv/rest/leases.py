@@ -8,19 +8,16 @@ from __future__ import annotations
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from raftkv.api.authorization import permit
-from raftkv.api.inputs import bounded, no_body, read_body
+from raftkv.api.authorization import permit, permit_renewal
 from raftkv.api.leases import grant, revoke, visible_keys, visible_leases
 from raftkv.api.reads import read_barrier
-from raftkv.api.request import Request
-from raftkv.api.write_access import permit_renewal
+from raftkv.api.request import Request, bounded, no_body, read_body
 from raftkv.errors import NoSuchLease
 from raftkv.kv.leases import Lease
 from raftkv.kv.operations import GrantLease
 from raftkv.rest.schemas import leases as schemas
 from raftkv.wire.parsing import lease_of, parse_ttl_ms
-from raftkv.wire.responses import Response, json_response
-from raftkv.wire.results import key_lists
+from raftkv.wire.responses import Response, json_response, key_lists
 
 
 class LeaseBody(msgspec.Struct, forbid_unknown_fields=True):

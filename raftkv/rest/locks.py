@@ -17,12 +17,10 @@ from typing import Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from raftkv.api.authorization import permit
-from raftkv.api.inputs import no_body, path_parameter, read_body
+from raftkv.api.authorization import permit, permit_renewal
 from raftkv.api.leases import lock_client, lock_turn
 from raftkv.api.reads import linearizable_read, read_barrier
-from raftkv.api.request import Request
-from raftkv.api.write_access import permit_renewal
+from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, LockHeld, ValueNotInline
 from raftkv.kv import record
@@ -38,7 +36,7 @@ from raftkv.service.lock_claims import Comeback, LockRequest
 from raftkv.service.locks import acquire
 from raftkv.service.past import check_kept
 from raftkv.wire.parsing import check_key, check_value, lease_of, parse_ttl_ms, parse_wait_s, quoted
-from raftkv.wire.refusals import idempotency_mismatch
+from raftkv.wire.problems import idempotency_mismatch
 from raftkv.wire.responses import Response, json_response
 
 LEASE_DIGITS_MAX: Final = 16  # of the lease id at the end of a lock's key

@@ -6,8 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from raftkv.api.inputs import no_body, path_parameter, read_body
-from raftkv.api.request import Request
+from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.errors import BadRequest, CommitTimeout
 from raftkv.model import Member
 from raftkv.net.addresses import parse_client_url, parse_name, parse_peer

@@ -14,9 +14,8 @@ from functools import partial
 from typing import Any
 
 from raftkv.api import turns
-from raftkv.api.inputs import bounded, no_body
 from raftkv.api.reads import has_changed, not_changed, read_barrier
-from raftkv.api.request import Request, Streamed
+from raftkv.api.request import Request, Streamed, bounded, no_body
 from raftkv.api.writes import write
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
@@ -29,8 +28,7 @@ from raftkv.rest.schemas import keys as schemas
 from raftkv.service.scans import FOLDED, Selection, scan
 from raftkv.values.resolver import stream_deadline
 from raftkv.wire.headers import wants_ndjson
-from raftkv.wire.responses import NDJSON, Response, encode_json, json_response
-from raftkv.wire.results import envelope, key_lists
+from raftkv.wire.responses import NDJSON, Response, encode_json, envelope, json_response, key_lists
 
 EXPORT_ITEMS = 250  # per page; a page blocks the event loop for 0.7 ms
 STREAMED_BYTES_MIN = 256 << 10  # a list of at least this size is streamed

@@ -13,9 +13,8 @@ from typing import cast
 import msgspec
 
 from raftkv.access.key_ranges import FIRST_KEY
-from raftkv.api.inputs import no_body, path_parameter, read_body
 from raftkv.api.reads import linearizable_read
-from raftkv.api.request import Request
+from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest
 from raftkv.kv.operations import DeleteRole, SetRole

@@ -13,8 +13,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-from raftkv.api.inputs import no_body, path_parameter
-from raftkv.api.request import Request, Streamed
+from raftkv.api.request import Request, Streamed, no_body, path_parameter
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.rest.schemas import snapshots as schemas

@@ -19,9 +19,8 @@ import msgspec
 from raftkv.access.caller import NEVER, Caller
 from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, split
 from raftkv.api.authorization import permit
-from raftkv.api.inputs import no_body, path_parameter, read_body
 from raftkv.api.reads import leader_read, linearizable_read
-from raftkv.api.request import Request
+from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
 from raftkv.kv.operations import CreateIdentityToken, CreateToken, RevokeToken
@@ -31,7 +30,7 @@ from raftkv.kv.tokens import ENDS_WITH_MAKER, TOKENS_MAX, IdentityToken, Token, 
 from raftkv.rest.roles import GrantBody, check_roles, described_grants, described_ranges, grants_of
 from raftkv.rest.schemas import access as schemas
 from raftkv.wire.parsing import quoted
-from raftkv.wire.refusals import refusal
+from raftkv.wire.problems import refusal
 from raftkv.wire.responses import Response, json_response
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}", re.ASCII)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from raftkv.api.inputs import read_body
 from raftkv.api.reads import leader_read, linearizable_read
-from raftkv.api.request import Request
+from raftkv.api.request import Request, read_body
 from raftkv.kv.machine import Machine
 from raftkv.rest.schemas.node import Values
 from raftkv.wire.responses import Response, json_response

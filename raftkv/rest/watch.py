@@ -13,9 +13,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftkv.api.inputs import no_body
 from raftkv.api.reads import read_barrier
-from raftkv.api.request import Request, Streamed
+from raftkv.api.request import Request, Streamed, no_body
 from raftkv.errors import BadRequest
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
@@ -28,8 +27,7 @@ from raftkv.values.resolver import stream_deadline
 from raftkv.wire.conditions import REVISION
 from raftkv.wire.headers import wants_ndjson
 from raftkv.wire.parsing import quoted
-from raftkv.wire.responses import EVENTS, NDJSON, Response
-from raftkv.wire.results import envelope
+from raftkv.wire.responses import EVENTS, NDJSON, Response, envelope
 
 PAGE_ITEMS: Final = 250  # per page of initial items; a page takes half a millisecond
 PAGE_BYTES: Final = 256 << 10

@@ -4,18 +4,17 @@
 rejection names the limit that was exceeded.
 
     request_head.py    parses request lines and headers, and caches what repeated headers mean
-    body.py            receives request bodies within the memory budget
-    carrier.py         what bodies and streams need of their connection
-    chunked.py         finds the end of an HTTP/1.1 body
-    parsing.py         parses paths, keys, durations and ids; `query.py` and `headers.py` build on it
-    content.py         checks a body against its digest and its Content-Range
-    conditions.py      parses If-Match and If-None-Match
+    parsing.py         parses paths, queries, keys, durations and ids
+    headers.py         picks the headers that raftkv reads, and validates them
+    conditions.py      parses If-Match, If-None-Match and Range
     origins.py         decides which browser origins and host names are accepted
-    responses.py       renders responses, and `results.py` their JSON
-    refusals.py        turns failed results into errors
-    problems.py        is the only table from errors to HTTP statuses
+    body.py            receives request bodies within the memory budget
+    content.py         checks a body against its digest and its Content-Range
+    responses.py       renders responses, and results as JSON
+    problems.py        turns failed results into errors, and has the only table from errors to statuses
     pause_detector.py  detects a pause of the process, after which requests are too old to execute
-    byte_ranges.py     parses the Range header
     grpc.py            frames gRPC messages
     http2/             frames, header compression and streams
+
+Whatever has state here, such as a body, a stream or a cache, is used only on the event loop.
 """

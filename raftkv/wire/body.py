@@ -9,30 +9,80 @@ Three limits keep a client from tying up the node:
 - **Time.** A body must arrive at a minimum rate.
 - **Memory.** Bodies are charged to a budget that all clients share (`raftkv/budget.py`). To make room, the
   budget may evict a request, until its handler has taken the whole body.
+
+HTTP/2 marks the end of a body in its frames. In HTTP/1.1, `_FixedLength` or `Chunks` finds it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Callable
 from enum import Enum, auto
 from math import inf
 from time import monotonic
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
-from raftkv.budget import Part
-from raftkv.errors import BadRequest, RaftkvError
+from raftkv.budget import Budget, Part
+from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.system.futures import wake
-from raftkv.wire.carrier import EVICTION_GRACE_S, Carrier
-from raftkv.wire.chunked import Chunks, FixedLength
 from raftkv.wire.content import BodyClaims
+from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import RequestTimeout
+from raftkv.wire.request_head import HEADER
 
 BUFFERED_BYTES_MAX = 128 << 10
 FREE_BYTES = 4096  # a body up to this size is not charged to the budget
+# How long a connection waits for its client before it counts as idle. Idle ones are evicted first.
+EVICTION_GRACE_S = 2.0
+LINE_BYTES_MAX = 4096  # for a chunk-size line or a trailer
+_CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t\x20-\x7e\x80-\xff]*)?")
 
 
 TooLarge = Callable[[int | None], RaftkvError]  # makes the error from the size, if that is known
+
+
+class BodyServer(Protocol):
+    """What bodies and streams need of `http.app.ApiServer`."""
+
+    limits: Limits
+    slots: Budget  # for connections, streams and watches
+    memory: Budget  # for incomplete requests and unread responses
+    transfer_memory: Budget  # the share of `memory` that large values may use
+    download_memory: Budget  # the share of that for downloads, so that stalled ones leave room for uploads
+
+
+class Carrier(Protocol):
+    """What a body needs of its connection."""
+
+    who: str  # whom the budgets charge
+
+    @property
+    def server(self) -> BodyServer: ...
+    @property
+    def gone(self) -> bool: ...
+    @property
+    def is_idle(self) -> bool: ...
+    def evict(self) -> bool: ...
+    def no_room(self) -> Overloaded: ...
+    def send_continue(self) -> None:
+        """Sends 100 Continue."""
+        ...
+
+    def resume_body(self) -> None:
+        """Lifts the backpressure, because the reader has consumed all that was buffered."""
+        ...
+
+
+def no_room(server: BodyServer) -> Overloaded:
+    """Returns the error for a client that is evicted, or for which there is no memory."""
+    memory, limits = server.memory, server.limits
+    return Overloaded(
+        f"unfinished requests and unread responses take up {memory.taken} of {memory.capacity} bytes "
+        f"({limits.flag('buffered_body_bytes_max')}), or {limits.connections_max} connections are open "
+        f"({limits.flag('connections_max')}), and this client has most of them; try again shortly"
+    )
 
 
 class _Arrival(Enum):
@@ -53,8 +103,6 @@ class Body:
     The connection calls `feed` or `feed_frame` as bytes arrive, `feed_eof` or `fail` if no more will, and
     `release` when the request is over. The handler calls `read` for the whole body, or `pieces` for a stream
     of it.
-
-    Both sides run on the event loop, so it needs no lock.
     """
 
     def __init__(
@@ -69,7 +117,7 @@ class Body:
         self.length = length  # from Content-Length, or None if only the body's end will tell
         self.waited_s = 0.0  # how long the handler has waited for the client, in all
         self._carrier = carrier
-        self._framing: Chunks | FixedLength = Chunks() if length is None else FixedLength(length)
+        self._framing: Chunks | _FixedLength = Chunks() if length is None else _FixedLength(length)
         self._arrival = _AWAITS_CONTINUE if awaits_continue else _ONGOING
         self._got_eof = False  # It may come long after a complete body.
         self._buffer = _Buffer()
@@ -343,3 +391,100 @@ class _Buffer:
     def close(self) -> None:
         self.pieces, self.size = [], 0
         self.is_closed = True
+
+
+class _FixedLength:
+    """Like `Chunks`, for a body of `length` bytes."""
+
+    def __init__(self, length: int) -> None:
+        self._remaining = length
+
+    @property
+    def ended(self) -> bool:
+        return not self._remaining
+
+    def take(self, data: bytes) -> tuple[list[bytes], bytes]:
+        piece, rest = data[: self._remaining], data[self._remaining :]
+        self._remaining -= len(piece)
+        return [piece], rest
+
+
+class _ChunkState(Enum):
+    SIZE = auto()
+    DATA = auto()
+    DATA_END = auto()
+    TRAILERS = auto()
+    ENDED = auto()
+
+
+_SIZE, _DATA, _DATA_END, _TRAILERS, _ENDED = _ChunkState
+
+
+class Chunks:
+    r"""Decodes the chunked transfer coding of one body (RFC 9112 §7.1), which may arrive in any pieces.
+
+    bytes               state in which they are read
+    5\r\n               SIZE       in hexadecimal
+    value               DATA
+    \r\n                DATA_END
+    0\r\n               SIZE       the last chunk is empty
+    Name: value\r\n     TRAILERS   which are ignored
+    \r\n                TRAILERS   and then ENDED
+    """
+
+    def __init__(self) -> None:
+        self._state = _SIZE
+        self._remaining = 0  # the bytes left in this chunk; positive exactly in DATA
+        self._partial_line = b""  # waits for its CRLF
+
+    @property
+    def ended(self) -> bool:
+        return self._state is _ENDED
+
+    def take(self, data: bytes) -> tuple[list[bytes], bytes]:
+        """Returns the decoded pieces, and the bytes after the body's end. Raises BadRequest."""
+        data, self._partial_line = self._partial_line + data, b""
+        pieces: list[bytes] = []
+        at = 0
+        while at < len(data) and self._state is not _ENDED:
+            if self._state is _DATA:
+                piece = data[at : at + self._remaining]
+                pieces.append(piece)
+                self._remaining -= len(piece)
+                at += len(piece)
+                if not self._remaining:
+                    self._state = _DATA_END
+                continue
+            end = data.find(b"\r\n", at)
+            if self._state is _DATA_END and end > at:  # The chunk is longer than its size says.
+                raise _invalid_chunk(data[at:])
+            if end < 0:
+                self._keep(data[at:])
+                return pieces, b""
+            self._take_line(data[at:end])
+            at = end + 2
+        return pieces, data[at:]
+
+    def _keep(self, line: bytes) -> None:
+        """Raises BadRequest unless these bytes can still become the expected line."""
+        if len(line) > LINE_BYTES_MAX or (self._state is _DATA_END and not b"\r\n".startswith(line)):
+            raise _invalid_chunk(line)
+        self._partial_line = line
+
+    def _take_line(self, line: bytes) -> None:
+        if self._state is _DATA_END:
+            self._state = _SIZE
+        elif self._state is _SIZE:
+            size = _CHUNK_SIZE.fullmatch(line)
+            if size is None:
+                raise _invalid_chunk(line)
+            self._remaining = int(size[1], 16)
+            self._state = _DATA if self._remaining else _TRAILERS
+        elif not line:
+            self._state = _ENDED
+        elif not HEADER.fullmatch(line):
+            raise _invalid_chunk(line)
+
+
+def _invalid_chunk(line: bytes) -> BadRequest:
+    return BadRequest(f"body: invalid chunked encoding at {quoted(line[:20])}; see RFC 9112 §7.1")

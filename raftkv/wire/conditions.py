@@ -1,8 +1,12 @@
-"""Parses conditional requests: entity tags, If-Match and If-None-Match (RFC 9110 §8.8.3 and §13). PURE.
+"""Parses conditional and range requests: If-Match, If-None-Match, Range and If-Range (RFC 9110 §13, §14).
+PURE.
 
-A key's entity tag is its mod_revision in quotes, such as "57". The conditions of a write become part of its
-command, so that the state machine checks them atomically. Those of a read are checked against the item that
-was read.
+A key's entity tag is its mod_revision in quotes, such as "57" (§8.8.3). The conditions of a write become part
+of its command, so that the state machine checks them atomically. Those of a read are checked against the item
+that was read.
+
+One range of bytes is supported. As the RFC allows, any other Range header is ignored, and the response is the
+whole value.
 """
 
 from __future__ import annotations
@@ -15,12 +19,12 @@ from typing import Any, NamedTuple
 from raftkv.errors import BadRequest
 from raftkv.kv.operations.operation import Condition
 from raftkv.kv.operations.parameter import INTEGER_MAX
-from raftkv.wire.byte_ranges import ByteRange, parse_range
 from raftkv.wire.parsing import quoted
-from raftkv.wire.problems import ConditionFailed
+from raftkv.wire.problems import ConditionFailed, RangeNotSatisfiable
 
 _ENTITY_TAG = re.compile(r'(W/)?"([\x21\x23-\x7e\x80-\xff]*)"')
 _ENTITY_TAGS = re.compile(rf"{_ENTITY_TAG.pattern}(?:[ \t]*,[ \t]*{_ENTITY_TAG.pattern})*")
+_RANGE = re.compile(r"bytes=[ \t]*([0-9]{0,20})-([0-9]{0,20})", re.IGNORECASE)
 REVISION = re.compile(r"0|[1-9][0-9]{0,18}")
 ENTITY_TAGS_MAX = 64
 
@@ -144,3 +148,40 @@ def read_conditions(headers: Mapping[str, str]) -> ReadConditions:
         return ReadConditions(match, none_match_any=if_none_match == "*", byte_range=byte_range)
     none_match = tuple(tag.text for tag in entity_tags("If-None-Match", if_none_match))
     return ReadConditions(match, none_match, byte_range=byte_range)
+
+
+@dataclass(frozen=True, slots=True)
+class ByteRange:
+    """`first` and `last` are inclusive. Without `first`, the range is the final `last` bytes."""
+
+    first: int | None
+    last: int | None
+    if_range: str | None
+
+    def resolve(self, size: int, mod_revision: int) -> range | None:
+        """Returns the offsets to send, or None for the whole value. Raises RangeNotSatisfiable."""
+        if self.if_range not in (None, f'"{mod_revision}"'):
+            return None
+        if self.first is not None:
+            offsets = range(self.first, size if self.last is None else min(size, self.last + 1))
+        elif self.last and not size:
+            return None  # Content-Range cannot describe the end of an empty value.
+        else:
+            offsets = range(max(0, size - (self.last or 0)), size)
+        if not offsets:
+            raise RangeNotSatisfiable(f"the range is outside of the value, which has {size} bytes", size=size)
+        return offsets
+
+
+def parse_range(headers: Mapping[str, str]) -> ByteRange | None:
+    match = _RANGE.fullmatch(headers.get("Range", ""))
+    if match is None or not any(match.groups()):
+        return None
+    first, last = (int(bound) if bound else None for bound in match.groups())
+    if first is not None and last is not None and last < first:
+        return None
+    return ByteRange(first, last, headers.get("If-Range"))
+
+
+def content_range(offsets: range, size: int) -> tuple[str, str]:
+    return "Content-Range", f"bytes {offsets.start}-{offsets.stop - 1}/{size}"

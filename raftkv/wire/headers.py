@@ -1,8 +1,8 @@
 """Picks the request headers that raftkv reads, and validates their values. PURE.
 
-A header that is not in `HEADERS` never reaches a handler. `conditions.py`, `byte_ranges.py` and `content.py`
-parse the headers that have a grammar of their own. An invalid value raises `BadRequest`, except in trace
-and range headers and in gRPC metadata.
+A header that is not in `HEADERS` never reaches a handler. `conditions.py` and `content.py` parse the headers
+that have a grammar of their own. An invalid value raises `BadRequest`, except in trace and range
+headers and in gRPC metadata.
 """
 
 from __future__ import annotations

@@ -121,7 +121,7 @@ class Head:
         self.read_conditions: ReadConditions | None = None
         self.write_conditions: WriteConditions | None = None
         self.content_type: str | None = None
-        # Whether these headers allow the fast path (`api/fast_path.py`), which makes none of these checks.
+        # Whether these headers allow the fast path (`api/pipeline.py`), which makes none of these checks.
         self.plain = (
             refusal is None
             and ending is PERSISTENT
@@ -181,10 +181,7 @@ def _if_valid(parse: Callable[[], T | None]) -> T | None:
 
 class Heads:
     """Caches parsed heads by their bytes, since clients repeat them. Heads with per-request headers are not
-    cached.
-
-    All connections of a server share one cache. Only the event loop's thread uses it, so it needs no lock.
-    """
+    cached. All connections of a server share one cache."""
 
     HEADS_MAX: Final = 1024
     HEAD_BYTES_MAX: Final = 512

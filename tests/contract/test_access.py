@@ -33,8 +33,7 @@ from raftkv.rest import ranges, watch
 from raftkv.rest.tokens import TOKENS_KEPT
 from raftkv.server.client_url import probe
 from raftkv.wire.http2.grpc_calls import Grpc
-from raftkv.wire.responses import EVENTS, Response
-from raftkv.wire.results import envelope
+from raftkv.wire.responses import EVENTS, Response, envelope
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, Reply, request
 from tests.contract.tokens import Grants, SampleToken, install_token, make_token, revoke

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.api.relay import batch, exchange
+from raftkv.api.relay import exchange, relay
 from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
 from raftkv.kv.operations import Put
@@ -365,7 +365,7 @@ async def test_a_batch_ends_when_the_only_leader_is_unresponsive(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For example, the leader is paused and another node is down."""
-    monkeypatch.setattr(batch, "SILENCE_S", 0.0)
+    monkeypatch.setattr(relay, "SILENCE_S", 0.0)
     async with FakeNode(Silence()) as leader:
         follower.consensus.follow("n1", leader.url)
         reply = await follower.time_out("POST", "/v1/batch", b'{"key": "a", "value": "1"}\n')
@@ -403,7 +403,7 @@ async def test_a_batch_without_100_continue_from_the_leader_is_not_applied(
     follower: Node, monkeypatch: pytest.MonkeyPatch, closes: bool
 ) -> None:
     """A leader that shuts down may close a connection with a request in flight."""
-    monkeypatch.setattr(batch, "SILENCE_S", 0.0)
+    monkeypatch.setattr(relay, "SILENCE_S", 0.0)
     read = bytearray()
 
     async def serve_as_leader(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -11,8 +11,8 @@ from raftkv.api.router import match
 from raftkv.api.routes import BY_QUERY, ROUTES, Route
 from raftkv.rest.openapi import document
 from raftkv.rest.openapi.errors import STATUS_BY_CODE, codes_of
+from raftkv.wire.parsing import IN_BASE64
 from raftkv.wire.problems import TABLE
-from raftkv.wire.query import IN_BASE64
 from tests.contract.conftest import Node
 from tests.contract.plain import Http
 from tests.contract.test_bad_requests import ALL

@@ -95,7 +95,6 @@ async def test_a_cancelled_call_frees_its_slot(node, client, awaits_response):
 async def test_a_single_renewal_needs_no_task(node, client, monkeypatch):
     await client.grpc(KEEP_ALIVE, renewal(1))
     monkeypatch.setattr(node.api.pipeline, "spawn", None)
-    monkeypatch.setattr(node.api.pipeline.fast_path, "_spawn", None)
     stream = client.h2.get_next_available_stream_id()
     client.h2.send_headers(stream, grpc_headers(KEEP_ALIVE))
     client.h2.send_data(stream, renewal(2), end_stream=True)

@@ -13,7 +13,7 @@ import aiohttp
 import grpc
 import pytest
 
-from raftkv.api import at_leader
+from raftkv.api import pipeline
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader
 from raftkv.etcd import leader_wait
@@ -138,7 +138,7 @@ async def test_a_write_waits_for_a_node_that_has_not_applied_its_log(
 ) -> None:
     node.consensus.leadership = replace(node.consensus.leadership, level=5)
     polls = []
-    monkeypatch.setattr(at_leader, "seconds_until", lambda deadline: polls.append(1) or 1.0)
+    monkeypatch.setattr(pipeline, "seconds_until", lambda deadline: polls.append(1) or 1.0)
     message, kind = {
         "Lease/LeaseGrant": (etcd.LeaseGrantRequest(TTL=60), etcd.LeaseGrantResponse),
         "KV/Txn": (etcd.TxnRequest(success=[{"request_put": {"key": b"a"}}]), etcd.TxnResponse),

@@ -7,8 +7,7 @@ A request travels over the Raft connection (`peers/tunnel.py`). Below level 6 th
 way, so it goes to the leader's client URL instead.
 
     relay.py     what is sent, when it is sent again, and what the client is told
-    batch.py     the same for a batch, which is a stream in both directions
-    leader.py    one exchange (`exchange.py`) with the current leader
-    tunnel.py    sends it over the Raft connection
+    exchange.py  one request to the leader and its response, whichever way they take
+    leader.py    finds the leader, and sends an exchange over the Raft connection
     session.py   sends it to an older leader, with aiohttp's client
 """

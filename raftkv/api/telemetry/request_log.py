@@ -119,8 +119,8 @@ class RequestLog:
 
 
 def _failed(request: Ended) -> bool:
-    """Whether to log the request as failed. A 500 is left out, since `steps.error_response` logs unexpected
-    exceptions. 501 and 505 are not this node's failures."""
+    """Whether to log the request as failed. A 500 is left out, since `pipeline.error_response` logs
+    unexpected exceptions. 501 and 505 are not this node's failures."""
     return request.status >= 502 and request.status != 505 and not request.probe
 
 

@@ -37,7 +37,7 @@ class _NotYetValid(ConfigError):
 class Credentials:
     """The contexts of one port, from the last valid state of its files.
 
-    It needs no lock. Only `poll`, on the watcher's thread, uses `_changes` and `_usable_from`. It also reads
+    `poll` runs on the watcher's thread, and only it uses `_changes` and `_usable_from`. It also reads
     `_loaded`, which is frozen, and which the event loop replaces in one assignment.
     """
 

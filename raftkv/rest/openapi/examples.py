@@ -37,7 +37,7 @@ class RequestBody(NamedTuple):
 
 
 def _result_schema(kind: type[msgspec.Struct]) -> Any:
-    """Returns the type that `wire.results.result_body` renders an operation's result as."""
+    """Returns the type that `wire.responses.result_body` renders an operation's result as."""
     name = kind.__name__
     return getattr(keys, name, None) or msgspec.defstruct(
         name, [(field.name, field.type) for field in msgspec.structs.fields(kind)]

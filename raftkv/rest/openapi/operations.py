@@ -20,7 +20,7 @@ from raftkv.rest.openapi.json_schema import (
     Json,
     example_of,
 )
-from raftkv.wire.query import IN_BASE64
+from raftkv.wire.parsing import IN_BASE64
 from raftkv.wire.responses import EVENTS, JSON, NDJSON
 
 ANY_TYPE = "*/*"

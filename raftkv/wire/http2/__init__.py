@@ -2,7 +2,7 @@
 
 frames.py         the format of frames
 header_blocks.py  the headers of requests and responses
-header_table.py   header compression (HPACK); `huffman.py` decodes its strings
+header_table.py   header compression (HPACK)
 streams.py        one request and its response, under flow control
 grpc_calls.py     the streams that serve gRPC calls without a task
 """

@@ -16,7 +16,7 @@ from typing import Final, Protocol
 
 from raftkv.config.limits import Limits
 from raftkv.errors import RaftkvError
-from raftkv.wire.carrier import BodyServer, no_room
+from raftkv.wire.body import BodyServer, no_room
 from raftkv.wire.http2.frames import (
     CANCEL,
     DATA,

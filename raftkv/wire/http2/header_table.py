@@ -18,14 +18,15 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 from hpack.table import HeaderTable
 
-from raftkv.wire.http2 import huffman
 from raftkv.wire.http2.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, Broken
 
 TABLE_BYTES_MAX: Final = 4096  # the default size of a client's dynamic table
 FIELD_OVERHEAD: Final = 32  # what a field counts beyond its name and value (§4.1)
 INTEGER_BYTES_MAX: Final = 4  # after the first byte; no valid integer needs more
+_EOS: Final = 256  # the Huffman code's last symbol, which is never sent
 
 # The patterns in the table above, each with the mask of its x.
 _INDEXED: Final = 0x80
@@ -155,10 +156,71 @@ def _string(block: bytes, at: int) -> tuple[bytes, int]:
     if not is_huffman:
         return text, end
     try:
-        return huffman.decode(text), end
+        return _decode_huffman(text), end
     except ValueError:
         raise _broken("a string is not valid Huffman code") from None
 
 
 def _broken(reason: str) -> Broken:
     return Broken(COMPRESSION_ERROR, f"a header block can't be read: {reason}")
+
+
+def _decode_huffman(data: bytes) -> bytes:
+    """Decodes a string in Huffman code (§5.2 and appendix B). Raises ValueError.
+
+    This is a state machine that consumes a byte at a time. Its states are the nodes of the code tree, and
+    each transition is computed once. The hpack library takes four times as long, so one request with long
+    headers would block the event loop for tens of milliseconds.
+    """
+    node, parts = _ROOT, []
+    for byte in data:
+        transition = node.transitions.get(byte)
+        if transition is None:
+            transition = node.transitions[byte] = _Transition(node, byte)
+        node = transition.node
+        parts.append(transition.text)
+    if not node.may_end:
+        raise ValueError
+    return b"".join(parts)
+
+
+class _Node:
+    """A node of the Huffman code's tree, with the subtree that `bits` lead to."""
+
+    __slots__ = ("children", "may_end", "transitions")
+
+    def __init__(self, bits: str, codes: dict[str, int]) -> None:
+        self.may_end = len(bits) < 8 and "0" not in bits  # the bits since the last character are padding
+        self.transitions: dict[int, _Transition] = {}  # by the next byte
+        self.children: list[_Node | int] = [  # for the bits 0 and 1: a node or a character
+            codes[code] if code in codes else _Node(code, codes) for code in (bits + "0", bits + "1")
+        ]
+
+
+class _Transition:
+    """Where one byte leads from a node, and the characters that it completes."""
+
+    __slots__ = ("node", "text")
+
+    def __init__(self, node: _Node, byte: int) -> None:
+        """Raises ValueError if there is no such code."""
+        text = b""
+        for shift in range(7, -1, -1):
+            child = node.children[byte >> shift & 1]
+            if isinstance(child, _Node):
+                node = child
+            elif child == _EOS:
+                raise ValueError
+            else:
+                node, text = _ROOT, text + bytes((child,))
+        self.node = node
+        self.text = text
+
+
+_ROOT: Final = _Node(
+    "",
+    {
+        format(code, f"0{length}b"): character
+        for character, (code, length) in enumerate(zip(REQUEST_CODES, REQUEST_CODES_LENGTH, strict=True))
+    },
+)

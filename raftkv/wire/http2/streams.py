@@ -25,7 +25,7 @@ from raftkv.access.certificates import Certificate
 from raftkv.budget import Budget, Part
 from raftkv.config.limits import Limits
 from raftkv.system.futures import wake
-from raftkv.wire.carrier import EVICTION_GRACE_S
+from raftkv.wire.body import EVICTION_GRACE_S
 from raftkv.wire.http2.frames import (
     CANCEL,
     DATA,
@@ -110,8 +110,6 @@ class Stream:
     """One request and its response. Header names are in lower case.
 
     Subclasses that hold more resources release them by extending `_on_end`.
-
-    Its handler and its connection both run on the event loop, so it needs no lock.
     """
 
     __slots__ = (

@@ -13,7 +13,7 @@ from raftkv.client.requests import Requests
 from raftkv.client.responses import Response
 from raftkv.client.watching import Change, Watching
 from raftkv.model import Item
-from raftkv.wire.results import envelope
+from raftkv.wire.responses import envelope
 
 
 class Stream:

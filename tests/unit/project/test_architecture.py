@@ -96,11 +96,7 @@ LIBRARIES = {
     "rados": ("raftkv.backup.rados",),
     "boto3": ("raftkv.backup.s3",),
     "botocore": ("raftkv.backup.s3",),
-    "hpack": (
-        "raftkv.wire.http2.header_blocks",
-        "raftkv.wire.http2.header_table",
-        "raftkv.wire.http2.huffman",
-    ),
+    "hpack": ("raftkv.wire.http2.header_blocks", "raftkv.wire.http2.header_table"),
     "opentelemetry": ("raftkv.api.telemetry.spans",),
     "requests": ("raftkv.api.telemetry.spans",),
     "google": ("raftkv.etcd",),  # protobuf

@@ -8,8 +8,7 @@ from typing import cast
 import pytest
 
 from raftkv.errors import Overloaded
-from raftkv.wire.body import Body
-from raftkv.wire.carrier import Carrier
+from raftkv.wire.body import Body, Carrier
 
 
 async def test_nothing_after_dropped_bytes_reaches_the_reader() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, RaftkvError
-from raftkv.wire.chunked import Chunks
+from raftkv.wire.body import Chunks
 from raftkv.wire.request_head import check_unfinished, read_headers
 
 LIMITS = Limits()

@@ -25,8 +25,7 @@ from raftkv.rest.line_splitting import TooLongLine, lines_of
 from raftkv.rest.transaction_body import parse_transaction
 from raftkv.wire.conditions import entity_tags, read_conditions, write_conditions
 from raftkv.wire.headers import collect_headers, stored_content_type
-from raftkv.wire.parsing import decoded, split_target
-from raftkv.wire.query import parse_query
+from raftkv.wire.parsing import decoded, parse_query, split_target
 from raftkv.wire.responses import Response, fields_of, streamed_fields_of
 
 DEFAULT_LIMITS = Limits()
