@@ -8,10 +8,12 @@ import re
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import compat
@@ -49,7 +51,13 @@ RELEASES = (
     Release("0.1.0", "683bbb5", level=4, value_kinds=()),
     Release("0.2.0", "347a8e21", level=5),
     Release("0.3.0", "a7144801", level=6),
+    Release("0.4.0", "3a30fc97", level=7),
 )
+
+
+def older_in_soak(releases: Sequence[Release]) -> list[Any]:
+    """Returns parameters of a test, of which `scripts/test --all` runs only the latest release."""
+    return [*(pytest.param(release, marks=pytest.mark.soak) for release in releases[:-1]), releases[-1]]
 
 
 @dataclass(frozen=True)
@@ -102,6 +110,10 @@ def extracting(commit: str, paths: tuple[str, ...], target: Path) -> Iterator[Pa
             tree.rename(target)
 
 
+def source_of(release: Release, path: str) -> str:
+    return _git("show", f"{release.commit}:{path}").decode()
+
+
 def _git(*arguments: str) -> bytes:
     return subprocess.check_output(["git", *arguments], cwd=ROOT)
 
@@ -111,7 +123,9 @@ def _today() -> Build:
     if not (name := os.environ.get("TODAY_COMMIT")):
         return Build(ROOT, PROTOCOL)
     commit = _git("rev-parse", "--short=8", f"{name}^{{commit}}").decode().strip()
-    text = _git("show", f"{commit}:pyproject.toml", f"{commit}:raftkv/raft/protocol.py").decode()
+    text = _git(
+        "grep", "-hE", "^(version|PROTOCOL) = ", commit, "--", "pyproject.toml", "raftkv/*.py"
+    ).decode()
     (version,) = re.findall(r'(?m)^version = "(.*)"', text)
     (level,) = re.findall(r"(?m)^PROTOCOL = (\d+)", text)
     return checkout(Release(version, commit, int(level)))

@@ -1,7 +1,7 @@
 """Applies a random log of range operations, and prints everything that two members must agree on.
 
-It also runs under the last release, so it uses only what that release has. Blocks and segments
-are tiny, so that a few dozen keys reach the code that works on whole blocks.
+It uses internals, so the last release runs its own copy of this file. Both must draw the same commands.
+Blocks and segments are tiny, so that a few dozen keys reach the code that works on whole blocks.
 
     python -m tests.releases.random_log FIRST_SEED END_SEED
 """

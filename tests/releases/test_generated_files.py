@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from raftkv.embedded import Node
-from tests.releases.history import RELEASES, TODAY, Build, Release, checkout
+from tests.releases.history import RELEASES, TODAY, Build, Release, checkout, older_in_soak
 
 pytestmark = pytest.mark.needs("git history")
 
 
 @pytest.mark.parametrize("seeds", [60, pytest.param(600, marks=pytest.mark.soak)])
-@pytest.mark.parametrize("release", RELEASES[2:], ids=str)  # Earlier ones had only NDJSON.
+@pytest.mark.parametrize("release", older_in_soak(RELEASES[2:]), ids=str)  # Earlier ones had only NDJSON.
 def test_a_script_gets_the_results_of_its_release(release: Release, seeds: int, tmp_path: Path) -> None:
     def run(build: Build, compat: str = "") -> list[dict[str, Any]]:
         command = build.python("-m", "tests.releases.file_script", node.url, str(seeds))

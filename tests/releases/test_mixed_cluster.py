@@ -15,7 +15,7 @@ from raftkv.snapshot.codec import FORMATS, decode_manifest
 from tests.campaigns.rolling import Rolling
 from tests.ceph import Ceph
 from tests.cluster.advice import Operator
-from tests.releases.history import RELEASES, TODAY, Build, MixedCluster, Release, checkout
+from tests.releases.history import RELEASES, TODAY, Build, MixedCluster, Release, checkout, older_in_soak
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.needs("git history")
@@ -102,11 +102,7 @@ class Upgrade:
         }
 
 
-@pytest.mark.parametrize(
-    "release",
-    [*(pytest.param(release, marks=pytest.mark.soak) for release in RELEASES[:-1]), RELEASES[-1]],
-    ids=str,
-)
+@pytest.mark.parametrize("release", older_in_soak(RELEASES), ids=str)
 @pytest.mark.advice("release_too_old")
 async def test_upgrade_and_rollback_fail_no_request_and_no_backup(release: Release, tmp_path: Path) -> None:
     await upgrade_and_roll_back(checkout(release), tmp_path, f"file://{tmp_path}/store")
@@ -121,7 +117,7 @@ def test_a_new_member_with_an_old_release_is_upgraded(tmp_path: Path) -> None:
         cluster.wait_level()
         operator = Operator(cluster)
         cluster.stop("n3")
-        cluster.builds["n3"] = checkout(RELEASES[-1])
+        cluster.builds["n3"] = checkout([each for each in RELEASES if each.level < TODAY.level][-1])
         operator.readmit("n3")
         operator.sees_logged("n3", "upgrade n3")
         cluster.builds["n3"] = TODAY
@@ -196,17 +192,18 @@ async def upgrade_and_roll_back(old: Build, directory: Path, store: str) -> None
             assert re.search(
                 "start the release that wrote it|a newer release wrote it, start", refused.stderr
             )
-        else:  # 0.2.0 knows the formats of this backup, so it may restore it, but only correctly.
+        else:  # A release that knows the formats of this backup may restore it, but only correctly.
             upgrade.assert_restores(old, directory / "old-again", list(upgrade.written)[-1])
         cluster.stop("n3")
         cluster.builds["n3"] = old
         cluster.start("n3")
-        assert cluster.wait_stopped("n3") == 1, "a rollback is impossible once the level has risen"
-        assert re.search(
-            "release_too_old|written by a newer release", "\n".join(cluster.last_log_lines("n3"))
-        )
-        cluster.builds["n3"] = TODAY
-        cluster.start("n3")
+        if old.level < TODAY.level:
+            assert cluster.wait_stopped("n3") == 1, "a rollback is impossible once the level has risen"
+            assert re.search(
+                "release_too_old|written by a newer release", "\n".join(cluster.last_log_lines("n3"))
+            )
+            cluster.builds["n3"] = TODAY
+            cluster.start("n3")
         cluster.wait_ready()
         assert cluster.get("n3", "/v1/kv/" + list(upgrade.written)[-1])[0] == 200
 

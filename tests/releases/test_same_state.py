@@ -6,17 +6,19 @@ import subprocess
 
 import pytest
 
-from tests.releases.history import RELEASES, TODAY, Build, checkout
+from tests.releases.history import RELEASES, ROOT, TODAY, Build, checkout, source_of
+
+PROGRAM = "tests/releases/random_log.py"
 
 
 @pytest.mark.needs("git history")
 @pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 400), marks=pytest.mark.soak)], ids=str)
 def test_a_random_log_has_the_same_effect_as_in_the_last_release(seeds: range) -> None:
-    def transcript(build: Build) -> list[str]:
-        command = build.python("-m", "tests.releases.random_log", str(seeds.start), str(seeds.stop))
+    def transcript(build: Build, program: str) -> list[str]:
+        command = build.python("-c", program, str(seeds.start), str(seeds.stop))
         return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
 
-    expected = transcript(checkout(RELEASES[-1]))
+    expected = transcript(checkout(RELEASES[-1]), source_of(RELEASES[-1], PROGRAM))
     assert len(expected) > 100 * len(seeds)
-    for ours, theirs in zip(transcript(TODAY), expected, strict=True):
+    for ours, theirs in zip(transcript(TODAY, (ROOT / PROGRAM).read_text()), expected, strict=True):
         assert ours == theirs

@@ -36,6 +36,7 @@ DELIBERATE = {
         r"Replica > \.check_may_block is gone",
     ],
     "a7144801": [],
+    "3a30fc97": [],
 }
 
 
