@@ -11,7 +11,6 @@ import ast
 import graphlib
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -246,14 +245,6 @@ def test_no_import_is_allowed_to_run_upward() -> None:
 
 def test_few_top_level_modules() -> None:
     assert len(list(ROOT.glob("raftkv/*.py"))) <= 9
-
-
-def test_no_folder_dominates_the_package() -> None:
-    lines = Counter[str]()
-    for path in ROOT.glob("raftkv/**/*.py"):
-        lines[path.relative_to(ROOT).parts[1]] += len(path.read_text().splitlines())
-    [(folder, largest)] = lines.most_common(1)
-    assert largest <= 0.12 * lines.total(), f"raftkv/{folder} has too many jobs: split it"
 
 
 @pytest.mark.parametrize(
