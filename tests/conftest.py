@@ -25,6 +25,7 @@ from tests.authorities import single_ca_bundle
 from tests.ceph import ceph
 from tests.s3 import s3
 from tests.stores import in_ceph, in_radosgw, radosgw, stores
+from tests.waiting import TEST_HANG_S
 
 __all__ = ["ceph", "in_ceph", "in_radosgw", "radosgw", "s3", "stores"]
 
@@ -39,8 +40,6 @@ sys.dont_write_bytecode = False
 # A node's process runs Python between fork and exec. If it collected an earlier test's gRPC channel there, it
 # would wait forever for a thread that only its parent has.
 os.register_at_fork(before=gc.disable, after_in_parent=gc.enable)
-
-HANG_SECONDS = 900  # The slowest test takes a minute or two on an idle machine.
 
 # Examples have no deadline, because on a shared machine it would measure the load.
 settings.register_profile("default", deadline=None, derandomize=True)
@@ -135,10 +134,10 @@ def fail_on_hang() -> Generator[None, object, object]:
     def on_alarm(*_: object) -> None:
         faulthandler.dump_traceback(2)
         # SystemExit is the only exception that uvloop propagates from a signal handler.
-        raise SystemExit(f"the test timed out after {HANG_SECONDS} s")
+        raise SystemExit(f"the test timed out after {TEST_HANG_S:g} s")
 
     signal.signal(signal.SIGALRM, on_alarm)
-    signal.alarm(HANG_SECONDS)
+    signal.alarm(int(TEST_HANG_S))
     try:
         return (yield)
     finally:

@@ -1,4 +1,4 @@
-"""Polling helpers. Their deadlines only guard against hangs."""
+"""The limit for a hang, and polling helpers. Their deadlines only guard against hangs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from cluster.local import LocalCluster
 
-HANG_S = 300.0
+HANG_S = 300.0  # The limit for any one wait. Only a hang reaches it, even on a busy machine.
+TEST_HANG_S = 3 * HANG_S  # The limit for a whole test. It is longer, so that a wait can report what it lacks.
 
 
 async def until(condition: Callable[[], object]) -> None:

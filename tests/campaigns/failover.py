@@ -26,12 +26,12 @@ import click
 from cluster.local import LocalCluster
 from tests.campaigns.network import Network, both_ways
 from tests.campaigns.postgres import PORT, Databases, databases_on_raftkv, patroni_release, unavailable
+from tests.waiting import HANG_S
 
 WRITERS = 4
 COUNTERS = 2
 ATTEMPT_SECONDS = 5.0  # then the client disconnects, and the outcome of its write is unknown
 PAUSE_SECONDS = 0.1  # between transactions and retries, to leave CPU for the servers
-HANG_SECONDS = 300.0  # A failover takes 25 s on an idle machine.
 VIOLATIONS_SHOWN = 20  # A split brain causes hundreds of violations.
 WRITES_BEFORE_FAULT = 20  # acknowledged writes before each fault
 
@@ -304,10 +304,10 @@ class Failovers:
     # --- waiting ---------------------------------------------------------------------------------------
 
     async def _until(self, what: str, holds: Callable[[], Any]) -> None:
-        deadline = time.monotonic() + HANG_SECONDS
+        deadline = time.monotonic() + HANG_S
         while not await holds():
             if time.monotonic() > deadline:
-                raise TimeoutError(f"timed out after {HANG_SECONDS:.0f} s waiting until {what}")
+                raise TimeoutError(f"timed out after {HANG_S:.0f} s waiting until {what}")
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _acknowledged(self, count: int) -> None:

@@ -27,9 +27,9 @@ from typing import Any, Self
 
 from tests.campaigns.network import SUBNET, Network
 from tests.chart.rendering import NAME, NAMESPACE, Object, container, objects, one, pod_of, secret_bytes
+from tests.waiting import HANG_S
 
 PODS_MAX = 5
-HANG_S = 240.0  # only guards against hangs
 # In a new mount namespace, mounts files over /etc, the pod's volume, and a volume shared by all pods. The
 # rest of the disk is read-only.
 _ENTER = """
@@ -222,7 +222,7 @@ class Namespace:
             re.findall(rf"^({NAME}-\d+)\t", self.execute(ordinal, "raftkv", "member", "list"), re.MULTILINE)
         )
 
-    def wait(self, condition: Callable[[], bool], timeout_s: float = 120) -> None:
+    def wait(self, condition: Callable[[], bool], timeout_s: float = HANG_S) -> None:
         """Waits until `condition` holds, restarting containers that exit in the meantime."""
         deadline = time.monotonic() + timeout_s
         while not condition():
@@ -232,7 +232,7 @@ class Namespace:
                 raise AssertionError(f"timed out after {timeout_s} s; members {self.members()}\n{logs}")
             time.sleep(0.05)
 
-    def wait_ready(self, timeout_s: float = 120) -> None:
+    def wait_ready(self, timeout_s: float = HANG_S) -> None:
         self.wait(lambda: all(self.probe(pod, "readiness") == 200 for pod in self._pods), timeout_s)
 
     # --- Kubernetes emulation -----------------------------------------------------------------------

@@ -33,19 +33,19 @@ from scripts.image_build import python
 from tests.campaigns.traffic import PatientTraffic
 from tests.docker import ROOT, Docker, running_docker
 from tests.documentation.walk import README, WITH_COMPOSE, Walk
+from tests.waiting import HANG_S
 
 SIZE_BYTES_MAX = 190_000_000
 NAMES = ("n1", "n2", "n3")
-WAIT_SECONDS = 300.0  # only guards against hangs
 LOAD_CLIENTS = 6
 
 pytestmark = pytest.mark.slow
 
 
 def wait_for(what: str, condition: Callable[[], Any]) -> Any:
-    deadline = time.monotonic() + WAIT_SECONDS
+    deadline = time.monotonic() + HANG_S
     while not (result := condition()):
-        assert time.monotonic() < deadline, f"{what}: timed out after {WAIT_SECONDS:g} s"
+        assert time.monotonic() < deadline, f"{what}: timed out after {HANG_S:g} s"
         time.sleep(0.05)
     return result
 
@@ -436,7 +436,7 @@ async def test_cluster_survives_a_killed_paused_or_disconnected_container(compos
         """Waits for a write to succeed while the fault is still active."""
         moment = time.monotonic()
         while traffic.resumed_after_s(moment) is None:
-            assert time.monotonic() < moment + WAIT_SECONDS, "writes did not resume"
+            assert time.monotonic() < moment + HANG_S, "writes did not resume"
             await asyncio.sleep(0.02)
         gap_s, _ = traffic.write_gap(began, time.monotonic())
         record_figure(f"{what}: {gap_s:.2f} s without an acknowledged write")
@@ -480,7 +480,7 @@ async def test_cluster_survives_a_killed_paused_or_disconnected_container(compos
 
 
 def export(url: str) -> bytes:
-    with urllib.request.urlopen(f"{url}/v1/export", timeout=WAIT_SECONDS) as response:
+    with urllib.request.urlopen(f"{url}/v1/export", timeout=HANG_S) as response:
         return response.read()
 
 

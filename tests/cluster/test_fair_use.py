@@ -21,8 +21,8 @@ import pytest
 from cluster.local import LocalCluster, find_base_port, get
 from raftkv.client import SyncClient
 from tests.campaigns.flood import resident_bytes
+from tests.waiting import HANG_S
 
-HANG_S = 60.0  # only guards against hangs
 ATTACKER = "127.0.0.66"
 CONNECTIONS_MAX = 300
 EXPORTS_MAX = 2

@@ -20,10 +20,10 @@ from schemathesis.core.result import Ok
 from schemathesis.schemas import APIOperation
 
 from cluster.local import LocalCluster, find_base_port
+from tests.waiting import HANG_S
 
 EXAMPLES = 5  # per operation
 EXAMPLES_WITH_TOKENS = 3  # Admins get the same responses as without tokens, and others are rejected.
-DEADLINE_S = 120.0  # only guards against hangs
 DOCUMENTED_5XX = {501, 503, 507}
 WRONG_TOKEN = "rkv_0123456789abcdef_" + "x" * 40
 
@@ -44,7 +44,7 @@ def node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     ) as cluster:
         cluster.start("n1")
         cluster.wait_ready()
-        deadline = time.monotonic() + DEADLINE_S
+        deadline = time.monotonic() + HANG_S
         # The first token is created after the first election.
         while cluster.get("n1", "/v1/status")[0] != 200:
             assert time.monotonic() < deadline

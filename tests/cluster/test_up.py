@@ -27,9 +27,9 @@ from cluster.local import LocalCluster, NodeFailed, find_base_port, get, port_is
 from cluster.local.announcer import Announcer
 from cluster.local.supervisor import Supervisor, cause_of
 from raftkv.client import SyncClient
+from tests.waiting import HANG_S
 
 NAMES = ("n1", "n2", "n3")
-HANG_S = 120.0  # only guards against hangs
 
 
 class Up:

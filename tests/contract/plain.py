@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-DEADLINE_S = 60.0  # only guards against hangs
+DEADLINE_S = 60.0  # Below a node's idle timeout, which would otherwise satisfy every wait for a disconnect.
 
 
 @dataclass(frozen=True)

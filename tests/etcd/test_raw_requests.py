@@ -32,6 +32,7 @@ from tests.etcd.peers import ETCD, real_etcd
 from tests.etcd.programs import newest
 from tests.etcd.raw_requests import Raw, RawRequests
 from tests.etcd.test_beside_etcd import PATHS, comparable, normalized
+from tests.waiting import HANG_S
 
 pytestmark = [
     pytest.mark.needs("etcd"),
@@ -39,7 +40,6 @@ pytestmark = [
 ]
 
 ROUNDS = {"installed": 10, "newest": 200}
-HANG_S = 120
 REQUESTS = 100
 EVERYTHING = etcd.RangeRequest(key=b"\0", range_end=b"\0")
 

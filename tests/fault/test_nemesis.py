@@ -11,7 +11,7 @@ from tests.campaigns import churn, nemesis
 
 pytestmark = pytest.mark.needs("namespaces")
 
-HANG_S = 60.0
+WRITE_GAP_S_MAX = 60.0  # Unlike the limit for a hang, this is a requirement.
 OPERATIONS_MIN = 50  # the minimum for a meaningful run
 
 
@@ -23,7 +23,7 @@ MINUTES = 0.15
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """The campaign's limit includes the start of a killed node, which takes long beside other tests."""
-    monkeypatch.setattr(nemesis, "RESUME_SECONDS_MAX", HANG_S)
+    monkeypatch.setattr(nemesis, "RESUME_SECONDS_MAX", WRITE_GAP_S_MAX)
 
 
 @pytest.mark.parametrize(
@@ -52,11 +52,11 @@ def test_writes_resume_soon_after_each_kill_of_the_leader(tmp_path: Path) -> Non
     print("\n".join(report.lines()))
     assert report.violations == []
     assert len(report.elections_s) == 3
-    assert max(report.elections_s) < HANG_S
+    assert max(report.elections_s) < WRITE_GAP_S_MAX
 
 
 def test_guarantees_hold_during_membership_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(churn, "WRITE_GAP_SECONDS_MAX", HANG_S)
+    monkeypatch.setattr(churn, "WRITE_GAP_SECONDS_MAX", WRITE_GAP_S_MAX)
     report = churn.run(tmp_path, seed=3, minutes=0.12)  # a partition comes early
     print("\n".join(report.lines()))
     assert report.violations == []

@@ -23,9 +23,9 @@ from raftkv.peers.handshake import Dialer, Established, Send
 from raftkv.peers.transport import RELEASE, Callbacks, Limits, Transport
 from raftkv.peers.tunnel import Segment
 from raftkv.raft.messages import Message
+from tests.waiting import HANG_S
 
 SECRET = b"a secret of the cluster, 32 bytes"
-DEADLINE_SECONDS = 60.0  # only guards against hangs
 
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "asyncio": asyncio.new_event_loop,
@@ -37,7 +37,7 @@ def run(loop: str, main: Coroutine[Any, Any, None]) -> None:
     """Runs `main` on the given kind of event loop, with a deadline."""
 
     async def bounded() -> None:
-        async with asyncio.timeout(DEADLINE_SECONDS):
+        async with asyncio.timeout(HANG_S):
             await main
         for _ in range(3):  # aborted transports close their sockets in the next iterations
             await asyncio.sleep(0)

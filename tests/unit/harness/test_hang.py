@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[3]
 CONFTEST = """
 import tests.conftest
 from tests.conftest import pytest_runtest_call, pytest_runtest_setup, pytest_runtest_teardown
-tests.conftest.HANG_SECONDS = 2
+tests.conftest.TEST_HANG_S = 2
 """
 TESTS = """
 import asyncio, threading, time
