@@ -6,23 +6,22 @@ token once and caches the result until the token's record in the replicated stat
 
 **Where to start.**
 
-    caller.py          what a token permits: the only place that decides it
-    key_ranges.py      the keys that etcd's permissions cover
-    rate_limit.py      limits the operations per second of a token
-    guard.py           resolves a presented token to a caller
-    verifier.py        verifies a token that the guard has not seen yet
+    caller.py          what a token permits, and at what rate: the only place that decides it
+    guard.py           resolves a presented token to a caller, and verifies one that it has not seen yet
     token_cache.py     what the guard remembers, and what a change of the tokens leaves of it
     hasher.py          runs slow hashes in a thread, and throttles guessing
     secret.py          the token format, hashing, and password-derived tokens
     sign_ins.py        users' tokens that expire
-    issuers.py         authentication by OpenID Connect token; `issuer_keys.py` fetches the provider's keys
     certificates.py    authentication by TLS client certificate
     signing_keys.py    signs sign-ins and certificates' notes with the cluster secret
+    issuers.py         authentication by OpenID Connect token, and the providers' keys
     bootstrap.py       the first administrator of a new cluster
-    audit.py           records administrative actions, denials and key accesses
-    audit_file.py      writes these records
+    audit.py           records administrative actions, denials and key accesses, in the log and in a file
     redaction.py       removes secrets from log lines
 
 A **grant** is a role (read, write, admin) with a key prefix, or another role alone. A token permits what any
 of its grants permits; everything else is denied. `docs/security.md` has the table.
+
+All state here belongs to the event loop. Threads only compute slow hashes, fetch keys and write the
+audit file.
 """

@@ -1,4 +1,4 @@
-"""Decides what a token permits. Each operation in `kv/operations/` checks its permissions here.
+"""Decides what a token permits, and at what rate. Each operation in `kv/operations/` asks here.
 
 | action | requires |
 |---|---|
@@ -22,17 +22,17 @@ it needs no `read`. A failed revision condition (If-Match) reveals the current r
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass
-from typing import NoReturn
+from operator import attrgetter
+from typing import NamedTuple, NoReturn
 from urllib.parse import quote
 
 import msgspec
 
-from raftkv.access.key_ranges import KeyRanges
-from raftkv.access.rate_limit import Bucket
-from raftkv.errors import Forbidden
+from raftkv.errors import Forbidden, RateLimited
 from raftkv.kv.operations.operation import KeyRole
 from raftkv.kv.operations.users import as_permission
 from raftkv.kv.prefixes import beginning, prefix_end
@@ -40,6 +40,7 @@ from raftkv.kv.tokens import BUILT_IN, OPERATOR, ROOT, Grant, Permission, Role, 
 
 NEVER = math.inf  # the expiry of a token that has none
 EVERY_KEY = b""  # the prefix that all keys have
+FIRST_KEY = b"\0"  # no key is empty
 QUOTED_BYTES_MAX = 80  # characters of a decoded prefix in an error
 
 
@@ -103,12 +104,12 @@ class Caller:
 
         self.expires_s = token.expires_ms / 1000 if token.expires_ms else NEVER
         self.is_sign_in = False  # If so, its expiry ends no request that has already begun.
-        self.bucket: Bucket | None = None  # the rate limit, if there is one
+        self.bucket: TokenBucket | None = None  # the rate limit, if there is one
         if maker is not None:
             self.expires_s = min(self.expires_s, maker.expires_s)
             self.bucket = maker.bucket
         if token.rate:
-            self.bucket = Bucket(token.rate, parent=self.bucket)
+            self.bucket = TokenBucket(token.rate, parent=self.bucket)
 
     @property
     def who(self) -> str:
@@ -223,6 +224,78 @@ class Caller:
         raise Forbidden(f"token {self.who} has no {role} for {what}; it has {role} for the prefixes {has}")
 
 
+class _Span(NamedTuple):
+    """The keys with `start <= key < end`. An `end` of None is unbounded."""
+
+    start: bytes
+    end: bytes | None
+
+
+_start = attrgetter("start")
+
+
+class KeyRanges:
+    """The keys that a set of permissions covers. Ranges that touch or overlap count as one, as in etcd, so
+    `spans` has sorted, disjoint ranges for each role."""
+
+    __slots__ = ("permissions", "spans")
+
+    def __init__(self, permissions: tuple[Permission, ...] = ()) -> None:
+        self.permissions = permissions
+        self.spans: dict[KeyRole, list[_Span]] = {
+            "read": _merged(permission for permission in permissions if permission.reads),
+            "write": _merged(permission for permission in permissions if permission.writes),
+        }
+
+    def covers(self, role: KeyRole, start: bytes, end: bytes | None) -> bool:
+        """Whether the role permits all of `start <= key < end`. Spans don't touch, so one must contain it."""
+        spans, start = self.spans[role], start or FIRST_KEY
+        at = bisect_right(spans, start, key=_start)
+        if not at:
+            return False
+        limit = spans[at - 1].end
+        return limit is None or (end is not None and start < limit and end <= limit)
+
+    def widen(self, permissions: tuple[Permission, ...]) -> bool:
+        """Switches to `permissions` if they cover all of the current ones. Returns whether it did."""
+        if permissions == self.permissions:
+            return True
+        other = KeyRanges(permissions)
+        if not all(other.covers(role, *span) for role, spans in self.spans.items() for span in spans):
+            return False
+        self.permissions, self.spans = other.permissions, other.spans
+        return True
+
+
+class TokenBucket:
+    """Limits a token to `rate` operations a second on this node, with a burst of one second. Operations also
+    count against the bucket `parent`."""
+
+    __slots__ = ("_capacity", "_level", "_parent", "_rate", "_refilled_at")
+
+    def __init__(self, rate: int, parent: TokenBucket | None = None) -> None:
+        self._parent = parent
+        self._rate = rate
+        self._capacity = self._level = float(max(rate, 1))
+        self._refilled_at = -math.inf
+
+    def take(self, now: float) -> None:
+        """Counts one operation at `now`, in seconds of a monotonic clock. Raises RateLimited."""
+        if now > self._refilled_at:
+            self._level = min(self._capacity, self._level + (now - self._refilled_at) * self._rate)
+            self._refilled_at = now
+        if self._level < 1.0:
+            wait_s = (1.0 - self._level) / self._rate
+            raise RateLimited(
+                f"this token is limited to {self._rate} operations per second on each node; try again in "
+                f"{wait_s:.3f} s",
+                retry_after_s=max(1, math.ceil(wait_s)),
+            )
+        if self._parent is not None:
+            self._parent.take(now)
+        self._level -= 1.0
+
+
 def _expanded_grants(token: Token, roles: Mapping[str, Role], maker: Caller | None) -> tuple[Grant, ...]:
     """Returns the token's grants, with its roles expanded. Grants that its `maker` could no longer give are
     dropped, since the maker's roles may have been narrowed."""
@@ -255,6 +328,21 @@ def roles_of(token: Token, roles: Mapping[str, Role]) -> list[Role]:
     if isinstance(token, User):
         return [roles[name] for name in token.roles if name in roles]
     return [roles[grant.role] for grant in token.grants if grant.role in roles and grant.role not in BUILT_IN]
+
+
+def _merged(permissions: Iterable[Permission]) -> list[_Span]:
+    """Returns sorted, disjoint spans that cover the same keys."""
+    spans = sorted((_Span(permission.key, permission.end) for permission in permissions), key=_start)
+    merged = spans[:1]
+    for span in spans[1:]:
+        last = merged[-1]
+        if last.end is None:
+            break  # It covers all later ones.
+        if span.start > last.end:
+            merged.append(span)
+        elif span.end is None or span.end > last.end:
+            merged[-1] = _Span(last.start, span.end)
+    return merged
 
 
 def _prefixes(grants: Iterable[Grant], roles: tuple[str, ...]) -> tuple[bytes, ...]:

@@ -3,7 +3,20 @@
 Verifying a token is slow, and must never block the event loop. So there are two paths:
 
     caller      only asks the cache (`token_cache.py`), and raises Unverified if that has no verdict
-    identify    also waits for `verifier.py` to put a verdict there
+    identify    also verifies the token, and puts the verdict there
+
+Each kind of token is verified in its own way:
+
+    the cluster's (`secret.py`)    by the hash in its record, with scrypt in a thread
+    a sign-in (`sign_ins.py`)      by the cluster secret and the user's password hash
+    a note (`certificates.py`)     by the cluster secret
+    a provider's (`issuers.py`)    by the provider's public keys
+
+The last two prove only an identity. They get the permissions of the cluster's token for that identity.
+
+This node may not have applied a new token yet, so it passes a read barrier before it calls one unknown.
+Ids are not secret, so an unknown one is rejected without scrypt. A known one waits for `hasher.py`, with a
+share of its queue for each address and id.
 
 A node rejects a revoked token as soon as it has applied the revocation. Each change of the tokens begins a
 new *epoch*, and only the callers that are still valid move to it. So a request that has waited, such as a
@@ -20,12 +33,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, cast
 
 from raftkv.access.caller import NEVER, Caller, Validity
-from raftkv.access.certificates import Notes
+from raftkv.access.certificates import NOTE, Notes
 from raftkv.access.hasher import Hasher
-from raftkv.access.secret import TOKEN, without_password
-from raftkv.access.sign_ins import SignIns
+from raftkv.access.secret import SIGNED, TOKEN, split, without_password
+from raftkv.access.sign_ins import SIGN_IN_SECRET, SignIns
 from raftkv.access.token_cache import TokenCache
-from raftkv.access.verifier import Verifier, unknown_token
 from raftkv.errors import NotReady, Overloaded, Unauthenticated
 from raftkv.kv.tokens import TokenTable, User
 from raftkv.system.clock import Deadline, seconds_until
@@ -48,13 +60,15 @@ class Superseded(Unauthenticated):
 
 
 class Guard:
-    """The authentication of one node. It and its cache are used on the event loop, so they need no lock.
+    """The authentication of one node.
 
     - `tokens` returns the token table of this node's applied state.
     - `refresh` is a read barrier, which brings that state up to date. It may raise RaftkvError.
     - `issuers` verifies the tokens of identity providers, if this node trusts any.
     - `notes` verifies what stands in for the token of a client with a certificate (`certificates.py`).
     - `sign_ins` issues and verifies the expiring tokens of users who have signed in with a password.
+
+    A node that lacks one of the last three rejects the tokens of that kind.
     """
 
     def __init__(
@@ -69,13 +83,13 @@ class Guard:
         clock: Callable[[], float] = time.time,
     ) -> None:
         self.hasher = hasher
+        self._refresh = refresh
+        self._issuers = issuers
         self._notes = notes
         self._sign_ins = sign_ins
         self._clock = clock
         self._cache = TokenCache(tokens)
-        self._verifier = Verifier(
-            self._cache, hasher, refresh, issuers=issuers, notes=notes, sign_ins=sign_ins
-        )
+        self._verifying: dict[bytes, asyncio.Task[None]] = {}  # the running checks, by the token's digest
         # Brings the cache up to date, and returns the epoch. Every request calls it, so it has no wrapper.
         self.current = self._cache.catch_up
 
@@ -87,7 +101,7 @@ class Guard:
         digest = verdicts.digest(text)
         caller = verdicts.valid.get(digest)
         if caller is None:
-            if digest in verdicts.invalid or not self._verifier.recognizes(text):
+            if digest in verdicts.invalid or not self._recognizes(text):
                 raise unknown_token()
             raise Unverified
         self.check_time(caller)
@@ -133,21 +147,11 @@ class Guard:
         try:
             return self.caller(authorization)
         except Unverified:
-            await self._verify(bearer(authorization), address, deadline)
+            await self._wait_for_verdict(bearer(authorization), address, deadline)
         try:
             return self.caller(authorization)
         except Unverified:  # the tokens changed meanwhile, or newer results replaced this one
             raise Overloaded("the token could not be checked in time; try again") from None
-
-    async def _verify(self, token: str, address: str, deadline: Deadline) -> None:
-        try:
-            async with asyncio.timeout(seconds_until(deadline)):
-                await self._verifier.verify(token, address)
-        except TimeoutError:
-            raise NotReady(
-                "the leader did not confirm in time whether it knows this token; try again, or try another "
-                "node"
-            ) from None
 
     def check_time(self, caller: Caller) -> None:
         """Raises Unauthenticated if the token has expired."""
@@ -167,14 +171,6 @@ class Guard:
         if not caller.is_sign_in:  # The expiry of a sign-in ends no request that has already begun.
             self.check_time(caller)
 
-    def _outdated(self, caller: Caller) -> Unauthenticated:
-        """Returns the error for a caller of an earlier epoch. It has no successor if its token is gone, or if
-        authentication has been switched off or on since."""
-        successor = self._cache.by_id(caller.id)
-        if successor is None or successor.validity.switches != caller.validity.switches:
-            return unknown_token()
-        return Superseded(successor)
-
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
         """Replaces the cluster secrets. If one is gone, all clients whose tokens it may have signed must
         authenticate again, even in the middle of a watch. Merely adding a secret disturbs nobody."""
@@ -184,7 +180,120 @@ class Guard:
             self._cache.forget_certificates()
 
     async def close(self) -> None:
-        await self._verifier.close()
+        """Stops all checks that are in progress."""
+        tasks = list(self._verifying.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _outdated(self, caller: Caller) -> Unauthenticated:
+        """Returns the error for a caller of an earlier epoch. It has no successor if its token is gone, or if
+        authentication has been switched off or on since."""
+        successor = self._cache.by_id(caller.id)
+        if successor is None or successor.validity.switches != caller.validity.switches:
+            return unknown_token()
+        return Superseded(successor)
+
+    def _recognizes(self, text: str) -> bool:
+        """Whether the text has the form of a token that this node could verify."""
+        return (
+            split(text) is not None
+            or (self._notes is not None and NOTE.fullmatch(text) is not None)
+            or (self._issuers is not None and SIGNED.fullmatch(text) is not None)
+        )
+
+    async def _wait_for_verdict(self, text: str, address: str, deadline: Deadline) -> None:
+        """Verifies the token in a task, which all requests with that token share."""
+        digest = self._cache.verdicts.digest(text)
+        task = self._verifying.get(digest)
+        if task is None:
+            task = asyncio.create_task(self._verify(digest, text, address))
+            self._verifying[digest] = task
+            task.add_done_callback(lambda task: self._on_verified(digest, task))
+        try:
+            async with asyncio.timeout(seconds_until(deadline)):
+                await asyncio.shield(task)  # A request that is cancelled must not cancel the others.
+        except TimeoutError:
+            raise NotReady(
+                "the leader did not confirm in time whether it knows this token; try again, or try another "
+                "node"
+            ) from None
+
+    def _on_verified(self, digest: bytes, task: asyncio.Task[None]) -> None:
+        self._verifying.pop(digest, None)
+        if not task.cancelled():
+            task.exception()  # marks the error as seen: the requests that waited got it, or are gone
+
+    async def _verify(self, digest: bytes, text: str, address: str) -> None:
+        parts = split(text)
+        if parts is None:
+            await self._verify_signed(digest, text, address)
+        else:
+            token_id, secret = parts
+            await self._verify_secret(digest, token_id, secret, address)
+
+    async def _verify_secret(self, digest: bytes, token_id: str, secret: bytes, address: str) -> None:
+        if self._cache.by_id(token_id) is None:
+            await self._refresh()  # if this fails, the token is not cached as invalid
+        caller = self._cache.by_id(token_id)
+        if caller is None:
+            self._cache.verdicts.reject(digest, token=None)
+            return
+        if isinstance(caller.token, User) and SIGN_IN_SECRET.fullmatch(secret):
+            await self._verify_sign_in(digest, token_id, secret)
+            return
+        is_valid = await self.hasher.verify(secret, caller.token, f"{address} {token_id}")
+        if self._cache.by_id(token_id) is not caller:
+            return  # The token has changed meanwhile, so the verdict is about an old record.
+        if is_valid:
+            self._cache.verdicts.accept(digest, caller)
+        else:
+            self._cache.verdicts.reject(digest, caller.token)
+
+    async def _verify_sign_in(self, digest: bytes, user_id: str, secret: bytes) -> None:
+        caller = self._caller_for_sign_in(user_id, secret)
+        if caller is None:
+            await self._refresh()  # this node may not have applied the user's new password yet
+            caller = self._caller_for_sign_in(user_id, secret)
+        if caller is None:
+            raise unknown_token()
+        self._cache.accept_sign_in(digest, caller)
+
+    def _caller_for_sign_in(self, user_id: str, secret: bytes) -> Caller | None:
+        """Returns None if the signature does not match. Raises Unauthenticated if the user is gone."""
+        user = self._cache.by_id(user_id)
+        if user is None:
+            raise unknown_token()
+        if self._sign_ins is None:
+            return None
+        expires_s = self._sign_ins.expiry_s(cast(User, user.token), secret)
+        return None if expires_s is None else user.signed_in_until(expires_s)
+
+    async def _verify_signed(self, digest: bytes, text: str, address: str) -> None:
+        """Verifies a note or a provider's token. Raises Unauthenticated with the reason, which the holder of
+        such a token may know."""
+        certificate = None if self._notes is None else self._notes.read(text)
+        if certificate is not None:
+            names = certificate.identities
+            user_name, expires_s = certificate.common_name, certificate.expires_s
+        elif self._issuers is not None:
+            identity = await self._issuers.identify(text, self.hasher, address)
+            names = [(identity.issuer, identity.subject)]
+            user_name, expires_s = "", identity.expires_s
+        else:
+            raise unknown_token()
+        caller = self._cache.by_identity(names, user_name)
+        if caller is None:
+            await self._refresh()
+            caller = self._cache.by_identity(names, user_name)
+        if caller is None:
+            description = " or ".join(f"{subject!r} ({issuer})" for issuer, subject in names)
+            raise Unauthenticated(
+                f"this cluster has no token for {description or 'a certificate without a name'}: "
+                "`raftkv token create` creates one",
+                presented=True,
+            )
+        self._cache.verdicts.accept(digest, caller.until(expires_s))
 
 
 def bearer(authorization: str | None) -> str:
@@ -199,3 +308,11 @@ def bearer(authorization: str | None) -> str:
     if scheme.lower() != "bearer" or not text:
         raise Unauthenticated("header Authorization: must have the form `Bearer TOKEN`", presented=False)
     return text.strip(" ")
+
+
+def unknown_token() -> Unauthenticated:
+    """Returns one error for every cause, so that unauthenticated clients can't tell them apart."""
+    return Unauthenticated(
+        "this cluster does not know the token: it is mistyped, revoked, or from another cluster",
+        presented=True,
+    )

@@ -1,10 +1,10 @@
-"""Runs slow hashes in one thread, in a bounded queue with a share for each caller.
+"""Runs slow hashes in one thread, in a bounded queue with a share for each client.
 
-After each wrong secret, all callers whose last secret was wrong wait for nine times as long as that check
-took. Their guesses thus cost about a tenth of a core. A caller's first guess is not throttled.
+After each wrong secret, all clients whose last secret was wrong wait for nine times as long as that check
+took. Their guesses thus cost about a tenth of a core. A client's first guess is not throttled.
 
-A *caller* here is not a `Caller`, since nobody is authenticated yet. It is any string that tells clients
-apart, such as an address together with a token's id.
+Nobody is authenticated yet, so a `client` is any string that tells clients apart, such as an address together
+with a token's id.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftkv.system.threads import DaemonExecutor
 
 T = TypeVar("T")
 
-FAILED_MAX = 4_096  # callers that are tracked for presenting a wrong secret
+FAILED_MAX = 4_096  # clients that are tracked for presenting a wrong secret
 PENALTY_FACTOR = 9  # the penalty, as a multiple of the time that a wrong secret took
 WAITING_MAX = 64  # tokens that wait for the scrypt thread: about 3 s of work
 
@@ -46,36 +46,35 @@ class _Job:
 
 
 class Hasher:
-    """Runs scrypt in one executor thread. Callers share its queue slots (`raftkv/budget.py`), and the one
-    with the fewest goes next, so guessed secrets can't lock others out. Only the jobs run in that thread: the
-    queue belongs to the event loop, and needs no lock. Call `close` on shutdown."""
+    """Runs scrypt in one executor thread. Clients share its queue slots (`raftkv/budget.py`), and the one
+    with the fewest goes next, so guessed secrets can't lock others out. Call `close` on shutdown."""
 
     def __init__(self) -> None:
         self._executor = DaemonExecutor(1, "raftkv-token")
         self._slots = Budget(WAITING_MAX)
-        self._queue: dict[_Job, str] = {}  # with the caller, the oldest first
+        self._queue: dict[_Job, str] = {}  # with the client, the oldest first
         self._running: _Job | None = None  # It stays in the queue until it has ended.
-        self._failed: dict[str, None] = {}  # callers whose last secret was wrong, the oldest first
+        self._failed: dict[str, None] = {}  # clients whose last secret was wrong, the oldest first
         self._throttle_timer: asyncio.TimerHandle | None = None  # they are throttled until it fires
 
-    async def hash(self, secret: bytes, token: Token, caller: str = "") -> bytes:
+    async def hash(self, secret: bytes, token: Token, client: str = "") -> bytes:
         """Hashes the secret with the token's salt and cost. Raises Overloaded."""
-        return await self.run(lambda: hashed(secret, token.salt, token.cost), caller)
+        return await self.run(lambda: hashed(secret, token.salt, token.cost), client)
 
-    async def verify(self, secret: bytes, token: Token, caller: str = "") -> bool:
+    async def verify(self, secret: bytes, token: Token, client: str = "") -> bool:
         """Returns whether the secret is the token's. Raises Overloaded."""
-        return await self._attempt(lambda: is_secret_of(secret, token), caller)
+        return await self._attempt(lambda: is_secret_of(secret, token), client)
 
-    async def sign_in(self, user: User, password: str, caller: str) -> str | None:
+    async def sign_in(self, user: User, password: str, client: str) -> str | None:
         """Returns the user's token, or None if the password is wrong. Raises Overloaded."""
-        return await self._attempt(lambda: token_of(user, password), caller)
+        return await self._attempt(lambda: token_of(user, password), client)
 
-    async def complete(self, user: User, password: str, caller: str) -> User | None:
+    async def complete(self, user: User, password: str, client: str) -> User | None:
         """See `secret.completed`. Raises Overloaded."""
-        return await self._attempt(lambda: completed(user, password), caller)
+        return await self._attempt(lambda: completed(user, password), client)
 
-    async def _attempt(self, job: Callable[[], T], caller: str) -> T:
-        """Runs a check. If it returns False or None, the caller is throttled before its next one."""
+    async def _attempt(self, job: Callable[[], T], client: str) -> T:
+        """Runs a check. If it returns False or None, the client is throttled before its next one."""
 
         def check() -> tuple[T, float]:
             began = time.thread_time()
@@ -83,18 +82,18 @@ class Hasher:
 
         def on_checked(checked: tuple[T, float]) -> None:
             succeeded, elapsed_s = checked
-            self._failed.pop(caller, None)
+            self._failed.pop(client, None)
             if not succeeded:
-                self._throttle(caller, elapsed_s * PENALTY_FACTOR)
+                self._throttle(client, elapsed_s * PENALTY_FACTOR)
 
-        result, _ = await self.run(check, caller, on_checked)
+        result, _ = await self.run(check, client, on_checked)
         return result
 
-    def _throttle(self, caller: str, seconds: float) -> None:
-        """Holds back the jobs of this caller, and of all others that have failed, for `seconds` from now."""
+    def _throttle(self, client: str, seconds: float) -> None:
+        """Holds back the jobs of this client, and of all others that have failed, for `seconds` from now."""
         if len(self._failed) >= FAILED_MAX:
             del self._failed[next(iter(self._failed))]
-        self._failed[caller] = None
+        self._failed[client] = None
         if self._throttle_timer is not None:
             self._throttle_timer.cancel()
         self._throttle_timer = asyncio.get_running_loop().call_later(seconds, self._end_throttle)
@@ -105,15 +104,15 @@ class Hasher:
         self._start_next()
 
     async def run(
-        self, job: Callable[[], T], caller: str, on_result: Callable[[T], None] = lambda result: None
+        self, job: Callable[[], T], client: str, on_result: Callable[[T], None] = lambda result: None
     ) -> T:
         """Runs `job` in the thread. `on_result` gets the result before the next job starts. Raises
         Overloaded."""
         entry = _Job()
-        slot = self._slots.take(caller, entry)
+        slot = self._slots.take(client, entry)
         if slot is None:
             raise Overloaded(f"{WAITING_MAX} tokens are already waiting for verification; try again shortly")
-        self._queue[entry] = caller
+        self._queue[entry] = client
         self._start_next()
         try:
             await entry.started
@@ -128,7 +127,7 @@ class Hasher:
             self._start_next()
 
     def _start_next(self) -> None:
-        """If the thread is free, starts the oldest job of the unthrottled caller that has the fewest."""
+        """If the thread is free, starts the oldest job of the unthrottled client that has the fewest."""
         waiting = [entry for entry in self._queue if not entry.started.done()]
         if self._throttle_timer is not None:
             waiting = [entry for entry in waiting if self._queue[entry] not in self._failed]

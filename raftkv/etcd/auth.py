@@ -22,8 +22,8 @@ from urllib.parse import quote
 import msgspec
 
 from raftkv.access.caller import ANYONE, roles_of
+from raftkv.access.guard import unknown_token
 from raftkv.access.secret import TOKEN, new_token, with_bcrypt, with_password, without_password
-from raftkv.access.verifier import unknown_token
 from raftkv.api.reads import linearizable_read
 from raftkv.api.request import Request
 from raftkv.api.writes import write

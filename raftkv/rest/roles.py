@@ -12,7 +12,7 @@ from typing import cast
 
 import msgspec
 
-from raftkv.access.key_ranges import FIRST_KEY
+from raftkv.access.caller import FIRST_KEY
 from raftkv.api.reads import linearizable_read
 from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import write

@@ -18,7 +18,7 @@ from typing import Any, TextIO
 
 import msgspec
 
-from raftkv.access.audit_file import AuditFile
+from raftkv.access.audit import AuditFile
 from raftkv.access.redaction import Redacting, redacted
 from raftkv.errors import ConfigError
 from raftkv.server.log_writer import non_blocking

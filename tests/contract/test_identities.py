@@ -20,9 +20,16 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from cluster.certificate_authority import Authority
-from raftkv.access import issuer_keys
-from raftkv.access.issuer_keys import KEYS_SECONDS_MAX, PAUSE_S, Keys, Reader
-from raftkv.access.issuers import LEEWAY_S, LIFETIME_S_MAX, Issuers
+from raftkv.access import issuers
+from raftkv.access.issuers import (
+    KEYS_SECONDS_MAX,
+    LEEWAY_S,
+    LIFETIME_S_MAX,
+    PAUSE_S,
+    IssuerKeys,
+    Issuers,
+    JsonReader,
+)
 from raftkv.client import Client, environment
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady, Unauthenticated
@@ -69,10 +76,10 @@ class Deployment:
 
 @pytest.fixture
 async def deployment(issuer: Issuer) -> AsyncIterator[Deployment]:
-    issuers = Issuers(
+    trusted = Issuers(
         {issuer.url: ""}, audience=AUDIENCE, ca_file=issuer.ca, monotonic=lambda: deployment.now
     )
-    node = await start_node(Limits(), security=TOKENS_ON, issuers=issuers)
+    node = await start_node(Limits(), security=TOKENS_ON, issuers=trusted)
     node.consensus.keep_history()
     node.consensus.leadership = replace(node.consensus.leadership, level=PROTOCOL)
     deployment = Deployment(node, issuer, install_token(make_token(("admin", b"")), node))
@@ -248,7 +255,7 @@ async def test_an_unavailable_issuer_blocks_no_request(
         unblocked.wait()
         return issuer.document(urlsplit(url).path)
 
-    keys = Keys(issuer.url, "", read, lambda: now)
+    keys = IssuerKeys(issuer.url, "", read, lambda: now)
     unblocked.set()
     await keys.get("first")
     unblocked.clear()
@@ -259,9 +266,9 @@ async def test_an_unavailable_issuer_blocks_no_request(
         async with asyncio.timeout(20):
             await keys.get("first")
             now += KEYS_SECONDS_MAX
-            monkeypatch.setattr(issuer_keys, "READ_SECONDS_MAX", 0.001)
+            monkeypatch.setattr(issuers, "READ_SECONDS_MAX", 0.001)
             await keys.get("first")
-            monkeypatch.setattr(issuer_keys, "READ_SECONDS_MAX", 60.0)
+            monkeypatch.setattr(issuers, "READ_SECONDS_MAX", 60.0)
             await keys.get("first")
     finally:
         unblocked.set()
@@ -272,7 +279,7 @@ async def test_an_unavailable_issuer_blocks_no_request(
 def test_a_renewed_ca_is_trusted_without_a_restart(issuer: Issuer, tmp_path: Path) -> None:
     ca = tmp_path / "ca.pem"
     ca.write_bytes(Authority.generate("the old CA").pair.certificate)
-    read = Reader(ca, None)
+    read = JsonReader(ca, None)
     with pytest.raises(URLError, match="certificate verify failed"):
         read(f"{issuer.url}/keys")
     ca.write_bytes(issuer.ca.read_bytes())
@@ -287,7 +294,7 @@ async def test_an_issuer_cannot_point_to_local_files(issuer: Issuer, tmp_path: P
         discovery = {"issuer": issuer.url, "jwks_uri": str(file)}
         return discovery if url.startswith("https://") else json.loads(Path(url).read_text())
 
-    keys = Keys(issuer.url, "", read, lambda: 1000.0)
+    keys = IssuerKeys(issuer.url, "", read, lambda: 1000.0)
     with pytest.raises(NotReady):
         await keys.get("first")
 

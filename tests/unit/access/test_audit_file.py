@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.access import audit_file
-from raftkv.access.audit import Audit, Touched
-from raftkv.access.audit_file import AuditFile, unwritten
+from raftkv.access import audit
+from raftkv.access.audit import Audit, AuditFile, Touched, unwritten
 from raftkv.errors import NotAudited
 
 WRITE = Touched()
@@ -32,7 +31,7 @@ def wait_for(condition: Callable[[], bool]) -> None:
 
 @pytest.fixture
 def full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AuditFile]:
-    monkeypatch.setattr(audit_file, "RETRY_S", 0.01)
+    monkeypatch.setattr(audit, "RETRY_S", 0.01)
     path = tmp_path / "audit.log"
     path.symlink_to("/dev/full")
     file = AuditFile(path, logging.Formatter("%(message)s"), str)
@@ -54,7 +53,7 @@ def test_lines_are_buffered_until_the_disk_accepts_them(full_disk: AuditFile) ->
 
 def test_failed_open_is_retried_without_a_new_event(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No event may come: a node that must audit its requests rejects them until the file is open."""
-    monkeypatch.setattr(audit_file, "RETRY_S", 0.01)
+    monkeypatch.setattr(audit, "RETRY_S", 0.01)
     folder = tmp_path / "log"
     folder.mkdir()
     file = AuditFile(folder / "audit.log", logging.Formatter("%(message)s"), str)
@@ -84,7 +83,7 @@ def test_audited_actions_are_rejected_while_the_file_is_unwritable(full_disk: Au
 
 @pytest.mark.needs("linux")
 def test_slow_disk_counts_as_a_failure(full_disk: AuditFile, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(audit_file, "WAITING_MAX", 3)
+    monkeypatch.setattr(audit, "WAITING_MAX", 3)
     full_disk.emit(event("0"))
     wait_for(lambda: full_disk.failure != "")
     for number in range(3):
@@ -120,7 +119,7 @@ def test_lines_beyond_the_queue_are_counted_and_the_outage_is_logged_once(
     full_disk: AuditFile, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "raftkv.server")
-    monkeypatch.setattr(audit_file, "QUEUED_MAX", 2)
+    monkeypatch.setattr(audit, "QUEUED_MAX", 2)
     full_disk.add("0")
     wait_for(lambda: full_disk.failure != "")
     for line in "1234":
@@ -154,10 +153,10 @@ def test_a_line_that_arrives_between_a_write_and_the_stop_is_kept(tmp_path: Path
 
 
 def test_lines_that_a_slow_disk_has_lost_are_reported(tmp_path, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(audit_file, "QUEUED_MAX", 1)
-    monkeypatch.setattr(audit_file, "BATCH_S", 3600.0)  # Nothing is written before `stop`.
-    monkeypatch.setattr(audit_file, "RETRY_S", 3600.0)
-    caplog.set_level(logging.INFO, audit_file.log.name)
+    monkeypatch.setattr(audit, "QUEUED_MAX", 1)
+    monkeypatch.setattr(audit, "BATCH_S", 3600.0)  # Nothing is written before `stop`.
+    monkeypatch.setattr(audit, "RETRY_S", 3600.0)
+    caplog.set_level(logging.INFO, audit.server_log.name)
     file = AuditFile(tmp_path / "audit.log", logging.Formatter("%(message)s"), str)
     for line in ("one", "two", "three"):
         file.add(line)

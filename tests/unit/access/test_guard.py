@@ -15,11 +15,10 @@ from msgspec.structs import replace
 from raftkv.access import hasher, token_cache
 from raftkv.access.audit import DENIALS_PER_SECOND, Audit
 from raftkv.access.bootstrap import first_token, make_first_token
-from raftkv.access.caller import ANYONE, Caller
+from raftkv.access.caller import ANYONE, Caller, TokenBucket
 from raftkv.access.certificates import Certificate, Notes
 from raftkv.access.guard import Guard, Unverified
 from raftkv.access.hasher import Hasher
-from raftkv.access.rate_limit import Bucket
 from raftkv.access.redaction import REDACTED, Redacting, redacted
 from raftkv.access.secret import (
     COST,
@@ -179,7 +178,7 @@ async def test_the_first_token_administers_every_key_and_has_the_time_of_its_cre
 
 
 def test_bucket_holds_one_second_of_tokens_and_refills() -> None:
-    bucket = Bucket(10)
+    bucket = TokenBucket(10)
     for _ in range(10):
         bucket.take(100.0)
     with pytest.raises(RateLimited) as refused:

@@ -8,10 +8,17 @@ from pathlib import Path
 import jwt
 import pytest
 
-from raftkv.access import issuer_keys
+from raftkv.access import issuers
 from raftkv.access.hasher import Hasher
-from raftkv.access.issuer_keys import KEYS_SECONDS_MAX, PAUSE_S, Keys, Reader
-from raftkv.access.issuers import LEEWAY_S, Identity, Issuers
+from raftkv.access.issuers import (
+    KEYS_SECONDS_MAX,
+    LEEWAY_S,
+    PAUSE_S,
+    IssuerKeys,
+    Issuers,
+    JsonReader,
+    VerifiedIdentity,
+)
 from raftkv.errors import ConfigError, NotReady
 from tests.contract.test_identities import issuer
 from tests.issuer import AUDIENCE, SUBJECT, Issuer
@@ -36,7 +43,7 @@ async def test_keys_are_fetched_ahead_of_need_and_a_failure_is_logged_once(
     file.unlink()
     token = issuer.sign()
     expires_s = jwt.decode(token, options={"verify_signature": False})["exp"] + LEEWAY_S
-    assert await trusted.identify(token, hasher, "") == Identity(issuer.url, SUBJECT, expires_s)
+    assert await trusted.identify(token, hasher, "") == VerifiedIdentity(issuer.url, SUBJECT, expires_s)
     hasher.close()
 
 
@@ -47,7 +54,7 @@ async def test_keys_are_fetched_again_when_they_are_old_or_lack_an_id(issuer: Is
         fetched_at.append(now)
         return issuer.document("/keys")
 
-    keys = Keys(issuer.url, "a file", read, lambda: now)
+    keys = IssuerKeys(issuer.url, "a file", read, lambda: now)
     for now in (0, KEYS_SECONDS_MAX, KEYS_SECONDS_MAX + 1):  # noqa: B007  # the clock reads it
         await keys.get("first")
     for pause_s in (PAUSE_S, 1):
@@ -59,7 +66,7 @@ async def test_keys_are_fetched_again_when_they_are_old_or_lack_an_id(issuer: Is
 
 
 async def test_discovery_must_name_the_configured_issuer(issuer: Issuer) -> None:
-    keys = Keys(issuer.url + "/", "", Reader(issuer.ca, None), lambda: 0)
+    keys = IssuerKeys(issuer.url + "/", "", JsonReader(issuer.ca, None), lambda: 0)
 
     with pytest.raises(NotReady):
         await keys.get("first")
@@ -70,14 +77,15 @@ async def test_discovery_must_name_the_configured_issuer(issuer: Issuer) -> None
 def test_a_document_must_be_a_json_object_of_bounded_size(
     issuer: Issuer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read, url, size = Reader(issuer.ca, None), f"{issuer.url}/keys", len(json.dumps(issuer.document("/keys")))
+    read, url = JsonReader(issuer.ca, None), f"{issuer.url}/keys"
+    size = len(json.dumps(issuer.document("/keys")))
     (tmp_path / "list.json").write_text("[]")
     with pytest.raises(ValueError, match="is not a JSON object"):
         read(str(tmp_path / "list.json"))
 
-    monkeypatch.setattr(issuer_keys, "READ_BYTES_MAX", size)
+    monkeypatch.setattr(issuers, "READ_BYTES_MAX", size)
     assert read(url) == issuer.document("/keys")
-    monkeypatch.setattr(issuer_keys, "READ_BYTES_MAX", size - 1)
+    monkeypatch.setattr(issuers, "READ_BYTES_MAX", size - 1)
     with pytest.raises(ValueError, match=f"has more than {size - 1} bytes"):
         read(url)
 
@@ -87,10 +95,10 @@ def test_a_wrong_ca_file_is_named_at_the_start_and_when_it_breaks_later(
 ) -> None:
     ca = tmp_path / "ca.pem"
     with pytest.raises(ConfigError, match=f"^--issuer-ca.*{ca}"):
-        Reader(ca, None)
+        JsonReader(ca, None)
 
     ca.write_bytes(issuer.ca.read_bytes())
-    read = Reader(ca, None)
+    read = JsonReader(ca, None)
     ca.unlink()
     with pytest.raises(ValueError, match=str(ca)):
         read(f"{issuer.url}/keys")

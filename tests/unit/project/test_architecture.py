@@ -105,7 +105,7 @@ LIBRARIES = {
         "raftkv.peers.frames",
         "cluster.certificate_authority",
     ),
-    "jwt": ("raftkv.access.issuer_keys", "raftkv.access.issuers"),
+    "jwt": ("raftkv.access.issuers",),
     "yaml": ("cluster.formats.yaml_file", "cluster.migration.etcd_settings"),
     "tomlkit": ("cluster.formats.toml_file", "cluster.deployment.settings"),
     "javaproperties": ("cluster.formats.properties_file",),
