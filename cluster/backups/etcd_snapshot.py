@@ -31,7 +31,7 @@ def snapshot_path(source: str) -> Path | None:
 
 def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> Recovered:
     """Raises BadRequest, SnapshotMissing or SnapshotDamaged."""
-    from raftkv.etcd import snapshot_file  # protobuf is slow to import
+    from raftkv.etcd.snapshot import file as snapshot_file
 
     if target != Target():
         raise BadRequest(f"{path} holds one state, so --id, --cluster and --to-… don't apply to it")

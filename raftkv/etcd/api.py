@@ -4,12 +4,12 @@ from functools import partial
 
 from raftkv.api.router import OtherApi
 from raftkv.api.routes import ROUTES
-from raftkv.etcd import error_responses, gateway, probes
-from raftkv.etcd.grpc import Server, UnaryCalls
-from raftkv.etcd.grpc_keepalive import open_keepalive
-from raftkv.etcd.grpc_streams import StreamingCalls
+from raftkv.etcd import errors, probes
 from raftkv.etcd.methods import BLOCKING, KEEP_ALIVE
 from raftkv.etcd.metrics import EtcdMetrics
+from raftkv.etcd.transport import gateway
+from raftkv.etcd.transport.grpc import Server, UnaryCalls, open_keepalive
+from raftkv.etcd.transport.grpc_streams import StreamingCalls
 from raftkv.wire.http2.grpc_calls import Grpc
 
 
@@ -24,4 +24,4 @@ def etcd_api() -> OtherApi:
             calls.handlers(), StreamingCalls(calls, server.pipeline).serve, BLOCKING, {KEEP_ALIVE: keepalive}
         )
 
-    return OtherApi(handlers, error_responses.render_etcd_error, grpc, metrics.derive)
+    return OtherApi(handlers, errors.render_etcd_error, grpc, metrics.derive)

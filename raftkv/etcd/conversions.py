@@ -10,7 +10,7 @@ from functools import lru_cache
 from google.protobuf.message import Message
 
 from raftkv.errors import Compacted, ValueNotInline
-from raftkv.etcd.errors import FUTURE_REVISION, Refused
+from raftkv.etcd.errors import FUTURE_REVISION, EtcdError
 from raftkv.etcd.messages_pb2 import KeyValue, ResponseHeader
 from raftkv.kv.machine import Machine
 from raftkv.model import Item
@@ -94,9 +94,9 @@ def signed(lease: int) -> int:
 
 
 def check_readable(machine: Machine, revision: int) -> None:
-    """Raises Refused for a future revision, and Compacted for an old one. 0 is the current revision."""
+    """Raises EtcdError for a future revision, and Compacted for an old one. 0 is the current revision."""
     if revision > machine.revision:
-        raise Refused(FUTURE_REVISION)
+        raise EtcdError(FUTURE_REVISION)
     if 0 < revision < compacted(machine):
         raise Compacted(revision, oldest_revision=compacted(machine))
 

@@ -1,4 +1,4 @@
-"""Encodes stored records as protobuf without building message objects. PURE.
+"""Encodes responses and stored records as protobuf, without building message objects. No I/O.
 
 Lists and watches encode many `KeyValue` messages. The protobuf library would copy each value three times,
 and takes longer. A tag is `field number << 3 | wire type`, where wire type 0 is a varint and 2 is a length
@@ -10,15 +10,17 @@ record has a content type, a lease, or its value in the store. Most have none, a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from dataclasses import dataclass
 from operator import add
 from typing import Final
 
-from raftkv.etcd.conversions import not_inline
+from raftkv.etcd.conversions import header, not_inline
 from raftkv.kv import record
 from raftkv.kv.history.changes import is_gone
 from raftkv.kv.history.history import Change
 from raftkv.kv.record import Key, Record
+from raftkv.service.kv_service import KVService
 
 _KVS: Final = b"\x12"  # RangeResponse.kvs, and Event.kv
 _EVENTS: Final = b"\x5a"  # WatchResponse.events
@@ -44,6 +46,11 @@ _LAST: Final = [bytes((n,)) if n < 0x80 else bytes((n & 0x7F | 0x80, n >> 7)) fo
 _MORE: Final = [bytes((n & 0x7F | 0x80, n >> 7 | 0x80)) for n in range(1 << 14)]
 # The size of a tag and a varint, by the bit length of the number.
 _FIELD_SIZES: Final = bytes([1 + max(1, (bits + 6) // 7) for bits in range(256)])
+
+MESSAGE: Final = "application/x-protobuf"
+
+# The header without its revision, and the leadership that it was encoded for.
+_encoded_ids: list[tuple[object, bytes]] = [(None, b"")]
 
 
 def varint(number: int) -> bytes:
@@ -77,6 +84,28 @@ _VALUE: Final = _Prefixes(b"\x2a")
 _VALUE[0] = b""  # an empty value is left out
 _KVS_SIZE: Final = _Prefixes(_KVS)
 _PREV_KV_SIZE: Final = _Prefixes(_PREV_KV)
+
+
+@dataclass(frozen=True, slots=True)
+class LargeMessage:
+    """One message that is encoded while it is sent. `held_bytes` is the memory that it pins meanwhile."""
+
+    size_bytes: int
+    chunks: AsyncIterator[bytes]
+    held_bytes: int = 0
+
+
+def header_field(service: KVService, revision: int) -> bytes:
+    """Returns `conversions.header`, encoded as the first field of any response. Only the revision changes
+    often, so it is appended to the other fields: protobuf allows any order."""
+    consensus = service.consensus
+    leadership, ids = _encoded_ids[0]
+    if leadership is not consensus.leadership:
+        ids = header(service, 0).SerializeToString()
+        _encoded_ids[0] = consensus.leadership, ids
+    number = varint(revision)
+    # The header's tag and length, its other fields, and the revision's tag and value.
+    return b"\x0a%c%b\x18%b" % (len(ids) + 1 + len(number), ids, number)
 
 
 def key_values(keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool = False) -> list[Piece]:

@@ -1,7 +1,10 @@
 """Maps raftkv's errors to etcd's codes and messages. Clients compare these strings exactly.
 
-`Refused` is for errors that only etcd's API has. All others arrive as problem documents, from this node or
+`EtcdError` is for errors that only etcd's API has. All others arrive as problem documents, from this node or
 from the leader, and are mapped by their code.
+
+The conversion starts from a response and not from an exception, because the error of a relayed call was
+raised on the leader.
 """
 
 from __future__ import annotations
@@ -9,7 +12,55 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from raftkv.errors import BadRequest
+import msgspec
+
+from raftkv.api.request import Request
+from raftkv.errors import BadRequest, Forbidden
+from raftkv.wire.problems import PROBLEM
+from raftkv.wire.responses import JSON, Response, encode_json
+
+NO_KEY: Final = "etcdserver: key is not provided"
+KEY_NOT_FOUND: Final = "etcdserver: key not found"
+VALUE_PROVIDED: Final = "etcdserver: value is provided"
+LEASE_PROVIDED: Final = "etcdserver: lease is provided"
+TOO_MANY_OPERATIONS: Final = "etcdserver: too many operations in txn request"
+DUPLICATE_KEY: Final = "etcdserver: duplicate key given in txn request"
+INVALID_SORT: Final = "etcdserver: invalid sort option"
+FUTURE_REVISION: Final = "etcdserver: mvcc: required revision is a future revision"
+COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
+BAD_PEER_URLS: Final = "etcdserver: given member URLs are invalid"
+PEER_URL_EXISTS: Final = "etcdserver: Peer URLs already exists"
+NOT_A_LEARNER: Final = "etcdserver: can only promote a learner member"
+LEARNER_NOT_READY: Final = "etcdserver: can only promote a learner member which is in sync with leader"
+TOO_FEW_STARTED: Final = "etcdserver: re-configuration failed due to not enough started members"
+UNHEALTHY: Final = "etcdserver: unhealthy cluster"
+NO_LEADER: Final = "etcdserver: no leader"
+NO_MEMBER: Final = "etcdserver: member not found"
+BAD_TRANSFEREE: Final = "etcdserver: bad leader transferee"
+NO_SERVICE: Final = "unknown service"
+NO_AUTH: Final = "etcdserver: authentication is not enabled"
+WRONG_PASSWORD: Final = "etcdserver: authentication failed, invalid user ID or password"
+NO_USER: Final = "etcdserver: user name is empty"
+NO_PASSWORD_USER: Final = "auth: authentication failed, password was given for no password user"
+NO_ROOT_USER: Final = "etcdserver: root user does not exist"
+NO_ROOT_ROLE: Final = "etcdserver: root user does not have root role"
+USER_EXISTS: Final = "etcdserver: user name already exists"
+USER_NOT_FOUND: Final = "etcdserver: user name not found"
+ROLE_EMPTY: Final = "etcdserver: role name is empty"
+ROLE_EXISTS: Final = "etcdserver: role name already exists"
+ROLE_NOT_FOUND: Final = "etcdserver: role name not found"
+ROLE_NOT_GRANTED: Final = "etcdserver: role is not granted to the user"
+PERMISSION_NOT_GIVEN: Final = "etcdserver: permission not given"
+PERMISSION_NOT_GRANTED: Final = "etcdserver: permission is not granted to the role"
+INVALID_AUTH_MANAGEMENT: Final = "etcdserver: invalid auth management"
+AUTH_REQUIRED: Final = "raftkv: authentication can't be disabled on a node started with --auth tokens"
+EMPTY_WATCH: Final = "mvcc: watcher range is empty"
+DUPLICATE_WATCH: Final = "mvcc: duplicate watch ID provided on the WatchStream"
+STALE_MEMBER: Final = "raftkv: this member is cut off from the leader; retry on another member"
+CREDENTIALS_CHANGED: Final = "raftkv: the password or the permissions have changed; open the stream again"
+TTL_TOO_LARGE: Final = "etcdserver: too large lease TTL"
+ELECTION_NOT_LEADER: Final = "election: not leader"
+ELECTION_NO_LEADER: Final = "election: no leader"
 
 
 class Code(IntEnum):
@@ -61,50 +112,7 @@ class Status(NamedTuple):
     message: str
 
 
-NO_KEY: Final = "etcdserver: key is not provided"
-KEY_NOT_FOUND: Final = "etcdserver: key not found"
-VALUE_PROVIDED: Final = "etcdserver: value is provided"
-LEASE_PROVIDED: Final = "etcdserver: lease is provided"
-TOO_MANY_OPERATIONS: Final = "etcdserver: too many operations in txn request"
-DUPLICATE_KEY: Final = "etcdserver: duplicate key given in txn request"
-INVALID_SORT: Final = "etcdserver: invalid sort option"
-FUTURE_REVISION: Final = "etcdserver: mvcc: required revision is a future revision"
-COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
-BAD_PEER_URLS: Final = "etcdserver: given member URLs are invalid"
-PEER_URL_EXISTS: Final = "etcdserver: Peer URLs already exists"
-NOT_A_LEARNER: Final = "etcdserver: can only promote a learner member"
-LEARNER_NOT_READY: Final = "etcdserver: can only promote a learner member which is in sync with leader"
-TOO_FEW_STARTED: Final = "etcdserver: re-configuration failed due to not enough started members"
-UNHEALTHY: Final = "etcdserver: unhealthy cluster"
-NO_LEADER: Final = "etcdserver: no leader"
-NO_MEMBER: Final = "etcdserver: member not found"
-BAD_TRANSFEREE: Final = "etcdserver: bad leader transferee"
-NO_SERVICE: Final = "unknown service"
-NO_AUTH: Final = "etcdserver: authentication is not enabled"
-WRONG_PASSWORD: Final = "etcdserver: authentication failed, invalid user ID or password"
-NO_USER: Final = "etcdserver: user name is empty"
-NO_PASSWORD_USER: Final = "auth: authentication failed, password was given for no password user"
-NO_ROOT_USER: Final = "etcdserver: root user does not exist"
-NO_ROOT_ROLE: Final = "etcdserver: root user does not have root role"
-USER_EXISTS: Final = "etcdserver: user name already exists"
-USER_NOT_FOUND: Final = "etcdserver: user name not found"
-ROLE_EMPTY: Final = "etcdserver: role name is empty"
-ROLE_EXISTS: Final = "etcdserver: role name already exists"
-ROLE_NOT_FOUND: Final = "etcdserver: role name not found"
-ROLE_NOT_GRANTED: Final = "etcdserver: role is not granted to the user"
-PERMISSION_NOT_GIVEN: Final = "etcdserver: permission not given"
-PERMISSION_NOT_GRANTED: Final = "etcdserver: permission is not granted to the role"
-INVALID_AUTH_MANAGEMENT: Final = "etcdserver: invalid auth management"
-AUTH_REQUIRED: Final = "raftkv: authentication can't be disabled on a node started with --auth tokens"
-EMPTY_WATCH: Final = "mvcc: watcher range is empty"
-DUPLICATE_WATCH: Final = "mvcc: duplicate watch ID provided on the WatchStream"
-STALE_MEMBER: Final = "raftkv: this member is cut off from the leader; retry on another member"
-CREDENTIALS_CHANGED: Final = "raftkv: the password or the permissions have changed; open the stream again"
-TTL_TOO_LARGE: Final = "etcdserver: too large lease TTL"
-ELECTION_NOT_LEADER: Final = "election: not leader"
-ELECTION_NO_LEADER: Final = "election: no leader"
-
-# The code for each message of `Refused`. Any message that is not listed has INVALID_ARGUMENT.
+# The code for each message of `EtcdError`. Any message that is not listed has INVALID_ARGUMENT.
 _REFUSALS: Final[dict[str, Code]] = {
     FUTURE_REVISION: Code.OUT_OF_RANGE,
     COMPACTED: Code.OUT_OF_RANGE,
@@ -135,7 +143,7 @@ _REFUSALS: Final[dict[str, Code]] = {
 }
 
 
-class Refused(BadRequest):
+class EtcdError(BadRequest):
     """A rejection whose message is one of the strings above."""
 
 
@@ -195,3 +203,30 @@ def grpc_status(code: str, detail: str) -> Status:
     if code == BadRequest.code and detail in _REFUSALS:
         return Status(_REFUSALS[detail], detail)
     return _BY_PROBLEM.get(code) or Status(_CODES.get(code, Code.UNKNOWN), detail)
+
+
+def response_status(request: Request, response: Response) -> Status:
+    """Converts an error response to etcd's status."""
+    if response.content_type != PROBLEM:  # from a proxy in front of the leader
+        return Status(Code.UNAVAILABLE, f"the leader's address responded with HTTP status {response.status}")
+    problem = msgspec.json.decode(response.body)
+    if problem["code"] == "unauthenticated" and "Authorization" not in request.headers:
+        certificate = request.connection.certificate
+        # Over gRPC, etcd takes any common name as a user, and `etcdctl endpoint health` relies on this error.
+        if certificate is not None and certificate.common_name and JSON not in request.route.produces:
+            return grpc_status(Forbidden.code, problem["detail"])
+        return Status(Code.INVALID_ARGUMENT, NO_USER)
+    return grpc_status(problem["code"], problem["detail"])
+
+
+def render_etcd_error(request: Request, response: Response) -> Response:
+    """Converts an error to the gateway's format. A relaying node gets it unchanged, to decide on a retry."""
+    if (
+        response.content_type != PROBLEM
+        or JSON not in request.route.produces
+        or "Raftkv-Forwarded-By" in request.headers
+    ):
+        return response
+    code, message = response_status(request, response)
+    body = {"error": message, "code": int(code), "message": message}
+    return Response(HTTP_STATUS[code], encode_json(body), JSON, response.headers, response.close)

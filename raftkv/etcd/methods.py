@@ -15,11 +15,11 @@ from google.protobuf.message import Message
 
 from raftkv.api.request import Request, RequestPlan
 from raftkv.api.routes import Access, Effect
-from raftkv.etcd import auth, cluster, keys, leases, locks, members, ranges, snapshots, transactions
 from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.alarms import Alarms
-from raftkv.etcd.keeping_puts import put_keeping
-from raftkv.etcd.responses import LargeMessage
+from raftkv.etcd.encoding import LargeMessage
+from raftkv.etcd.services import auth, keys, leases, locks, maintenance, members, ranges, transactions
+from raftkv.etcd.services.keys import put_keeping
+from raftkv.etcd.services.maintenance import Alarms
 
 KV: Final = "etcdserverpb.KV"
 LEASE: Final = "etcdserverpb.Lease"
@@ -33,7 +33,7 @@ HEALTH: Final = "grpc.health.v1.Health"
 PUT: Final = f"/{KV}/Put"
 RANGE: Final = f"/{KV}/Range"
 KEEP_ALIVE: Final = f"/{LEASE}/LeaseKeepAlive"
-# These two have endpoints of their own instead of a `Method`: see `watching.py` and `locks.observe`.
+# These two have endpoints of their own instead of a `Method`: see `services/watch.py` and `locks.observe`.
 WATCH: Final = "/etcdserverpb.Watch/Watch"
 OBSERVE: Final = f"/{ELECTION}/Observe"
 # Calls of these may wait for any length of time.
@@ -140,11 +140,13 @@ _ROWS: Final[dict[str, tuple[_Row, ...]]] = {
         _Row("MemberPromote", "/cluster/member/promote", members.promote, "write", "operator"),
     ),
     MAINTENANCE: (
-        _Row("Status", "/maintenance/status", cluster.status, "node", "token"),
-        _Row("Defragment", "/maintenance/defragment", cluster.defragment, "node", "operator"),
-        _Row("Hash", "/maintenance/hash", cluster.hash_store, "node", "operator"),
-        _Row("HashKV", "/maintenance/hashkv", cluster.hash_keys, "node", "operator"),
-        _Row("Snapshot", "/maintenance/snapshot", None, "node", "cluster", responses=snapshots.save),
+        _Row("Status", "/maintenance/status", maintenance.status, "node", "token"),
+        _Row("Defragment", "/maintenance/defragment", maintenance.defragment, "node", "operator"),
+        _Row("Hash", "/maintenance/hash", maintenance.hash_store, "node", "operator"),
+        _Row("HashKV", "/maintenance/hashkv", maintenance.hash_keys, "node", "operator"),
+        _Row(
+            "Snapshot", "/maintenance/snapshot", None, "node", "cluster", responses=maintenance.save_snapshot
+        ),
         _Row("MoveLeader", "/maintenance/transfer-leadership", members.move_leader, "write", "operator"),
     ),
     AUTH: (
@@ -166,7 +168,7 @@ _ROWS: Final[dict[str, tuple[_Row, ...]]] = {
         _Row("RoleGrantPermission", "/auth/role/grant", auth.grant_permission, "write", "cluster"),
         _Row("RoleRevokePermission", "/auth/role/revoke", auth.revoke_permission, "write", "cluster"),
     ),
-    HEALTH: (_Row("Check", "", cluster.check_health, "node", "open"),),
+    HEALTH: (_Row("Check", "", maintenance.check_health, "node", "open"),),
 }
 # The request messages that are not named after their method.
 _MESSAGES: Final = {"RangeStream": "Range", "Compact": "Compaction", "Check": "HealthCheck"}

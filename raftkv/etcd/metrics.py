@@ -14,9 +14,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.samples import Sample
 
 from raftkv.api.routes import Route
-from raftkv.etcd.cluster import VERSION
 from raftkv.etcd.errors import Code
 from raftkv.etcd.methods import OBSERVE, RANGE, WATCH, Method, methods
+from raftkv.etcd.services.maintenance import VERSION
 
 _ALIASES: Final = {
     "etcd_server_has_leader": "raftkv_has_leader",

@@ -10,9 +10,9 @@ from raftkv.api.parameters import EXCLUDE, VERBOSE
 from raftkv.api.request import Handler, Request
 from raftkv.api.routes import Route
 from raftkv.errors import NotReady, RaftkvError
-from raftkv.etcd.alarms import local_alarms
-from raftkv.etcd.gateway import open_route, request_body
 from raftkv.etcd.messages_pb2 import CORRUPT, AlarmType
+from raftkv.etcd.services.maintenance import local_alarms
+from raftkv.etcd.transport.gateway import open_route, request_body
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.wire.responses import Response, json_response
 

@@ -15,9 +15,9 @@ from raftkv.backup.store import BackupStore
 from raftkv.config.limits import Limits
 from raftkv.errors import InFlight, Overloaded, RaftkvError, StoreUnavailable
 from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd import ranges
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
+from raftkv.etcd.services import ranges
 from raftkv.kv.operations import Append, Delete, DeletePrefix, GrantLease, LeasedPut, Put
 from raftkv.kv.operations.values import (
     Move,

@@ -14,14 +14,14 @@ from grpc.aio import AioRpcError
 from raftkv.api.request import Request
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
-from raftkv.etcd import gateway, grpc, probes
 from raftkv.etcd import messages_pb2 as etcd
+from raftkv.etcd import probes
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
-from raftkv.etcd.gateway import VERSIONS
 from raftkv.etcd.methods import OBSERVE, RANGE, WATCH, Method, methods
-from raftkv.etcd.watch_queue import QUEUED_RESPONSES_MAX
-from raftkv.etcd.watching import WATCHES_PER_SLOT, WatchStream
+from raftkv.etcd.services.watch import QUEUED_RESPONSES_MAX, WATCHES_PER_SLOT, WatchStream
+from raftkv.etcd.transport import gateway, grpc
+from raftkv.etcd.transport.gateway import VERSIONS
 from raftkv.kv.operations.put import LeasedPut
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node

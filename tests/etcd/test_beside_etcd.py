@@ -25,7 +25,7 @@ from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import NO_USER
 from raftkv.etcd.methods import WATCH, methods
-from raftkv.etcd.watch_queue import ALL_WATCHES
+from raftkv.etcd.services.watch import ALL_WATCHES
 from tests.contract.conftest import start_node
 from tests.etcd.peers import ETCD, Caller, real_etcd
 from tests.etcd.programs import newest

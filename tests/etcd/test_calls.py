@@ -10,11 +10,11 @@ from typing import Any, Final
 import pytest
 
 from raftkv.config.limits import Limits
-from raftkv.etcd import keys
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
 from raftkv.etcd.methods import RANGE, WATCH
+from raftkv.etcd.services import keys
 from raftkv.kv.operations import operation
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller

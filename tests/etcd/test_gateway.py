@@ -16,8 +16,8 @@ from raftkv.errors import BadRequest
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import NO_LEADER, Code
-from raftkv.etcd.json_requests import decode
 from raftkv.etcd.methods import PUT, WATCH
+from raftkv.etcd.transport.json_mapping import decode
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
 from tests.etcd.raw_requests import NOT_BASE64

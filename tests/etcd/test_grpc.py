@@ -13,12 +13,12 @@ import pytest
 
 from raftkv.config.limits import Limits
 from raftkv.errors import Compacted
-from raftkv.etcd import gateway
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
+from raftkv.etcd.encoding import LargeMessage
 from raftkv.etcd.errors import Code
 from raftkv.etcd.methods import OBSERVE, PUT, RANGE, WATCH, methods
-from raftkv.etcd.responses import LargeMessage
+from raftkv.etcd.transport import gateway
 from raftkv.wire.grpc import PREFIX, framed, split_messages
 from tests.contract.conftest import Node, start_node
 from tests.contract.http2 import Client, grpc_headers

@@ -6,16 +6,16 @@ from zlib import crc32
 import pytest
 
 from raftkv.config.limits import Limits
-from raftkv.etcd import cluster
 from raftkv.etcd.api import etcd_api
+from raftkv.etcd.services import maintenance
 from raftkv.kv.operations import Put, Transaction
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import start_node
 
 
-@pytest.mark.parametrize("batch_bytes", [1, 5000, cluster.BATCH_BYTES])
+@pytest.mark.parametrize("batch_bytes", [1, 5000, maintenance.BATCH_BYTES])
 async def test_the_hash_covers_each_key_and_record_once_in_key_order(batch_bytes, monkeypatch):
-    monkeypatch.setattr(cluster, "BATCH_BYTES", batch_bytes)
+    monkeypatch.setattr(maintenance, "BATCH_BYTES", batch_bytes)
     node = await start_node(Limits(), other=etcd_api())
     try:
         puts = tuple(Put(b"%d" % number, bytes(number % 50)) for number in range(800))  # several blocks

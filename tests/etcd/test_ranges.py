@@ -11,10 +11,11 @@ import pytest
 from raftkv.api import turns
 from raftkv.api.request import Request
 from raftkv.config.limits import Limits
-from raftkv.etcd import json_responses, keys, ranges
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
+from raftkv.etcd.services import keys, ranges
+from raftkv.etcd.transport import json_mapping
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, GetRange, Put, operation, transaction
 from raftkv.kv.operations import delete as delete_operations
@@ -163,7 +164,7 @@ async def test_a_streamed_response_equals_a_buffered_one(
     expected = await client.call(f"{KV}/Range", request, etcd.RangeResponse)
     expected_json = await client.call_json("/v3/kv/range", request)
     monkeypatch.setattr(ranges, "PART_BYTES", 20)
-    monkeypatch.setattr(json_responses, "INLINE_BYTES_MAX", 50)
+    monkeypatch.setattr(json_mapping, "INLINE_BYTES_MAX", 50)
     assert await client.call(f"{KV}/Range", request, etcd.RangeResponse) == expected
     assert await client.call_json("/v3/kv/range", request) == expected_json
     # Each `RangeStreamResponse` is read as a `KeyValue`, whose field 1 then holds the encoded chunk.

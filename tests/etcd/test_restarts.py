@@ -16,11 +16,11 @@ import pytest
 from raftkv.api import pipeline
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader
-from raftkv.etcd import leader_wait
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import NO_LEADER, STALE_MEMBER, Code
 from raftkv.etcd.methods import OBSERVE, RANGE, WATCH
+from raftkv.etcd.services import watch
 from raftkv.kv.operations import Adopt
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
@@ -102,7 +102,7 @@ async def test_a_new_watch_waits_for_the_next_leader(
     node: Node, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Until its first leader has committed an entry, a restarted node has not even applied its history."""
-    monkeypatch.setattr(leader_wait, "WAIT_S", HANG_S)
+    monkeypatch.setattr(watch, "LEADER_WAIT_S", HANG_S)
     lose_leader(node, just_now=True)
     caller.require_leader()
     barriers = []
@@ -166,7 +166,7 @@ async def test_ids_are_final_before_a_node_has_applied_its_log(node: Node, calle
 async def test_a_node_that_has_not_applied_its_log_sends_a_watch_elsewhere(
     node: Node, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leader_wait, "WAIT_S", 0)
+    monkeypatch.setattr(watch, "LEADER_WAIT_S", 0)
     lose_leader(node, just_now=True)
     call = caller.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
     assert await end_of(call) == (Code.UNAVAILABLE, STALE_MEMBER)

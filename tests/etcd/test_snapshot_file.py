@@ -18,10 +18,12 @@ from hypothesis import strategies as st
 from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.errors import ConfigError
-from raftkv.etcd import bbolt, encoding, revision_order, snapshot_file
+from raftkv.etcd import encoding
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import key_value
-from raftkv.etcd.snapshot_writer import SnapshotWriter
+from raftkv.etcd.snapshot import bbolt, revision_order
+from raftkv.etcd.snapshot import file as snapshot_file
+from raftkv.etcd.snapshot.file import SnapshotWriter
 from raftkv.kv import record
 from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine

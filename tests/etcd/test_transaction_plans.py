@@ -6,8 +6,8 @@ import pytest
 
 from raftkv.api.request import Write
 from raftkv.config.limits import Limits
-from raftkv.etcd import transactions
 from raftkv.etcd.messages_pb2 import TxnRequest
+from raftkv.etcd.services import transactions
 
 pytestmark = pytest.mark.interpreted
 

@@ -13,11 +13,12 @@ from hypothesis import strategies as st
 
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader, RaftkvError
-from raftkv.etcd import encoding, watch_queue, watching
+from raftkv.etcd import encoding
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.conversions import key_value
 from raftkv.etcd.errors import COMPACTED, STALE_MEMBER, Code, grpc_status
+from raftkv.etcd.services import watch
 from raftkv.kv import record
 from raftkv.kv.history.changes import DELETED
 from raftkv.kv.history.history import Change
@@ -41,7 +42,7 @@ async def node() -> AsyncIterator[Node]:
 
 class Stream:
     def __init__(self, node: Node, *, wants_leader: bool) -> None:
-        self.watching = watching.WatchStream(
+        self.watching = watch.WatchStream(
             node.service, lambda _: None, lambda: None, wants_leader=wants_leader
         )
         self.responses: Any = self.watching.responses()
@@ -129,7 +130,7 @@ async def test_resumed_watches_take_turns_with_other_work(node: Node) -> None:
         while not all_caught_up(node):
             turns += 1
             await asyncio.sleep(0)
-        assert (turns > 3, (await reading).watch_id) == (True, watch_queue.ALL_WATCHES)
+        assert (turns > 3, (await reading).watch_id) == (True, watch.ALL_WATCHES)
 
 
 @pytest.mark.parametrize(
@@ -200,7 +201,7 @@ async def test_a_delete_that_overflows_the_history_harms_no_reader(node: Node) -
 
 
 async def test_a_large_revision_is_fragmented_on_request(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch_queue, "FRAGMENT_BYTES", 500)
+    monkeypatch.setattr(watch, "FRAGMENT_BYTES", 500)
     async with opened(node) as stream:
         await stream.create(key=b"a", range_end=b"b", fragment=True)
         await write(node, Transaction((), tuple(Put(b"a%d" % n, b"x" * 200) for n in range(5)), ()))

@@ -17,7 +17,8 @@ from mutmut.mutation.file_mutation import Mutation, create_mutations
 SOURCES = (
     *(f"raftkv/{package}/**/*.py" for package in ("raft", "journal", "disk", "peers", "node", "service")),
     *(f"raftkv/{package}/**/*.py" for package in ("values", "backup", "access", "objects", "kv")),
-    *(f"raftkv/etcd/{module}.py" for module in ("*auth*", "bbolt", "revision_order", "snapshot*")),
+    "raftkv/etcd/services/auth.py",
+    "raftkv/etcd/snapshot/*.py",
     "cluster/**/*.py",
 )
 

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 
 from raftkv.backup import log_shipper, restore_plan
 from raftkv.disk.space import DiskSpace
-from raftkv.etcd import grpc_streams, keys, ranges, watch_queue, watching
+from raftkv.etcd.services import keys, ranges, watch
+from raftkv.etcd.transport import grpc_streams
 from raftkv.http import http1_connection
 from raftkv.journal import reserve
 from raftkv.kv.history import history
@@ -127,20 +128,20 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "progress-overtakes-events",
         "an etcd progress request gets its response while events wait",
-        (Edit(watching.WatchStream, "_report_progress", "reached(each.feed, each) is not None", "True"),),
+        (Edit(watch.WatchStream, "_report_progress", "reached(each.feed, each) is not None", "True"),),
         exposed_by=lambda shape: "QUEUED_RESPONSES_MAX" in shape.thresholds,
     ),
     Mutant(
         "progress-below-start",
         "a node that lags reports progress below the revision where a watch starts",
-        (Edit(watching.WatchStream, "_report_progress", "revision >= each.spec.start_revision", "True"),),
+        (Edit(watch.WatchStream, "_report_progress", "revision >= each.spec.start_revision", "True"),),
     ),
     Mutant(
         "restart-ends-watches",
         "a node that stops ends etcd's watch streams with OK",
         (
             Edit(
-                watching.WatchStream,
+                watch.WatchStream,
                 "responses",
                 "except Superseded as",
                 "except Draining: return\n    except Superseded as",
@@ -153,7 +154,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "the events of one revision are spread over two messages",
         (
             Edit(
-                watch_queue.WatchQueue,
+                watch.WatchQueue,
                 "_enqueue",
                 "self._queue.append((response, events))",
                 "self._queue += [(response, part) for part in split_events(events, 100)] if events "

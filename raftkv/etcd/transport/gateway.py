@@ -23,14 +23,14 @@ from raftkv.api.request import Handler, Planned, Request, Streamed
 from raftkv.api.routes import Route
 from raftkv.budget import Part
 from raftkv.errors import BadRequest, NoLeader, RaftkvError
-from raftkv.etcd import calls, json_requests, json_responses, leases, locks
 from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.cluster import SERIES, VERSION
-from raftkv.etcd.leader_wait import wait_until_current, wants_leader
+from raftkv.etcd.encoding import MESSAGE
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
-from raftkv.etcd.responses import MESSAGE
-from raftkv.etcd.transaction_requests import operations_total_max
-from raftkv.etcd.watching import WATCHES_PER_SLOT, WatchStream
+from raftkv.etcd.services import leases, locks
+from raftkv.etcd.services.maintenance import SERIES, VERSION
+from raftkv.etcd.services.transactions import operations_total_max
+from raftkv.etcd.services.watch import WATCHES_PER_SLOT, WatchStream, wait_until_current, wants_leader
+from raftkv.etcd.transport import calls, json_mapping
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire import grpc
@@ -99,20 +99,20 @@ async def _respond_in_json(method: Method, request: Request) -> Response | Strea
     if isinstance(response, Streamed):
         chunks = cast(AsyncGenerator[bytes, None], response.chunks)
         if method.responses is None:  # The chunks are one message, and only a range can be that large.
-            body = json_responses.large_range(chunks)
+            body = json_mapping.large_range(chunks)
         else:
-            body = json_responses.lines(method.response, chunks)
+            body = json_mapping.lines(method.response, chunks)
         return Streamed(Response(200, content_type=JSON), body, held_bytes=response.held_bytes)
     if response.status != 200:
         return response
-    return Response(200, await json_responses.message(method.response, response.body), JSON)
+    return Response(200, await json_mapping.encode(method.response, response.body), JSON)
 
 
 async def keep_alive(request: Request) -> Response:
     """Renews the leases of all requests in the body, and responds with a line for each."""
     _apply_metadata(request)
     responses = await leases.keep_alive_batch(request, await _read_stream(request, pb.LeaseKeepAliveRequest))
-    return Response(200, await json_responses.all_lines(responses), JSON)
+    return Response(200, await json_mapping.all_lines(responses), JSON)
 
 
 def _apply_metadata(request: Request) -> None:
@@ -147,7 +147,7 @@ async def _read_json(request: Request, kind: type[Message], count_max: int = 1) 
     """Returns the first `count_max` requests in the body. Its Content-Type is ignored, since clients send all
     kinds."""
     body = await request_body(request)
-    decode = partial(json_requests.decode, body, kind, count_max)
+    decode = partial(json_mapping.decode, body, kind, count_max)
     # This also counts the characters inside of strings, so it is an upper bound.
     parts = sum(map(body.count, (b"{", b"[", b",")))
     if parts <= INLINE_PARTS_MAX:
@@ -183,7 +183,7 @@ async def watch(request: Request) -> Streamed:
     for message in messages:
         watching.handle(message)
     responses = _with_slots(request, len(messages) // WATCHES_PER_SLOT, watching.responses())
-    return Streamed(Response(200, content_type=JSON), json_responses.lines(pb.WatchResponse, responses))
+    return Streamed(Response(200, content_type=JSON), json_mapping.lines(pb.WatchResponse, responses))
 
 
 async def _with_slots(
@@ -212,7 +212,7 @@ async def observe(request: Request) -> Streamed:
     _apply_metadata(request)
     (message,) = await _read_json(request, pb.LeaderRequest)
     leaders = locks.observe(request, message)
-    return Streamed(Response(200, content_type=JSON), json_responses.lines(pb.LeaderResponse, leaders))
+    return Streamed(Response(200, content_type=JSON), json_mapping.lines(pb.LeaderResponse, leaders))
 
 
 async def get_version(request: Request) -> Response:

@@ -33,7 +33,7 @@ _SAMPLE_STEP, _SAMPLES_PER_PILE = 101, 30  # A pile has about 3,000 keys, unless
 Pile = list[bytes]  # keys and their records in turn, which needs no object for each pair
 
 
-class Batch(NamedTuple):
+class SortedItems(NamedTuple):
     """Items that follow each other in the order of revisions. The first three fields are parallel columns."""
 
     keys: tuple[Key, ...]
@@ -68,7 +68,7 @@ def deal(items: Table) -> Generator[None, None, deque[Pile]]:
     return deque(piles)
 
 
-def sorted_batches(pile: Pile) -> Iterator[Batch]:
+def sorted_batches(pile: Pile) -> Iterator[SortedItems]:
     keys, records = pile[::2], pile[1::2]
     heads = Heads(records)
     has_references = not heads.are_plain and any(map(record.is_reference, records))
@@ -82,7 +82,7 @@ def sorted_batches(pile: Pile) -> Iterator[Batch]:
         end = at + 1
         size += record.value_length(stored) if has_references else len(stored)
         if size >= BATCH_BYTES or end - begin == PAGE_RECORDS or end == len(records):
-            yield Batch(
+            yield SortedItems(
                 keys=untracked(tuple(keys[begin:end])),
                 records=untracked(tuple(records[begin:end])),
                 revisions=array("Q", revisions[begin:end]),
@@ -92,7 +92,7 @@ def sorted_batches(pile: Pile) -> Iterator[Batch]:
             begin, size = end, 0
 
 
-def positions(batch: Batch) -> list[bytes]:
+def positions(batch: SortedItems) -> list[bytes]:
     """Returns the encoded position of each key."""
     pack = POSITION.pack
     encoded = []

@@ -1,8 +1,11 @@
 """Gets, puts and deletes, and compaction.
 
 Each `plan_` function serves the common form of its request without a task (`api/pipeline.py`). For any other
-form it returns None, and the method's coroutine takes over. For a put, that is in `keeping_puts.py`.
+form it returns None, and the method's coroutine takes over. For a put, that is `put_keeping`.
 The translation of a put or delete to an operation, and of its result to a response, also serves transactions.
+
+With `ignore_value` or `ignore_lease`, etcd's put **keeps** the key's value or lease. The log has no such
+command. So the node reads the key, and writes a copy on the condition that the key has not changed since.
 """
 
 from __future__ import annotations
@@ -19,14 +22,14 @@ from raftkv.api.reads import leader_read
 from raftkv.api.request import Lookup, Request, Write
 from raftkv.api.writes import write
 from raftkv.config.limits import Limits
-from raftkv.errors import Compacted
+from raftkv.errors import Compacted, Overloaded
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import compacted, header, inline_value, key_value, unsigned
-from raftkv.etcd.encoding import Piece, add_key_value, varint
-from raftkv.etcd.errors import FUTURE_REVISION, LEASE_PROVIDED, NO_KEY, VALUE_PROVIDED, Refused
-from raftkv.etcd.ranges import bounds
-from raftkv.etcd.responses import MESSAGE, header_field
+from raftkv.etcd.encoding import MESSAGE, Piece, add_key_value, header_field, varint
+from raftkv.etcd.errors import FUTURE_REVISION, LEASE_PROVIDED, NO_KEY, VALUE_PROVIDED, EtcdError
+from raftkv.etcd.services.ranges import bounds
 from raftkv.kv.operations import (
+    Command,
     Compact,
     Condition,
     Delete,
@@ -48,6 +51,7 @@ from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Result
 from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.service.scans import KEYS_PER_STEP
 from raftkv.wire.parsing import check_key, value_too_large
+from raftkv.wire.problems import ConditionFailed
 from raftkv.wire.responses import Response
 
 STALE: Final = Freshness("stale")
@@ -57,6 +61,8 @@ _COUNT_ONE: Final = b"\x20\x01"  # RangeResponse.count
 
 # Looks up the item whose value or lease a put *keeps*, with `ignore_value` or `ignore_lease`.
 Find = Callable[[pb.PutRequest], Item | None]
+
+ATTEMPTS_MAX: Final = 100  # to write a key that others change concurrently
 
 
 def plan_get(request: Request, message: pb.RangeRequest) -> Lookup | None:
@@ -110,12 +116,12 @@ def put_command(message: pb.PutRequest, limits: Limits, find: Find) -> Put:
     key, value, lease = message.key, message.value, message.lease
     keeps_value, keeps_lease = message.ignore_value, message.ignore_lease
     if not key:
-        raise Refused(NO_KEY)
+        raise EtcdError(NO_KEY)
     check_key(key, "key", limits)
     if keeps_value and value:
-        raise Refused(VALUE_PROVIDED)
+        raise EtcdError(VALUE_PROVIDED)
     if keeps_lease and lease:
-        raise Refused(LEASE_PROVIDED)
+        raise EtcdError(LEASE_PROVIDED)
     # The second limit is the one that counts. It is never lower than the first, but slower to look up.
     if len(value) > limits.value_bytes_max and len(value) > limits.etcd_value_bytes_max:
         raise value_too_large(limits, len(value))
@@ -137,6 +143,43 @@ def put_response(header: bytes, result: Written) -> bytes:
     if result.previous is None:
         return header
     return header + pb.PutResponse(prev_kv=key_value(result.previous)).SerializeToString()
+
+
+async def put_keeping(request: Request, message: pb.PutRequest) -> bytes:
+    """A put that keeps the key's value or lease."""
+    make = partial(put_command, message, request.limits)
+    result = await write_keeping(request, make, size_bytes=len(message.value))
+    assert isinstance(result, Written)
+    return encode_put(request, result).body
+
+
+async def write_keeping(request: Request, make: Callable[[Find], Command], *, size_bytes: int) -> Result:
+    """Writes a command with puts that keep a value or a lease. `make` builds it from the keys' current items,
+    and is called again whenever one of them has changed before the write."""
+    service = request.service
+    for attempt in range(ATTEMPTS_MAX):
+        request.check_writable()
+        await service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+        command = await _make_with_values(request, make)
+        requested = make(find_nothing)
+        try:
+            return await write(request, command, size_bytes=size_bytes, requested=requested, attempt=attempt)
+        except ConditionFailed as failed:
+            if not failed.current:  # the key does not exist
+                raise
+    raise Overloaded("other clients keep changing the key; nothing was written")
+
+
+async def _make_with_values(request: Request, make: Callable[[Find], Command]) -> Command:
+    """Calls `make` once to learn which keys it copies, and again once their cold values are fetched."""
+    service = request.service
+    puts: list[pb.PutRequest] = []
+    make(puts.append)
+    items = {put.key: service.machine.get(put.key) for put in puts}
+    copied = {put.key: items[put.key] for put in puts if put.ignore_value}
+    resolved = await service.resolver.items(list(copied.values()), request.deadline)
+    items.update(zip(copied, resolved, strict=True))
+    return make(lambda put: items[put.key])
 
 
 def plan_delete(request: Request, message: pb.DeleteRangeRequest) -> Write | None:
@@ -208,7 +251,7 @@ async def compact(request: Request, message: pb.CompactionRequest) -> pb.Compact
     service = request.service
     await leader_read(request)
     if message.revision > service.machine.revision:
-        raise Refused(FUTURE_REVISION)
+        raise EtcdError(FUTURE_REVISION)
     if message.revision == 0 and service.machine.history.is_whole:  # Nothing lies before it.
         return pb.CompactionResponse(header=header(service))
     if message.revision <= compacted(service.machine):

@@ -1,27 +1,35 @@
-"""Decodes the JSON of the gateway's requests. PURE.
+"""Converts the gateway's requests from JSON to protobuf, and its responses back.
 
-This is protobuf's JSON mapping, as etcd reads it. `google.protobuf.json_format` is not used, because it
-changes data: it skips whatever is not base64, and rounds a lease id that is written with an exponent.
+This is protobuf's JSON mapping: 64-bit integers are strings, bytes are base64, and fields with default values
+are omitted.
 
-A few forms that etcd rejects are accepted, since their meaning is certain and clients of earlier releases may
-send them. `docs/etcd.md` lists them.
+Requests are read as etcd reads them. `google.protobuf.json_format` is not used for them, because it changes
+data: it skips whatever is not base64, and rounds a lease id that is written with an exponent. A few forms
+that etcd rejects are accepted, since their meaning is certain and clients of earlier releases may send them.
+`docs/etcd.md` lists them.
 """
 
 from __future__ import annotations
 
+import asyncio
 import binascii
 import json
 import re
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from contextlib import aclosing, suppress
 from decimal import Decimal
 from functools import cache, partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from raftkv.errors import BadRequest
+from raftkv.errors import BadRequest, RaftkvError
+from raftkv.etcd import messages_pb2 as pb
+from raftkv.etcd.conversions import serialized
+from raftkv.etcd.errors import HTTP_STATUS, grpc_status
+from raftkv.wire.responses import encode_json
 
 M = TypeVar("M", bound=Message)
 
@@ -33,6 +41,8 @@ UTF8_BYTES_MIN: Final = 9  # Fewer bytes are too often valid UTF-8 by chance.
 _DECODER: Final = json.JSONDecoder(object_pairs_hook=tuple, parse_float=Decimal)
 _SURROUNDINGS: Final = "\"',;\ufeff"  # what a script leaves around base64 that it cuts out of a file
 _NOT_BLANK: Final = re.compile(r"[^ \t\r\n]")
+
+INLINE_BYTES_MAX: Final = 16 << 10  # larger messages become JSON in a thread; this size takes up to 5 ms
 
 
 def decode(body: bytes, kind: type[M], count_max: int) -> list[M]:
@@ -49,6 +59,58 @@ def decode(body: bytes, kind: type[M], count_max: int) -> list[M]:
         if not requests:
             raise BadRequest(f"body: {error}; expected a {kind.DESCRIPTOR.name} in JSON") from error
     return requests or [kind()]
+
+
+async def encode(kind: type[Message], encoded: bytes, *, wrapped: bool = False) -> bytes:
+    """Converts an encoded message. The messages of a stream are `wrapped` in an object with a `result`."""
+
+    def convert() -> bytes:
+        body = _as_json(kind.FromString(encoded))
+        return encode_json({"result": body} if wrapped else body)
+
+    return convert() if len(encoded) <= INLINE_BYTES_MAX else await asyncio.to_thread(convert)
+
+
+async def large_range(chunks: AsyncGenerator[bytes, None]) -> AsyncIterator[bytes]:
+    """Converts a large `RangeResponse` chunk by chunk. The first has everything but the keys."""
+    async with aclosing(chunks):
+        yield (await encode(pb.RangeResponse, await anext(chunks))).removesuffix(b"}") + b',"kvs":['
+        separator = b""
+        async for chunk in chunks:
+            kvs = await encode(pb.RangeResponse, chunk)
+            yield separator + kvs.removeprefix(b'{"kvs":[').removesuffix(b"]}")
+            separator = b","
+    yield b"]}"
+
+
+async def lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> AsyncIterator[bytes]:
+    """Yields a line for each response. An error is the last line, as in etcd's gateway."""
+    try:
+        async with aclosing(responses):
+            async for response in responses:
+                yield await encode(kind, serialized(response), wrapped=True) + b"\n"
+    except RaftkvError as error:
+        code, text = grpc_status(error.code, str(error))
+        details = {
+            "grpc_code": int(code),
+            "http_code": HTTP_STATUS[code],
+            "code": int(code),
+            "message": text,
+        }
+        yield encode_json({"error": details}) + b"\n"
+
+
+async def all_lines(responses: Sequence[Message]) -> bytes:
+    """Returns a line for each response. There may be thousands, so several are converted in a thread."""
+
+    def convert() -> bytes:
+        return b"".join([encode_json({"result": _as_json(response)}) + b"\n" for response in responses])
+
+    return convert() if len(responses) == 1 else await asyncio.to_thread(convert)
+
+
+def _as_json(response: Message) -> dict[str, Any]:
+    return MessageToDict(response, preserving_proto_field_name=True)
 
 
 def _values(text: str) -> Iterator[Any]:

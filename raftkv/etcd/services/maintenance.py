@@ -1,20 +1,28 @@
-"""Maintenance and health methods: status and hashes."""
+"""etcd's `Maintenance` service and gRPC's health check: status, snapshots, hashes and alarms.
+
+In etcd an alarm is what rejects writes, until an operator clears it. raftkv rejects writes without one, so
+its alarms only inform, and those that a node raises itself end with their cause.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import closing
+from typing import Final, NamedTuple
 from zlib import crc32
 
+from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
+from raftkv.errors import BadRequest
 from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.alarms import local_alarms
 from raftkv.etcd.conversions import check_readable, compacted, header, member_id
-from raftkv.etcd.errors import NO_LEADER, NO_SERVICE, Refused
+from raftkv.etcd.errors import NO_LEADER, NO_SERVICE, EtcdError
+from raftkv.etcd.snapshot.file import SnapshotWriter
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Table
+from raftkv.service.kv_service import KVService
 from raftkv.service.past import table_at
 from raftkv.system.clock import deadline_in
 from raftkv.values.resolver import BATCH_BYTES
@@ -56,13 +64,38 @@ async def status(request: Request, message: pb.StatusRequest) -> pb.StatusRespon
 async def check_health(request: Request, message: pb.HealthCheckRequest) -> pb.HealthCheckResponse:
     """A liveness check. As in etcd, it needs no leader, since a restart would not bring one back."""
     if message.service:
-        raise Refused(NO_SERVICE)
+        raise EtcdError(NO_SERVICE)
     return pb.HealthCheckResponse(status=pb.HealthCheckResponse.SERVING)
 
 
 async def defragment(request: Request, message: pb.DefragmentRequest) -> pb.DefragmentResponse:
     """Does nothing: the data is in memory, and snapshots truncate the journal."""
     return pb.DefragmentResponse()  # etcd's has no header either
+
+
+async def save_snapshot(
+    request: Request, message: pb.SnapshotRequest
+) -> AsyncGenerator[pb.SnapshotResponse, None]:
+    """Streams this node's state, for `etcdctl snapshot save`. As in etcd it needs no quorum, so a last
+    survivor can still be saved."""
+    service = request.service
+    level = service.consensus.leadership.level
+    with (
+        service.exports.slot(request.connection.who, request.connection),
+        closing(
+            SnapshotWriter(service.machine, tokens_required=request.admission.required, level=level)
+        ) as file,
+    ):
+        for _ in file.prepare():
+            await asyncio.sleep(0)
+        remaining = file.database_bytes
+        async for chunk in file.chunks(service.resolver):
+            request.admission.recheck_token(request.caller)
+            remaining = max(0, remaining - len(chunk))
+            yield pb.SnapshotResponse(
+                header=header(service, file.revision), remaining_bytes=remaining, blob=chunk, version=SERIES
+            )
+            await asyncio.sleep(0)
 
 
 async def hash_store(request: Request, message: pb.HashRequest) -> pb.HashResponse:
@@ -124,3 +157,78 @@ def _interleaved(keys: list[Key], records: list[Record]) -> bytes:
     pieces = [b""] * (2 * len(keys))
     pieces[::2], pieces[1::2] = keys, records
     return b"".join(pieces)
+
+
+class Alarm(NamedTuple):
+    member_id: int
+    kind: pb.AlarmType
+
+
+def local_alarms(service: KVService) -> list[Alarm]:
+    """Returns the alarms that follow from this node's own state, without those that clients have raised."""
+    capacity, state_bytes = service.capacity, service.machine.bytes
+    member = member_id(service, service.name)
+    alarms = []
+    if capacity.refusing(state_bytes) or capacity.quota.has_rejected(state_bytes):
+        alarms.append(Alarm(member, pb.NOSPACE))
+    if service.consensus.status().agreement.divergence is not None:
+        alarms.append(Alarm(member, pb.CORRUPT))
+    return alarms
+
+
+class Alarms:
+    """The leader keeps the alarms that clients raise in memory, and lists them with its own.
+
+    They last for the leader's term. The next leader does not know them, so nobody could clear them there,
+    and they must not return if this node leads again.
+    """
+
+    def __init__(self) -> None:
+        self._raised: dict[Alarm, None] = {}  # by clients, in the order in which they were raised
+        self._term = 0  # in which they were raised
+
+    async def alarm(self, request: Request, message: pb.AlarmRequest) -> pb.AlarmResponse:
+        """Any caller may list alarms, which `etcdctl endpoint health` does. Changes need an operator."""
+        service, named = request.service, Alarm(message.memberID, message.alarm)
+        if message.action != pb.AlarmRequest.GET:
+            request.caller.check_operator()
+        await leader_read(request)
+        self._enter_term(service.leadership.term)
+        if message.action == pb.AlarmRequest.GET:
+            reported = [alarm for alarm in self._all(service) if message.alarm in (pb.NONE, alarm.kind)]
+        elif message.action == pb.AlarmRequest.ACTIVATE:
+            _audit(request)
+            self._raised[named] = None
+            reported = [named]
+        elif message.action == pb.AlarmRequest.DEACTIVATE:
+            _audit(request)
+            reported = self._clear(service, named)
+        else:
+            raise BadRequest(f"action must be GET, ACTIVATE or DEACTIVATE, not {message.action}")
+        alarms = [pb.AlarmMember(memberID=member, alarm=kind) for member, kind in reported]
+        return pb.AlarmResponse(header=header(service), alarms=alarms)
+
+    def _enter_term(self, term: int) -> None:
+        if term != self._term:
+            self._term = term
+            self._raised.clear()
+
+    def _all(self, service: KVService) -> list[Alarm]:
+        return list(dict.fromkeys((*self._raised, *local_alarms(service))))
+
+    def _clear(self, service: KVService, alarm: Alarm) -> list[Alarm]:
+        """Returns the alarm if this has ended it."""
+        was_raised = alarm in self._all(service)
+        self._raised.pop(alarm, None)
+        if alarm == Alarm(member_id(service, service.name), pb.NOSPACE):
+            service.capacity.quota.forget_rejection()
+        return [alarm] if was_raised and alarm not in self._all(service) else []
+
+
+def _audit(request: Request) -> None:
+    """Audits a change of alarms. The pipeline does not audit this method, since every caller may use it."""
+    audit, revision = request.admission.audit, request.service.machine.revision
+    audit.check()
+    audit.done(
+        request.caller.who, request.log_name, status=200, revision=revision, request_id=request.request_id
+    )

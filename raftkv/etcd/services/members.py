@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from typing import Final
 from urllib.parse import urlsplit
 
 from raftkv.api.request import Request
@@ -14,14 +15,15 @@ from raftkv.errors import ChangeInFlight, NotCaughtUp, QuorumAtRisk
 from raftkv.etcd import errors
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header, member_id
-from raftkv.etcd.errors import Refused
-from raftkv.etcd.leader_wait import RETRY_S
+from raftkv.etcd.errors import EtcdError
 from raftkv.net.addresses import parse_peer
 from raftkv.raft.membership import Change, Promote, Redirect, Remove, Reserve
 from raftkv.raft.status import PeerStatus
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.system.clock import seconds_until
+
+RETRY_S: Final = 0.05  # between attempts, while another change is in flight
 
 
 async def list_members(request: Request, message: pb.MemberListRequest) -> pb.MemberListResponse:
@@ -37,7 +39,7 @@ async def add(request: Request, message: pb.MemberAddRequest) -> pb.MemberAddRes
     await _change(request, Reserve(peer, promote=not message.isLearner))
     added = next((entry for entry in service.consensus.status().peers if entry.peer == peer), None)
     if added is None:  # another request has removed it already
-        raise Refused(errors.NO_MEMBER)
+        raise EtcdError(errors.NO_MEMBER)
     return pb.MemberAddResponse(
         header=header(service), member=_member(service, added), members=_members(service)
     )
@@ -67,7 +69,7 @@ async def remove(request: Request, message: pb.MemberRemoveRequest) -> pb.Member
 async def promote(request: Request, message: pb.MemberPromoteRequest) -> pb.MemberPromoteResponse:
     member = _find_at_leader(request.service, message.ID)
     if member.role != "learner":
-        raise Refused(errors.NOT_A_LEARNER)
+        raise EtcdError(errors.NOT_A_LEARNER)
     await _change(request, Promote(member.name))
     return pb.MemberPromoteResponse(header=header(request.service), members=_members(request.service))
 
@@ -75,7 +77,7 @@ async def promote(request: Request, message: pb.MemberPromoteRequest) -> pb.Memb
 async def move_leader(request: Request, message: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
     member = _find_at_leader(request.service, message.targetID, missing=errors.BAD_TRANSFEREE)
     if member.role == "learner":
-        raise Refused(errors.BAD_TRANSFEREE)
+        raise EtcdError(errors.BAD_TRANSFEREE)
     await request.service.transfer_leadership(member.name)
     return pb.MoveLeaderResponse(header=header(request.service))
 
@@ -85,11 +87,11 @@ async def _change(request: Request, change: Change, *, dry_run: bool = False) ->
     try:
         await _change_in_turn(request, change, dry_run=dry_run)
     except NotCaughtUp as error:
-        raise Refused(errors.LEARNER_NOT_READY) from error
+        raise EtcdError(errors.LEARNER_NOT_READY) from error
     except QuorumAtRisk as error:
         peers = request.service.consensus.status().peers
         has_voter_down = any(peer.role != "learner" and not peer.reachable for peer in peers)
-        raise Refused(errors.UNHEALTHY if has_voter_down else errors.TOO_FEW_STARTED) from error
+        raise EtcdError(errors.UNHEALTHY if has_voter_down else errors.TOO_FEW_STARTED) from error
 
 
 async def _change_in_turn(request: Request, change: Change, *, dry_run: bool) -> None:
@@ -134,7 +136,7 @@ def _find_at_leader(service: KVService, member: int, missing: str = errors.NO_ME
     for entry in service.consensus.status().peers:
         if member_id(service, entry.name) == member:
             return entry
-    raise Refused(missing)
+    raise EtcdError(missing)
 
 
 def _free_address(service: KVService, urls: Sequence[str], owner: str = "") -> str:
@@ -143,9 +145,9 @@ def _free_address(service: KVService, urls: Sequence[str], owner: str = "") -> s
         (url,) = map(urlsplit, urls)
         peer = parse_peer(url.netloc)
     except ValueError:
-        raise Refused(errors.BAD_PEER_URLS) from None
+        raise EtcdError(errors.BAD_PEER_URLS) from None
     if url.scheme not in ("http", "https") or url.path:
-        raise Refused(errors.BAD_PEER_URLS)
+        raise EtcdError(errors.BAD_PEER_URLS)
     if any(entry.peer == peer and entry.name != owner for entry in service.consensus.status().peers):
-        raise Refused(errors.PEER_URL_EXISTS)
+        raise EtcdError(errors.PEER_URL_EXISTS)
     return peer

@@ -26,7 +26,7 @@ from raftkv.etcd.errors import (
     ELECTION_NOT_LEADER,
     NO_KEY,
     STALE_MEMBER,
-    Refused,
+    EtcdError,
 )
 from raftkv.kv import operations
 from raftkv.kv.operations import Delete, GetRange, LeasedPut, Step, Transaction
@@ -53,7 +53,7 @@ async def lock(request: Request, message: pb.LockRequest) -> pb.LockResponse:
 
 async def unlock(request: Request, message: pb.UnlockRequest) -> pb.UnlockResponse:
     if not message.key:
-        raise Refused(NO_KEY)
+        raise EtcdError(NO_KEY)
     result = await write(request, Delete(message.key))
     assert isinstance(result, Deleted)
     return pb.UnlockResponse(header=header(request.service, result.revision))
@@ -106,7 +106,7 @@ async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderRespon
     request.admission.recheck_token(request.caller)
     claim = claim_of(request.service.machine, prefix)
     if claim is None:
-        raise Refused(ELECTION_NO_LEADER)
+        raise EtcdError(ELECTION_NO_LEADER)
     claim_header = header(request.service)  # The revision may move on while a cold value is fetched.
     item = await request.service.resolver.items(claim.item, request.deadline)
     return pb.LeaderResponse(header=claim_header, kv=key_value(item))
@@ -132,7 +132,7 @@ async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[pb.LeaderR
             request.admission.recheck_token(request.caller)
         except Superseded as error:  # as for a watch
             if error.successor.may_all("read", prefix):
-                raise Refused(CREDENTIALS_CHANGED) from error
+                raise EtcdError(CREDENTIALS_CHANGED) from error
             raise
         revision, claim = service.machine.revision, claim_of(service.machine, prefix)
         if claim is not None and (claim.item.key, claim.item.mod_revision) != sent:
@@ -145,7 +145,7 @@ async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[pb.LeaderR
                     ((prefix, prefix_end(prefix)),), revision, deadline=deadline_in(locks.RECHECK_S)
                 )
         except NoLeader as error:
-            raise Refused(STALE_MEMBER) from error
+            raise EtcdError(STALE_MEMBER) from error
 
 
 async def proclaim(request: Request, message: pb.ProclaimRequest) -> pb.ProclaimResponse:
@@ -158,7 +158,7 @@ async def proclaim(request: Request, message: pb.ProclaimRequest) -> pb.Proclaim
     )
     result = await _as_leader(request, message.leader, put)
     if not result.succeeded:
-        raise Refused(ELECTION_NOT_LEADER)
+        raise EtcdError(ELECTION_NOT_LEADER)
     return pb.ProclaimResponse(header=header(request.service, result.revision))
 
 
@@ -171,7 +171,7 @@ async def resign(request: Request, message: pb.ResignRequest) -> pb.ResignRespon
 async def _as_leader(request: Request, leader: pb.LeaderKey, step: Step) -> TransactionDone:
     """Runs the step if the leader's key is still the one that it was elected with."""
     if not leader.key:
-        raise Refused(NO_KEY)
+        raise EtcdError(NO_KEY)
     is_same_claim = operations.Compare(leader.key, "create_revision", "==", leader.rev)
     result = await write(request, Transaction(compare=(is_same_claim,), success=(step,), failure=()))
     assert isinstance(result, TransactionDone)

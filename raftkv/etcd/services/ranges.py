@@ -17,10 +17,9 @@ from raftkv.api import turns
 from raftkv.api.authorization import permit
 from raftkv.api.request import Request
 from raftkv.etcd.conversions import check_readable, header, key_value
-from raftkv.etcd.encoding import Piece, key_values, key_values_size, range_stream_response
-from raftkv.etcd.errors import INVALID_SORT, NO_KEY, Refused
+from raftkv.etcd.encoding import LargeMessage, Piece, key_values, key_values_size, range_stream_response
+from raftkv.etcd.errors import INVALID_SORT, NO_KEY, EtcdError
 from raftkv.etcd.messages_pb2 import RangeRequest, RangeResponse, ResponseHeader
-from raftkv.etcd.responses import LargeMessage
 from raftkv.kv.operations import GetRange
 from raftkv.kv.operations.get import GotRange, Order
 from raftkv.kv.operations.operation import ALL_KEYS
@@ -49,10 +48,10 @@ ORDERS: Final[dict[int, Order]] = {
 
 def bounds(key: bytes, range_end: bytes) -> tuple[Key, Key | None]:
     """Converts etcd's range to the half-open interval `(start, end)`. An empty `range_end` means a single
-    key, and a single zero byte means that the range has no end, for which `end` is None. Raises Refused for
+    key, and a single zero byte means that the range has no end, for which `end` is None. Raises EtcdError for
     an empty key."""
     if not key:
-        raise Refused(NO_KEY)
+        raise EtcdError(NO_KEY)
     if not range_end:
         return key, key + b"\0"
     return key, None if range_end == NO_END else range_end
@@ -69,7 +68,7 @@ def get_range(message: RangeRequest) -> GetRange:
     count."""
     start, end = bounds(message.key, message.range_end)
     if message.sort_target not in ORDERS or not 0 <= message.sort_order <= RangeRequest.DESCEND:
-        raise Refused(INVALID_SORT)
+        raise EtcdError(INVALID_SORT)
     limit = message.limit + 1 if 0 < message.limit < ALL_KEYS else ALL_KEYS
     return GetRange(
         start,
@@ -85,8 +84,8 @@ def get_range(message: RangeRequest) -> GetRange:
 
 
 async def select(request: Request, message: RangeRequest) -> tuple[Selection, int]:
-    """Reads the range from this node's state, and counts its keys. Raises Compacted, and Refused for a future
-    revision."""
+    """Reads the range from this node's state, and counts its keys. Raises Compacted, and EtcdError for a
+    future revision."""
     service, revision = request.service, message.revision
     check_readable(service.machine, revision)
     past_revision = revision if revision > 0 else None

@@ -13,9 +13,9 @@ from typing import Final
 import msgspec
 
 from raftkv.access.secret import with_bcrypt, without_password
-from raftkv.etcd import bbolt
 from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.ranges import is_empty
+from raftkv.etcd.services.ranges import is_empty
+from raftkv.etcd.snapshot import bbolt
 from raftkv.kv.operations.users import as_permission, new_role
 from raftkv.kv.tokens import (
     PERMISSIONS_MAX,

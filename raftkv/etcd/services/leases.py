@@ -12,9 +12,8 @@ from raftkv.api.reads import leader_read
 from raftkv.api.request import Renewal, Request
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header, signed, unsigned
-from raftkv.etcd.encoding import keep_alive_response
-from raftkv.etcd.errors import TTL_TOO_LARGE, Refused
-from raftkv.etcd.responses import MESSAGE, header_field
+from raftkv.etcd.encoding import MESSAGE, header_field, keep_alive_response
+from raftkv.etcd.errors import TTL_TOO_LARGE, EtcdError
 from raftkv.kv.leases import LEASES_MAX
 from raftkv.wire.responses import Response
 
@@ -24,7 +23,7 @@ TTL_S_MAX: Final = 9_000_000_000  # etcd's limit
 
 async def grant(request: Request, message: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
     if message.TTL > TTL_S_MAX:
-        raise Refused(TTL_TOO_LARGE)
+        raise EtcdError(TTL_TOO_LARGE)
     result = await leases.grant(request, max(message.TTL, 1) * 1000, unsigned(message.ID))
     return pb.LeaseGrantResponse(
         header=header(request.service), ID=signed(result.lease), TTL=result.ttl_ms // 1000

@@ -19,10 +19,12 @@ from raftkv.api.authorization import audit_keys, permit
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, NotLeader, RaftkvError
-from raftkv.etcd import leases, locks
-from raftkv.etcd.error_responses import response_status
-from raftkv.etcd.errors import Code, Status, grpc_status
-from raftkv.etcd.grpc import (
+from raftkv.etcd.errors import Code, Status, grpc_status, response_status
+from raftkv.etcd.messages_pb2 import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
+from raftkv.etcd.methods import OBSERVE, WATCH
+from raftkv.etcd.services import leases, locks
+from raftkv.etcd.services.watch import RECHECK_S, WatchStream, wait_until_current, wants_leader
+from raftkv.etcd.transport.grpc import (
     CANCELLED,
     OK,
     STREAMED_BYTES_MAX,
@@ -31,10 +33,6 @@ from raftkv.etcd.grpc import (
     encoding_of,
     send_status,
 )
-from raftkv.etcd.leader_wait import wait_until_current, wants_leader
-from raftkv.etcd.messages_pb2 import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
-from raftkv.etcd.methods import OBSERVE, WATCH
-from raftkv.etcd.watching import RECHECK_S, WatchStream
 from raftkv.kv.operations import GetRange
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire import grpc

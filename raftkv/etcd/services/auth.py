@@ -31,9 +31,9 @@ from raftkv.errors import BadRequest, RaftkvError, TooManyRoles, TooManyTokens, 
 from raftkv.etcd import errors
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header
-from raftkv.etcd.errors import Refused
-from raftkv.etcd.ranges import NO_END, is_empty
-from raftkv.etcd.stored_auth import PERMISSION_TYPES, role_permissions
+from raftkv.etcd.errors import EtcdError
+from raftkv.etcd.services.ranges import NO_END, is_empty
+from raftkv.etcd.snapshot.stored_auth import PERMISSION_TYPES, role_permissions
 from raftkv.kv.operations import users
 from raftkv.kv.tokens import PERMISSIONS_MAX, ROLES_MAX, ROOT, TOKENS_MAX, Permission, User
 from raftkv.levels import WITH_EXPIRING_SIGN_INS
@@ -64,7 +64,7 @@ async def authenticate(request: Request, message: pb.AuthenticateRequest) -> pb.
     token = await _sign_in_as_token(request, message) or await _sign_in_as_user(request, message)
     if token is None:
         request.admission.audit_denial(request.caller, request.log_name, unknown_token(), request.request_id)
-        raise Refused(errors.WRONG_PASSWORD)
+        raise EtcdError(errors.WRONG_PASSWORD)
     return pb.AuthenticateResponse(header=header(request.service), token=token)
 
 
@@ -74,7 +74,7 @@ async def _sign_in_as_token(request: Request, message: pb.AuthenticateRequest) -
         await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
     guard = request.admission.guard
     if guard is None:
-        raise Refused(errors.NO_AUTH)
+        raise EtcdError(errors.NO_AUTH)
     token = f"rkv_{message.name}_{message.password}"
     if TOKEN.fullmatch(token):
         with suppress(Unauthenticated):
@@ -88,13 +88,13 @@ async def _sign_in_as_user(request: Request, message: pb.AuthenticateRequest) ->
     await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
     guard = request.admission.guard
     if guard is None:
-        raise Refused(errors.NO_AUTH)
+        raise EtcdError(errors.NO_AUTH)
     user = guard.user(message.name)
     if user is None:
         return None
     if user.no_password:
         request.admission.audit_denial(request.caller, request.log_name, unknown_token(), request.request_id)
-        raise Refused(errors.NO_PASSWORD_USER)
+        raise EtcdError(errors.NO_PASSWORD_USER)
     caller = f"{request.connection.who} {user.id}"
     if user.bcrypt and not user.hash:  # the first sign-in of a user from etcd
         source = await guard.hasher.complete(user, message.password, caller)
@@ -130,7 +130,7 @@ async def enable(request: Request, message: pb.AuthEnableRequest) -> pb.AuthEnab
 
 async def disable(request: Request, message: pb.AuthDisableRequest) -> pb.AuthDisableResponse:
     if request.admission.required:
-        raise Refused(errors.AUTH_REQUIRED)
+        raise EtcdError(errors.AUTH_REQUIRED)
     command = users.SwitchAuth(_anonymous(request), enabled=False)
     return pb.AuthDisableResponse(header=await _change(request, command))
 
@@ -186,7 +186,7 @@ async def get_user(request: Request, message: pb.AuthUserGetRequest) -> pb.AuthU
         request.caller.check_cluster()
     user = tokens.users.get(message.name)
     if user is None:
-        raise Refused(errors.USER_NOT_FOUND)
+        raise EtcdError(errors.USER_NOT_FOUND)
     return pb.AuthUserGetResponse(header=header(request.service), roles=user.roles)
 
 
@@ -222,10 +222,10 @@ async def grant_permission(
     request: Request, message: pb.AuthRoleGrantPermissionRequest
 ) -> pb.AuthRoleGrantPermissionResponse:
     if not message.HasField("perm"):
-        raise Refused(errors.PERMISSION_NOT_GIVEN)
+        raise EtcdError(errors.PERMISSION_NOT_GIVEN)
     key, range_end, kind = message.perm.key, message.perm.range_end, message.perm.permType
     if not key or kind not in PERMISSION_TYPES or is_empty(key, range_end):
-        raise Refused(errors.INVALID_AUTH_MANAGEMENT)
+        raise EtcdError(errors.INVALID_AUTH_MANAGEMENT)
     check_key(key, "perm.key", request.limits)
     check_key(range_end or key, "perm.range_end", request.limits)
     command = users.GrantPermission(
@@ -248,7 +248,7 @@ async def get_role(request: Request, message: pb.AuthRoleGetRequest) -> pb.AuthR
     if role not in roles_of(request.caller.token, roles):
         request.caller.check_cluster()
     if role is None:
-        raise Refused(errors.ROLE_NOT_FOUND)
+        raise EtcdError(errors.ROLE_NOT_FOUND)
     all_keys = pb.Permission(permType=pb.Permission.READWRITE, range_end=NO_END)
     permissions = [all_keys] if role.name == ROOT else role_permissions(role)
     return pb.AuthRoleGetResponse(header=header(request.service), perm=permissions)
@@ -261,7 +261,7 @@ async def list_roles(request: Request, message: pb.AuthRoleListRequest) -> pb.Au
 
 def _check_name(name: str, if_empty: str) -> None:
     if not name:
-        raise Refused(if_empty)
+        raise EtcdError(if_empty)
     if len(name) > NAME_CHARACTERS_MAX or not name.isprintable():
         raise BadRequest(f"a name must consist of at most {NAME_CHARACTERS_MAX} printable characters")
 
@@ -285,4 +285,4 @@ def _error(reason: users.Reason) -> RaftkvError:
         return TooManyTokens(f"there are {TOKENS_MAX} users and tokens already; delete some first")
     if reason == "too_many_roles":
         return TooManyRoles(f"there are {ROLES_MAX} roles already; delete some first")
-    return Refused(_MESSAGES[reason])
+    return EtcdError(_MESSAGES[reason])

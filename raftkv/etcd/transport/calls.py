@@ -9,8 +9,8 @@ from google.protobuf.message import DecodeError, Message
 from raftkv.api.request import Request, RequestPlan, Streamed
 from raftkv.errors import BadRequest
 from raftkv.etcd.conversions import serialized, serialized_stream
+from raftkv.etcd.encoding import MESSAGE, LargeMessage
 from raftkv.etcd.methods import Method
-from raftkv.etcd.responses import MESSAGE, LargeMessage
 from raftkv.wire.responses import Response
 
 

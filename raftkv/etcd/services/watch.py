@@ -1,0 +1,555 @@
+"""etcd's `Watch`: the watches of one bidirectional stream.
+
+Requests create and cancel watches. Each watch is a watcher of `service/watches.py`, which decides when it
+takes events and when it reports progress. All responses pass through one queue, so progress never overtakes
+an event. While that queue is full, the watches take nothing and keep only their positions.
+
+A watch's **position** is the revision up to which all of its events are queued or sent.
+
+etcd's clients treat two kinds of failure differently. A watch that is cancelled is over for good. If the
+whole stream ends with UNAVAILABLE, they open another and resume their watches. So the node cancels a watch on
+its own only if trying again can't help, or if it is rejected when it is created.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from itertools import islice
+from typing import Final, NamedTuple
+
+from raftkv.access.caller import Caller
+from raftkv.access.guard import Superseded
+from raftkv.errors import (
+    Compacted,
+    Draining,
+    Forbidden,
+    NoLeader,
+    NotReady,
+    Overloaded,
+    RaftkvError,
+    ValueLost,
+    ValueNotInline,
+)
+from raftkv.etcd.conversions import compacted, header
+from raftkv.etcd.encoding import Piece, header_field, split_events, watch_event
+from raftkv.etcd.errors import (
+    COMPACTED,
+    CREDENTIALS_CHANGED,
+    DUPLICATE_WATCH,
+    EMPTY_WATCH,
+    STALE_MEMBER,
+    EtcdError,
+    grpc_status,
+)
+from raftkv.etcd.messages_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from raftkv.etcd.services.ranges import bounds
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.history.history import Change
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import GetRange
+from raftkv.kv.record import Record
+from raftkv.service.feeds import Feed, Range, Revision
+from raftkv.service.kv_service import KVService
+from raftkv.service.past import check_kept
+from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.watchers import Taken
+from raftkv.service.watches import Watches
+from raftkv.system.clock import deadline_in, seconds_until
+from raftkv.values.resolver import records_of
+
+RECHECK_S: Final = 1.0  # how often an idle stream checks that its caller is still there and still authorized
+WATCHES_PER_SLOT: Final = 32  # this many watches take as much memory as a connection
+
+QUEUED_RESPONSES_MAX: Final = 100  # beyond this, the stream's requests and watches wait for the client
+QUEUED_BYTES_MAX: Final = 64 << 10
+FRAGMENT_BYTES: Final = 1 << 20
+ALL_WATCHES: Final = -1  # the watch id in the progress of the whole stream, and of a rejected watch
+_IS_FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
+
+LEADER_WAIT_S: Final = 3.0  # an election takes less, even if its first round fails
+LEADER_RETRY_S: Final = 0.05
+
+
+def wants_leader(hasleader: str | None) -> bool:
+    """Reads the value of the metadata. If it was sent several times, the first counts, as in etcd."""
+    return hasleader is not None and hasleader.partition(",")[0] == "true"
+
+
+async def wait_until_current(service: KVService, *, wants_leader: bool) -> None:
+    """Waits up to `LEADER_WAIT_S` for this node to be up to date, before a stream creates its watches.
+
+    A client that sends the metadata `hasleader` gives up for good when it is told "no leader", and every
+    client gives up on a watch that is cancelled. Watches are reopened exactly when a node stops or starts, so
+    they often arrive between two leaders, or at a node that has not applied its log yet.
+
+    As in etcd, a node without a leader still serves a stream that does not require one. Raises NoLeader, or
+    an error after which the client tries another node."""
+    deadline = deadline_in(LEADER_WAIT_S)
+    while seconds_until(deadline):
+        try:
+            await service.read_barrier(LINEARIZABLE, deadline=deadline)
+        except (NoLeader, NotReady, Overloaded):
+            if not service.consensus.expects_leader:
+                break
+            await asyncio.sleep(LEADER_RETRY_S)
+        else:
+            return
+    if wants_leader and not service.consensus.expects_leader:
+        raise NoLeader("the stream requires a leader, and this node knows none")
+    if service.machine.history.window is None:  # the entry that begins the history is not applied yet
+        raise EtcdError(STALE_MEMBER)
+
+
+class WatchStream:
+    """The watches of one stream. Pass its requests to `handle`, and send what `responses` yields.
+
+    `permit` raises if the caller may not read a range, and `recheck_token` if its token is no longer valid.
+    `reserve_slots(slots)` reserves that many connection slots for the stream in total, and returns False if
+    there is no room. With `wants_leader`, which is etcd's metadata `hasleader`, the stream ends when this
+    node has no leader.
+    """
+
+    def __init__(
+        self,
+        service: KVService,
+        permit: Callable[[GetRange], None],
+        recheck_token: Callable[[], None],
+        *,
+        reserve_slots: Callable[[int], bool] = lambda slots: True,
+        wants_leader: bool = False,
+    ) -> None:
+        self._service = service
+        self._permit = permit
+        self._recheck_token = recheck_token
+        self._reserve_slots = reserve_slots
+        self._wants_leader = wants_leader
+        self._state = _State.NEW
+        self._specs: dict[int, WatchSpec] = {}  # the watches that were accepted and have not ended, by id
+        self._running: dict[int, Watch] = {}  # all of those while RESPONDING, and otherwise none
+        self._next_id = 0  # for a watch whose client does not choose one
+        self._paused: dict[Watch, None] = {}  # the watches that found the queue full, in that order
+        self._woken = asyncio.Event()  # wakes `responses`
+        self.queue = WatchQueue(service, added=self._woken)
+        self._progress_requested = False  # until all watches have caught up
+        self._error: RaftkvError | None = None  # ends `responses` once the queue is empty
+
+    def handle(self, message: WatchRequest) -> None:
+        """Acts on one request of the client, and queues its response. A stream that is ending ignores it."""
+        if self._error is not None or self._state is _State.CLOSED:
+            return
+        match message.WhichOneof("request_union"):
+            case "create_request":
+                self._create(message.create_request)
+            case "cancel_request" if message.cancel_request.watch_id in self._specs:
+                self.cancel(message.cancel_request.watch_id)
+            case "progress_request":
+                self._progress_requested = True
+                self._woken.set()
+
+    def end(self, error: RaftkvError) -> None:
+        """Ends `responses` with the error, after what is queued."""
+        self._error = error
+        self._woken.set()
+
+    def _create(self, message: WatchCreateRequest) -> None:
+        """Creates a watch, or tells the client why not. A watch that starts in the compacted history is
+        reported as created, and then as cancelled."""
+        service = self._service
+        try:
+            keys = self._admit(message)
+        except Superseded as error:  # cancelling the watch would be final
+            self.end(error)
+            return
+        except RaftkvError as error:
+            self.queue.add_rejected(error)
+            return
+        service.make_history_last()
+        spec = _spec_of(message, message.watch_id or self._allocate_id(), keys, service.machine)
+        self.queue.add_created(spec.id)
+        if not service.machine.history.has(spec.first_position):
+            self.queue.add_compacted(spec.id, spec.first_position)
+            return
+        self._specs[spec.id] = spec
+        if self._state is _State.RESPONDING:
+            self._start(spec)
+
+    def _start(self, spec: WatchSpec) -> None:
+        self._running[spec.id] = Watch(self, spec, self._service.watches)
+
+    def _admit(self, message: WatchCreateRequest) -> Range:
+        """Returns the range to watch, or raises the reason for rejecting the watch."""
+        if message.start_revision < 0:
+            raise EtcdError(COMPACTED)
+        start, end = _watched_range(message)
+        if message.watch_id and message.watch_id in self._specs:
+            raise EtcdError(DUPLICATE_WATCH)
+        self._permit(GetRange(start, end, limit=1, bytes_max=1))
+        check_kept(self._service.machine)
+        if not self._reserve_slots(1 + len(self._specs) // WATCHES_PER_SLOT):
+            raise Overloaded("too many connections and watches are open")
+        return start, end
+
+    def _allocate_id(self) -> int:
+        """Never reuses an id, because responses for a cancelled watch may still be in flight."""
+        while self._next_id in self._specs:
+            self._next_id += 1
+        allocated = self._next_id
+        self._next_id += 1
+        return allocated
+
+    def begin_turn(self, watch: Watch) -> bool:
+        """Returns whether the watch may take events now. If not, it is resumed once the queue has drained."""
+        self._woken.set()  # A progress request or a shutdown may be waiting for this watch to catch up.
+        if self.queue.is_full() and not watch.feed.is_caught_up(watch.position):
+            self._paused[watch] = None
+            return False
+        return True
+
+    def remove(self, watch_id: int) -> None:
+        """Ends one watch without telling the client."""
+        del self._specs[watch_id]
+        watch = self._running.pop(watch_id, None)
+        if watch is not None:
+            self._paused.pop(watch, None)
+            self._service.watches.leave(watch.feed, watch)
+
+    def cancel(self, watch_id: int, reason: str = "") -> None:
+        """Ends one watch for good, and tells the client."""
+        self.remove(watch_id)
+        self.queue.add_cancelled(watch_id, reason)
+
+    def send_progress(self, watch_id: int, revision: int) -> None:
+        if len(self.queue) <= len(self._specs):  # a client that does not read must not grow the queue
+            self.queue.add_progress(watch_id, revision)
+
+    def fail(self, error: RaftkvError) -> None:
+        """Ends the stream because this node can't keep its watches up to date. etcd's Go client gives up on
+        "no leader", so only a client that has asked for a leader gets the error itself."""
+        self.end(error if self._wants_leader else EtcdError(STALE_MEMBER))
+
+    async def responses(self) -> AsyncGenerator[bytes, None]:
+        """Yields encoded `WatchResponse` messages. It only ends with an error, because etcd's clients do not
+        resume a stream that has ended with OK.
+
+        Raises if the node is about to stop or is cut off, a request is malformed, or the caller's token is no
+        longer valid."""
+        self._state = _State.RESPONDING
+        ticker = _Ticker(self._woken)
+        try:
+            for spec in self._specs.values():
+                self._start(spec)
+            while True:
+                self._woken.clear()
+                self._recheck_token()
+                for response in self.queue.drain():
+                    yield response
+                    del response  # It may be large, and an idle stream would keep it.
+                    self._recheck_token()
+                self._raise_if_over()
+                self._resume_paused()
+                if self._progress_requested:
+                    self._report_progress()
+                await self._woken.wait()
+        except Superseded as error:
+            # After UNAVAILABLE, clients sign in again and resume. After UNAUTHENTICATED, they give up.
+            if self._may_watch_all(error.successor):
+                raise EtcdError(CREDENTIALS_CHANGED) from error
+            raise
+        finally:
+            ticker.stop()
+            self._state = _State.CLOSED
+            for watch_id in list(self._specs):
+                self.remove(watch_id)
+
+    def _raise_if_over(self) -> None:
+        """Raises the error that ends the stream, if there is one. Call it when the queue is empty."""
+        if self._error is not None:
+            raise self._error
+        if self._service.watches.closing and self._has_caught_up():
+            raise Draining("this node is shutting down; resume the watch on another node")
+        # A stream learns from its watches that the leader is lost (`fail`). One without any has to ask.
+        if self._wants_leader and not self._specs and not self._service.consensus.expects_leader:
+            raise NoLeader("the stream requires a leader")
+
+    def _resume_paused(self) -> None:
+        """Resumes as many of the paused watches as the empty queue can take."""
+        self.queue.offer_room()
+        for watch in list(islice(self._paused, QUEUED_RESPONSES_MAX)):
+            del self._paused[watch]
+            self._service.watches.resume(watch.feed, watch)
+
+    def _report_progress(self) -> None:
+        """Responds to a progress request once every watch has caught up. As in etcd, the request is dropped
+        if a watch starts in the future."""
+        watches, revision = self._running.values(), self._service.machine.revision
+        reached = self._service.watches.reached
+        if all(reached(each.feed, each) is not None for each in watches):
+            self._progress_requested = False
+            if all(revision >= each.spec.start_revision for each in watches):
+                self.send_progress(ALL_WATCHES, revision)
+
+    def _may_watch_all(self, caller: Caller) -> bool:
+        try:
+            for spec in self._specs.values():
+                caller.check_between("read", *spec.keys)
+        except Forbidden:
+            return False
+        return True
+
+    def _has_caught_up(self) -> bool:
+        return all(watch in watch.feed.watchers.waiting for watch in self._running.values())
+
+
+class Watch:
+    """A running watch, which moves events from its feed to its stream's queue. It is a `Watcher`."""
+
+    __slots__ = ("_id_field", "_stream", "feed", "position", "spec")
+
+    def __init__(self, stream: WatchStream, spec: WatchSpec, scheduler: Watches) -> None:
+        self.spec = spec
+        self.position = spec.first_position
+        self._stream = stream
+        self._id_field = WatchResponse(watch_id=spec.id).SerializeToString()  # the same in all responses
+        self.feed: Feed = scheduler.follow(self, (spec.keys,), spec.form)
+
+    def take(self, *, last: bool) -> Taken:
+        """Queues the next batch of events. `last` is ignored, since the stream ends all watches together."""
+        stream, spec = self._stream, self.spec
+        if not stream.begin_turn(self):
+            return Taken.NOT_READING
+        try:
+            batch = self.feed.after(self.position)
+        except Compacted:
+            stream.remove(spec.id)
+            stream.queue.add_compacted(spec.id, self.position)
+            return Taken.NOT_READING
+        except ValueNotInline as error:
+            stream.cancel(spec.id, str(error))
+            return Taken.NOT_READING
+        self.position = batch.position
+        if batch.message:
+            stream.queue.add_events(self._id_field, batch.position, batch.message, may_split=spec.fragment)
+        return Taken.CAUGHT_UP if self.feed.is_caught_up(batch.position) else Taken.MORE
+
+    def progress(self, revision: int) -> None:
+        # A client resumes after the last revision that it received, which must not lie before its start.
+        if self.spec.progress_notify and revision >= self.spec.start_revision:
+            self._stream.send_progress(self.spec.id, revision)
+
+    def fail(self, error: RaftkvError) -> None:
+        if isinstance(error, ValueLost):  # resuming would not help, and the stream's other watches are fine
+            self._stream.cancel(self.spec.id, str(error))
+        else:
+            self._stream.fail(error)
+
+
+class _State(Enum):
+    NEW = auto()  # Its watches don't start yet, because only `responses` would end them.
+    RESPONDING = auto()  # `responses` runs, and so does each watch.
+    CLOSED = auto()  # `responses` has ended, and with it all watches.
+
+
+class _Ticker:
+    """Sets an event every `RECHECK_S`. A timeout for each wait would cost more than sending a response."""
+
+    def __init__(self, event: asyncio.Event) -> None:
+        self._event = event
+        self._schedule()
+
+    def stop(self) -> None:
+        self._timer.cancel()
+
+    def _schedule(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(RECHECK_S, self._tick)
+
+    def _tick(self) -> None:
+        self._schedule()
+        self._event.set()
+
+
+@dataclass(frozen=True, slots=True)
+class Form:
+    """Which events a watch wants, and how they are encoded. It implements `service.feeds.Form`."""
+
+    previous: bool  # Events include the previous value, as `prev_kv`.
+    puts: bool
+    deletes: bool
+    # The compacted revision if the watch starts there, or else 0. Its events have no `prev_kv`, because
+    # etcd has dropped the previous values by then.
+    compacted: int = 0
+
+    def encode(self, changes: Sequence[Change]) -> bytes:
+        previous = self.previous and changes[0].revision != self.compacted
+        matching = (change for change in changes if (self.deletes if is_gone(change.new) else self.puts))
+        return b"".join([watch_event(change, previous=previous) for change in matching])
+
+    def records(self, change: Change) -> tuple[Record, ...]:
+        if not (self.deletes if is_gone(change.new) else self.puts):
+            return ()
+        return records_of(change, previous=self.previous and change.revision != self.compacted)
+
+    def changes(self, revisions: Sequence[Revision]) -> bytes:
+        """Returns a `WatchResponse` that has only events. Each watch puts its own header in front."""
+        return b"".join([part for _, parts in revisions for part in parts])
+
+
+class WatchSpec(NamedTuple):
+    """What an accepted watch asks for: which keys, from which revision on, and in which form."""
+
+    id: int
+    keys: Range
+    form: Form
+    first_position: int  # Its events begin after this revision.
+    start_revision: int  # as requested; 0 means from now on
+    progress_notify: bool  # It is told the revision while it has no events.
+    fragment: bool  # A large response may be split into several messages.
+
+
+def _spec_of(message: WatchCreateRequest, watch_id: int, keys: Range, machine: Machine) -> WatchSpec:
+    return WatchSpec(
+        watch_id,
+        keys,
+        _form_of(message, machine),
+        _first_position(message, machine),
+        message.start_revision,
+        message.progress_notify,
+        message.fragment,
+    )
+
+
+def _watched_range(message: WatchCreateRequest) -> Range:
+    """Returns the keys to watch. An empty key means the lowest one. Raises EtcdError if there are none."""
+    start, end = bounds(message.key or b"\0", message.range_end)
+    if end is not None and start >= end:
+        raise EtcdError(EMPTY_WATCH)
+    return start, end
+
+
+def _first_position(message: WatchCreateRequest, machine: Machine) -> int:
+    """Returns the revision after which the events begin. No start revision means from now on."""
+    start, history = message.start_revision, machine.history
+    if any(start == gap.after for gap in history.gaps):  # A restore began here, and changed no key.
+        return start
+    position = start - 1 if start else machine.revision
+    # If nothing was compacted, an earlier start has missed nothing.
+    return max(position, history.floor) if history.is_whole else position
+
+
+def _form_of(message: WatchCreateRequest, machine: Machine) -> Form:
+    start = message.start_revision
+    filters = message.filters[:]  # A list is faster to search than protobuf's container.
+    return Form(
+        previous=message.prev_kv,
+        puts=WatchCreateRequest.NOPUT not in filters,
+        deletes=WatchCreateRequest.NODELETE not in filters,
+        compacted=start if start == compacted(machine) else 0,
+    )
+
+
+class WatchQueue:
+    """The responses of one stream that its client has not received yet, in order. Adding one sets `added`.
+
+    The queue never refuses a response. Its callers bound the memory that a client holds when it stops
+    reading: watches pause while it `is_full`, a gRPC stream calls `wait_for_room` after each request, and
+    progress messages are dropped.
+    """
+
+    def __init__(self, service: KVService, added: asyncio.Event) -> None:
+        self._service = service
+        self._added = added
+        # Encoded responses, and their events. They are joined only when sent, since watches share events.
+        self._queue: deque[tuple[bytes, Piece]] = deque()
+        self._event_bytes = 0  # of all events in the queue
+        self._room = asyncio.Event()  # wakes `wait_for_room`
+
+    def __len__(self) -> int:
+        return len(self._queue)
+
+    def is_full(self) -> bool:
+        return self._event_bytes >= QUEUED_BYTES_MAX or len(self._queue) >= QUEUED_RESPONSES_MAX
+
+    async def wait_for_room(self) -> None:
+        """Returns once there is room for a response without events. See `offer_room`."""
+        if len(self._queue) >= QUEUED_RESPONSES_MAX:
+            self._room.clear()
+            await self._room.wait()
+            await asyncio.sleep(0)
+
+    def offer_room(self) -> None:
+        """Call it when the queue is drained, and the stream goes on."""
+        self._room.set()
+
+    def drain(self) -> Iterator[bytes]:
+        """Yields responses until none is left. Each counts as queued until the caller asks for the next."""
+        while self._queue:
+            response, events = self._queue[0]
+            yield response + events
+            self._queue.popleft()
+            self._event_bytes -= len(events)
+
+    @property
+    def has_more(self) -> bool:
+        """Whether another response is ready, after the one that `drain` has just yielded."""
+        return len(self._queue) > 1
+
+    def add_created(self, watch_id: int) -> None:
+        self._add(WatchResponse(header=header(self._service), watch_id=watch_id, created=True))
+
+    def add_rejected(self, error: RaftkvError) -> None:
+        """etcd reports a rejected watch as one that was created and cancelled at once."""
+        self._add(
+            WatchResponse(
+                header=header(self._service),
+                watch_id=ALL_WATCHES,
+                created=True,
+                canceled=True,
+                cancel_reason=grpc_status(error.code, str(error)).message,
+            )
+        )
+
+    def add_events(self, id_field: bytes, revision: int, events: Piece, *, may_split: bool) -> None:
+        """Adds one response for the watch with this encoded id, or several if it is large and `may_split`.
+        Then all but the last are marked as fragments."""
+        response = header_field(self._service, revision) + id_field
+        if may_split and len(events) > FRAGMENT_BYTES:
+            *fragments, events = split_events(events, FRAGMENT_BYTES)
+            for fragment in fragments:
+                self._enqueue(response + _IS_FRAGMENT, fragment)
+        self._enqueue(response, events)
+
+    def add_progress(self, watch_id: int, revision: int) -> None:
+        self._add(WatchResponse(header=header(self._service, revision), watch_id=watch_id))
+
+    def add_cancelled(self, watch_id: int, reason: str = "") -> None:
+        self._add(
+            WatchResponse(
+                header=header(self._service), watch_id=watch_id, canceled=True, cancel_reason=reason
+            )
+        )
+
+    def add_compacted(self, watch_id: int, position: int) -> None:
+        """Reports that the history lacks the changes after `position`, and names the first revision that a
+        watch can start from. For a position inside the gap that a restore has left, that is after the gap."""
+        history = self._service.machine.history
+        gap_end = max((gap.after for gap in history.gaps if gap.before < position < gap.after), default=0)
+        self._add(
+            WatchResponse(
+                header=header(self._service),
+                watch_id=watch_id,
+                canceled=True,
+                compact_revision=max(gap_end, history.floor) + 1,
+                cancel_reason=COMPACTED,
+            )
+        )
+
+    def _add(self, response: WatchResponse) -> None:
+        self._enqueue(response.SerializeToString(), b"")
+
+    def _enqueue(self, response: bytes, events: Piece) -> None:
+        self._queue.append((response, events))
+        self._event_bytes += len(events)
+        self._added.set()
