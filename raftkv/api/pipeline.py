@@ -525,20 +525,6 @@ def _encode_record(request: Request, plan: Lookup, record: Record | None) -> Res
     return plan.encode(request, plan.key, record)
 
 
-def _allow_origin(request: Request) -> None:
-    """Lets the web page that has sent the request read the response (CORS)."""
-    request.add_header("Access-Control-Allow-Origin", request.headers["Origin"])
-    request.add_header("Access-Control-Expose-Headers", "*")
-    request.add_header("Vary", "Origin")
-
-
-def _key_or_prefix(request: Request) -> bytes:
-    """Returns what the load statistics attribute the request to, or b"" if it names no key."""
-    subject = request.plan.command if isinstance(request.plan, Write) else request.plan
-    key = getattr(subject, "key", None)  # Only lookups and the commands on one key have this.
-    return key or request.path_argument or request.query.get("prefix") or b""
-
-
 async def _serve_or_relay(request: Request, relay: Relay) -> Response | Streamed:
     """Returns this node's response or the leader's. Raises the errors of the handler and of the relay."""
     try:
