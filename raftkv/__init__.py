@@ -54,7 +54,7 @@ Life of a PUT
     6. The leader announces the commit, and the followers apply the same entry.
 
 Life of a GET
-    1. The request passes through the same pipeline, and waits for a read barrier (`service/reads.py`).
+    1. The request passes through the same pipeline, and waits for a read barrier (`service/reads/`).
     2. The leader confirms that a majority still follows it, and notes its commit index
        (`raft/read_index.py`). A follower requests that index from the leader. Concurrent reads share a round.
     3. Once this node has applied that index, it responds from its own memory. A cold value comes from its

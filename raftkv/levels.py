@@ -35,7 +35,7 @@ WITH_DECODED_SECRET: Final = 5  # no member reads the secret file the old way (`
 
 WITH_TUNNEL: Final = 6  # requests that need the leader travel over the Raft connection (`peers.tunnel`)
 WITH_FITNESS: Final = 6  # members report their fitness (`raft.fitness_monitor`)
-WITH_MARKS: Final = 6  # members remember how far each other's logs have reached (`node.witness`)
+WITH_MARKS: Final = 6  # members remember how far each other's logs have reached (`node.rollback_detection`)
 WITH_DEPARTURES: Final = 6  # a member that is removed stops gracefully (`raft.departures`)
 WITH_EXPIRING_SIGN_INS: Final = 6  # tokens of users that expire (`access.sign_ins`)
 WITH_REPEATABLE_CLAIMS: Final = 6  # lock claims that may be repeated, and releases in one step

@@ -29,7 +29,7 @@ from raftkv.model import DEFAULT_CONTENT_TYPE, Applied
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership
 from raftkv.service.kv_service import KVService
-from raftkv.service.reads import Freshness
+from raftkv.service.reads.barrier import Freshness
 from raftkv.values.resolver import Resolver
 
 REVISION = 123456

@@ -27,8 +27,8 @@ from raftkv.api.routes import POSTED, Route
 from raftkv.errors import Forbidden, RaftkvError, RateLimited, Unauthenticated
 from raftkv.kv.operations import Command, Get, GetRange
 from raftkv.kv.operations.operation import KeyRole, Rights
-from raftkv.service.coordination import lock_prefix
 from raftkv.service.kv_service import KVService
+from raftkv.service.lock_queue import lock_prefix
 from raftkv.system.clock import Deadline
 from raftkv.wire.origins import AllowedSites
 from raftkv.wire.request_head import Head

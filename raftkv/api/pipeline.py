@@ -89,9 +89,9 @@ from raftkv.levels import WITH_HISTORY
 from raftkv.model import Applied
 from raftkv.net.tls.credentials import Credentials
 from raftkv.service.consensus import Consensus
-from raftkv.service.forwarded_writes import ForwardedIntake
 from raftkv.service.kv_service import LONG_BYTES, KVService
-from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.reads.barrier import LINEARIZABLE
+from raftkv.service.writes.dispatch import ForwardedIntake
 from raftkv.system.clock import seconds_until
 from raftkv.values.cache import Read, Values, when_read
 from raftkv.values.resolver import filled, has_cold_value

@@ -8,8 +8,8 @@ from raftkv.api import turns
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest
 from raftkv.kv.machine import Machine
-from raftkv.service.past import check_after
-from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.reads.barrier import LINEARIZABLE
+from raftkv.service.reads.past import check_after
 from raftkv.wire.responses import Response
 
 LONG_POLL_GRACE_S = 0.25  # to respond with a change that arrives just before the deadline

@@ -44,7 +44,7 @@ from raftkv.kv.record import Record
 from raftkv.levels import WITH_OWNED_KEYS
 from raftkv.metrics import RequestTimes
 from raftkv.service.kv_service import KVService
-from raftkv.service.reads import Freshness
+from raftkv.service.reads.barrier import Freshness
 from raftkv.system.clock import Deadline
 from raftkv.values.cache import Read
 from raftkv.wire.body import Body, Carrier

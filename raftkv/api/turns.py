@@ -15,7 +15,7 @@ from typing import Final
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, Overloaded
 from raftkv.kv.operations import Command, Fenced, Transaction
-from raftkv.service.reads import LINEARIZABLE, Freshness
+from raftkv.service.reads.barrier import LINEARIZABLE, Freshness
 from raftkv.system.clock import seconds_until
 from raftkv.wire.body import no_room
 

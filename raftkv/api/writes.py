@@ -19,10 +19,10 @@ from raftkv.kv.operations import Command, Condition, Fenced, KeyWrites, Put
 from raftkv.kv.record import Key
 from raftkv.levels import WITH_HISTORY
 from raftkv.model import Applied, Result
-from raftkv.service.coordination import lock_prefix
-from raftkv.service.idempotency import keyed
-from raftkv.service.past import check_kept
-from raftkv.service.reads import LINEARIZABLE, Freshness
+from raftkv.service.lock_queue import lock_prefix
+from raftkv.service.reads.barrier import LINEARIZABLE, Freshness
+from raftkv.service.reads.past import check_kept
+from raftkv.service.writes.idempotency import keyed
 from raftkv.wire.conditions import WriteConditions
 from raftkv.wire.headers import parse_idempotency_key
 from raftkv.wire.problems import refusal
@@ -43,7 +43,7 @@ async def write(
     """Runs one command for the request's caller, on any node, and returns its result. Raises the error if
     the command is rejected or fails, and NotLeader if this node can neither propose nor forward it.
 
-    `service.idempotency.keyed` explains `requested`. A handler that writes more than once numbers its
+    `service.writes.idempotency.keyed` explains `requested`. A handler that writes more than once numbers its
     attempts. Each has its own outcome under the request's idempotency key, so a repeated request takes the
     same steps.
     """

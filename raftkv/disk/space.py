@@ -1,4 +1,4 @@
-"""Measures a node's disk for the rules in `disk/stages.py`, and saves space when they say so.
+"""Measures a node's disk for the rules in `stages.py`, and saves space when they say so.
 
 The *room* is what would be left if the next snapshot were written now.
 Other programs can't take the space that the next snapshot needs, because `journal/reserve.py` holds it.
@@ -64,13 +64,6 @@ class DiskSpace:
         self._next_snapshot_bytes = snapshot_bytes
         engine.handle(lambda: self._save(room, room_bytes_min, replaceable))
         return room
-
-    def expected_room_of_followers(self, copies: int) -> int | None:
-        """On a leader, returns the room that a majority will have once it stores `copies` of each write.
-
-        Returns None on other members, and if no report of a follower limits the room.
-        """
-        return self.others.expected_room_bytes(copies)
 
     @property
     def space_bytes(self) -> int | None:

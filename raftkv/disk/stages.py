@@ -13,10 +13,7 @@ after keys were deleted.
 
 From SAVING on, the node keeps one snapshot and takes the next one early. From RECLAIMING on, the leader may
 *cut* the history, which drops its oldest changes. Deletes are accepted at every stage, and values that
-replace others while the room `holds` them. If the journal still finds the disk full, it waits
-(`full_journal.py`).
-
-`disk/space.py` takes the readings. It, `service/disks.py` and `service/history_cut.py` act on them.
+replace others while the room `holds` them. If the journal still finds the disk full, it waits.
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ from raftkv.rest.snapshots import Operations
 from raftkv.rest.table import handlers
 from raftkv.rest.watch_stream import WatchStream
 from raftkv.service.kv_service import KVService
-from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import deadline_in
 from raftkv.values.status import values_samples
 from raftkv.wire.headers import Routing

@@ -10,8 +10,8 @@ A key may begin with its owner, a token's id, and a zero byte. So callers can't 
 keys. An outcome without an owner is from before the upgrade to this rule, or before tokens were turned on. It
 is replayed to any caller who repeats that exact request.
 
-A leader serves a known key from memory, without a log entry (`service/idempotency.py`). So a client that
-only sends retries is forgotten after 120 s, too.
+A leader serves a known key from memory, without a log entry (`service/writes/idempotency.py`). So a client
+that only sends retries is forgotten after 120 s, too.
 
 A *fingerprint* identifies the request, so that a key which is reused for another request is rejected. A
 *session* is the number under which a client's outcomes are stored.

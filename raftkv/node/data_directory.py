@@ -4,7 +4,7 @@
     journal/        the log, the term and the vote; its lock keeps out a second process
     snapshots/      the state at an earlier index, from which the log continues (`startup.py`)
     reserve/        empty files that hold space for the two above (`journal/reserve.py`)
-    witness         how far each member's log is known to have reached (`witness.py`)
+    witness         how far each member's log is known to have reached (`rollback_detection.py`)
 
 A node that has lost entries or votes could break Raft's guarantees. So it does not start if the parts
 contradict each other, and it stops if its journal or its identity disappears while it runs.
@@ -25,7 +25,7 @@ from raftkv.journal.kernel_sync import KernelSync
 from raftkv.journal.reserve import DiskWithReserve, Reserve
 from raftkv.journal.writer import data_removed
 from raftkv.node import startup
-from raftkv.node.witness import binding_marks, check_mark, load_marks
+from raftkv.node.rollback_detection import binding_marks, check_mark, load_marks
 from raftkv.peers.forming import Persist
 from raftkv.peers.identity import FILE as IDENTITY_FILE
 from raftkv.peers.identity import Stored, begin_join, load_or_create, reconcile, record_founding
@@ -49,7 +49,7 @@ class DataDirectory:
     opened: InitialState  # Its machine and snapshot are those that the node started from.
     journal: OsDisk
     reserve: Reserve
-    marks: dict[str, int]  # see `witness.py`
+    marks: dict[str, int]  # see `rollback_detection.py`
 
     @classmethod
     def open(

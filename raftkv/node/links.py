@@ -11,36 +11,42 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
-from raftkv.errors import Fatal, ReleaseTooOld
+from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember, ReleaseTooOld
 from raftkv.levels import WITH_DECODED_SECRET
 from raftkv.model import Member, Membership
 from raftkv.net.tls.credentials import Credentials
-from raftkv.node.commit_delay import CommitDelay
 from raftkv.node.data_directory import DataDirectory
-from raftkv.node.refusals import Refusals, exclusion_error
+from raftkv.node.rollback_detection import RollbackDetector
 from raftkv.node.settings import NodeSettings
 from raftkv.node.threads import Executors
-from raftkv.node.witness import Witness
-from raftkv.peers.admission import AdmissionState, Hello
+from raftkv.peers.admission import DUPLICATE, AdmissionState, Hello, Refusal
 from raftkv.peers.forming import Action, Formed, Forming, Persist, SendControl
+from raftkv.peers.handshake import Refused
 from raftkv.peers.identity import draw_id
-from raftkv.peers.known_members import KnownMembers
-from raftkv.peers.transport import Callbacks, Transport
+from raftkv.peers.known_members import IDENTITY_REFUSALS, KnownMembers
+from raftkv.peers.transport import Callbacks, Limits, Transport
 from raftkv.peers.tunnel import Accept, Tunnel
 from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
-from raftkv.raft.messages import Forward, Marks, Message, Removed
+from raftkv.raft.messages import AppendEntries, Commit, Forward, Marks, Message, Removed
 from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.node")
 
 
 RELAY_S_MAX = 5.0  # the default timeout of a request
+HOLD_S: Final = 0.002  # how long a `Commit` may wait for an append to carry it
+FORWARDING_S: Final = 1.0  # how long after a forwarded write its follower is expected to send more
+
+# The errors with which a node without data stops, by the code of the refusal.
+EMPTY_DISK_REFUSED: dict[str, type[IdentityRefused]] = {"empty_disk": DiskLost, "unknown_name": NotAMember}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +54,7 @@ class _Running:
     """The parts that exist only once the cluster has formed."""
 
     engine: Engine
-    witness: Witness
+    rollback: RollbackDetector
 
 
 class Links:
@@ -57,8 +63,6 @@ class Links:
     `on_formed` is called once the disk belongs to a cluster, and must build an engine and `attach` it.
     `on_members` is called when the membership changes, and `on_fatal` when the node must stop. After
     `on_removed`, it may finish its requests first.
-
-    Only the event loop uses it, so it needs no lock.
     """
 
     def __init__(
@@ -92,7 +96,7 @@ class Links:
         self._forming = Forming(
             disk.stored.identity, members, founding=disk.stored.founding, draw=draw_id, joining=joining
         )
-        self._refusals = Refusals(
+        self._refusals = _Refusals(
             self.known,
             self._forming,
             joining=joining,
@@ -139,8 +143,10 @@ class Links:
 
     def attach(self, engine: Engine) -> None:
         """Passes all events to `engine` from now on, beginning with the connections that exist already."""
-        witness = Witness(engine.core, self._disk.marks, self._disk.path, self._executors, self.send)
-        self._running = _Running(engine, witness)
+        rollback = RollbackDetector(
+            engine.core, self._disk.marks, self._disk.path, self._executors, self.send
+        )
+        self._running = _Running(engine, rollback)
         self.membership_changed()
         for peer in self.known.reached:  # including peers that are not in its log yet
             engine.peer_connected(peer)
@@ -161,7 +167,7 @@ class Links:
         if self._running is None:
             self._log_waiting()
         else:
-            self._running.witness.tick()
+            self._running.rollback.tick()
 
     def _log_waiting(self) -> None:
         waits_for = self._forming.waiting_for(self.transport.problem)
@@ -224,10 +230,10 @@ class Links:
             return
         engine = self._running.engine
         if type(message) is Marks:
-            engine.handle(partial(self._running.witness.on_marks, message))
+            engine.handle(partial(self._running.rollback.on_marks, message))
         elif type(message) is Removed:
             if peer.name == engine.core.leader:  # Only a leader speaks for a majority.
-                self._on_removed(exclusion_error(self._name, message.membership, "unknown_name"))
+                self._on_removed(_exclusion_error(self._name, message.membership, "unknown_name"))
         else:
             engine.receive(peer.name, peer.instance, message)
 
@@ -245,7 +251,7 @@ class Links:
         """This node's connection to the peer was admitted."""
         self._refusals.on_admitted()
         if self._running is not None:
-            self._running.witness.tell(peer.name)  # This must be the first message.
+            self._running.rollback.tell(peer.name)  # This must be the first message.
         if self.known.outbound_connected(peer):
             self.membership_changed()
         self._act(self._forming.peer_connected(peer))
@@ -287,3 +293,191 @@ class _Addresses:
             self.postponed_until = None
             self._dialed = wanted
             self._transport.set_members(members)
+
+
+class _Refusals:
+    """Decides whether this node must stop because other members reject it in the handshake.
+
+        this node                         stops
+        waits to be added                 never, because rejections are expected until then
+        is a second process of a member   once that is proven, and no member admits it
+        has no data                       at the first rejection of its identity
+        is a member                       if a majority rejects it, so that one misconfigured peer can't
+
+    `engine` returns None until the node is part of a cluster. `on_fatal` stops the node.
+    """
+
+    def __init__(
+        self,
+        known: KnownMembers,
+        forming: Forming,
+        *,
+        joining: bool,
+        limits: Limits,
+        engine: Callable[[], Engine | None],
+        on_fatal: Callable[[Fatal], None],
+    ) -> None:
+        self._name = forming.identity.name
+        self._known = known
+        self._forming = forming
+        self._joining = joining
+        self._limits = limits
+        self._engine = engine
+        self._on_fatal = on_fatal
+        self._duplicate_since: float | None = None  # while it is a proven duplicate that no member admits
+
+    def on_admitted(self) -> None:
+        self._duplicate_since = None
+
+    def on_refused(self, peer: str, refused: Refused) -> None:
+        """Called for each attempt to connect. The refusal is logged only when it changes."""
+        refusal = refused.refusal
+        waiting = self._joining and self._engine() is None
+        before = self._known.refusals.get(peer)
+        if before is None or before.refusal != refusal:
+            self._log_refusal(peer, refusal, waiting=waiting)
+        self._known.refused(peer, refused)
+        if waiting:
+            return
+        if refusal.code == DUPLICATE:
+            self._stop_if_duplicate(peer, refusal)
+        elif self._forming.membership is not None:
+            self._stop_if_refused_by_majority(refusal)
+        elif refusal.code in IDENTITY_REFUSALS:
+            kind = EMPTY_DISK_REFUSED.get(refusal.code, IdentityRefused)
+            self._on_fatal(kind(f"{peer} refuses this node: {refusal.reason}"))
+
+    def _log_refusal(self, peer: str, refusal: Refusal, *, waiting: bool) -> None:
+        member = self._known.member(peer)
+        if waiting or (member is not None and member.is_placeholder):
+            level = logging.INFO  # This is part of adding a member.
+        elif refusal.code == DUPLICATE and not refusal.proven:
+            level = logging.WARNING  # A restart looks the same for a few seconds.
+        else:
+            level = logging.ERROR
+        log.log(
+            level,
+            "refused_by_peer node=%s peer=%s code=%s reason=%s",
+            self._name,
+            peer,
+            refusal.code,
+            refusal.reason,
+        )
+
+    def _stop_if_duplicate(self, peer: str, refusal: Refusal) -> None:
+        """Stops a copy that no member admits. It would take the original's place at its next restart.
+
+        One member may have met the copy first, so the others get the time of a handshake to admit this node.
+        """
+        if not refusal.proven or self._known.reached:
+            return
+        if self._duplicate_since is None:
+            self._duplicate_since = now_s()
+        if now_s() - self._duplicate_since > self._limits.handshake_seconds_max:
+            self._on_fatal(IdentityRefused(f"{peer} refuses this node: {refusal.reason}"))
+
+    def _stop_if_refused_by_majority(self, refusal: Refusal) -> None:
+        exclusion = self._known.refused_by_majority(self._forming.identity)
+        engine = self._engine()
+        has_leader = engine is not None and engine.core.leader in self._known.reached
+        if exclusion is not None and not has_leader:  # The leader lets a removed member finish its requests.
+            code, surviving = exclusion
+            if code == "other_cluster":
+                self._on_fatal(IdentityRefused(f"a majority refuses this node: {refusal.reason}"))
+            else:
+                self._on_fatal(_exclusion_error(self._name, surviving, code))
+
+
+def _exclusion_error(name: str, surviving: Membership, code: str) -> IdentityRefused:
+    """Returns the error for a disk that is no longer a member. `code` is the peers' rejection code."""
+    if code == "unknown_name":
+        return IdentityRefused(
+            f"{name} was removed from cluster {surviving.cluster}, which continues with "
+            f"{', '.join(surviving.names)}. To rejoin, add it (raftkv member add {name} …) and start it again"
+        )
+    return IdentityRefused(
+        f"{name} was added to cluster {surviving.cluster} with another disk: this data directory no longer "
+        "belongs to a member. Remove it, or keep it away from the node"
+    )
+
+
+@dataclass(slots=True)
+class _CommitState:
+    held: Commit | None = None  # Any later message to the peer replaces or releases it.
+    committed_at: float = -math.inf  # when its last `Commit` was sent or held
+    busy: bool = False  # an append has followed the last commit within HOLD_S
+    forwards_until: float = -math.inf  # Nothing is held until then.
+
+
+class CommitDelay:
+    """Saves the `Commit` messages between writes that follow each other closely.
+
+    After each commit, the leader sends `Commit` to its followers. If a client writes one key after another,
+    the next append carries the same commit index a moment later, and those messages only compete with it for
+    the CPU.
+
+    So if an append has followed the last `Commit` within `HOLD_S`, the next `Commit` is held for that long,
+    and dropped if an append comes first. Nothing is held after an isolated write, nor for a follower that
+    waits for the commit because it has forwarded writes. Any other message to a follower, such as a read
+    index, releases its `Commit` first.
+
+    A `Commit` only makes a follower apply sooner, so holding or dropping one never affects safety.
+
+    `send` transmits a message, and `call_later` calls back after some seconds.
+    """
+
+    def __init__(
+        self,
+        send: Callable[[str, Message], object],
+        clock: Callable[[], float],
+        call_later: Callable[[float, Callable[[], None]], object],
+    ) -> None:
+        self._send = send
+        self._clock = clock
+        self._call_later = call_later
+        self._peers: defaultdict[str, _CommitState] = defaultdict(_CommitState)
+        self._timer_runs = False  # One timer serves all peers.
+
+    def send(self, name: str, message: Message) -> None:
+        """Sends any message to the peer `name`. Only a `Commit` may be held."""
+        peer = self._peers[name]
+        if type(message) is Commit:
+            now = peer.committed_at = self._clock()
+            busy, peer.busy = peer.busy, False
+            if busy and now > peer.forwards_until:
+                peer.held = message
+                self._start_timer(HOLD_S)
+                return
+            peer.held = None
+        elif type(message) is AppendEntries:
+            peer.held = None  # This message carries the commit index too.
+            peer.busy = bool(message.entries) and self._clock() - peer.committed_at < HOLD_S
+        elif peer.held is not None:  # for example before a read index, which the follower must apply up to
+            self._release(name, peer)
+        self._send(name, message)
+
+    def forwarded(self, name: str) -> None:
+        """Call this when the peer has forwarded writes."""
+        self._peers[name].forwards_until = self._clock() + FORWARDING_S
+
+    def _start_timer(self, seconds: float) -> None:
+        if not self._timer_runs:
+            self._timer_runs = True
+            self._call_later(seconds, self._release_overdue)
+
+    def _release_overdue(self) -> None:
+        self._timer_runs = False
+        now = self._clock()
+        for name, peer in self._peers.items():
+            if peer.held is None:
+                continue
+            remaining_s = peer.committed_at + HOLD_S - now
+            if remaining_s < HOLD_S / 2:  # timers have a resolution of a millisecond
+                self._release(name, peer)
+            else:
+                self._start_timer(remaining_s)
+
+    def _release(self, name: str, peer: _CommitState) -> None:
+        held, peer.held = peer.held, None
+        assert held is not None
+        self._send(name, held)

@@ -32,10 +32,20 @@ from raftkv.errors import BadRequest, Fatal
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
 from raftkv.kv.history.bounds import LONG_REVISION
-from raftkv.levels import FIRST_LEVEL, WITH_SHORT_REVISIONS
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import CreateToken
+from raftkv.kv.operations.users import AuthCommand
+from raftkv.kv.tokens import AuthState, IdentityToken
+from raftkv.levels import (
+    FIRST_LEVEL,
+    WITH_ANNOUNCEMENTS,
+    WITH_HISTORY,
+    WITH_OWNED_KEYS,
+    WITH_ROLES,
+    WITH_SHORT_REVISIONS,
+)
 from raftkv.model import Member, Membership
 from raftkv.node import startup
-from raftkv.node.older_data import level_of
 from raftkv.peers.identity import UNFINISHED, adopt, begin_restore, draw_id, end_restore
 from raftkv.raft.entries import NO_OP
 from raftkv.snapshot.codec import Manifest
@@ -124,6 +134,23 @@ def membership_of(cluster: str, members: Sequence[Member], level: int = FIRST_LE
         for member in ordered
     )
     return Membership(cluster, ordered, instances, level=level)
+
+
+def level_of(machine: Machine) -> int:
+    """Returns the lowest protocol level that can read this state. From level 5 on, the state records its
+    level. For the data of earlier releases, the features in use tell."""
+    if machine.tokens.state != AuthState():  # the newest users, even with data from before level 5
+        return max(machine.level, AuthCommand.since)
+    if machine.history.window is None:
+        return FIRST_LEVEL
+    if machine.level >= WITH_ANNOUNCEMENTS:
+        return machine.level
+    tokens = machine.tokens
+    if tokens.roles or any(
+        isinstance(token, IdentityToken) or CreateToken(token).level >= WITH_ROLES for token in tokens
+    ):
+        return WITH_ROLES
+    return WITH_OWNED_KEYS if tokens.count else WITH_HISTORY
 
 
 def refuse_unless_empty(directory: Path, *, alone: bool = False) -> None:

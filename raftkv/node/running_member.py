@@ -55,8 +55,6 @@ class RunningMember:
 
     `hooks` lead to the node, and those for the disk, the links and the stores are added here. `stores` is
     None without a backup store. The node signals `waiting` when entries are applied or leadership changes.
-
-    Only the event loop uses it, so it needs no lock.
     """
 
     def __init__(

@@ -8,9 +8,9 @@ member that it claims to be, on the disk that the cluster knows. A refusal says 
 **Where to start.**
 
     transport.py      the interface for the node: members, secrets, sending
-    outbound.py       keeps a connection to each member, with `dialing.py` and `outbound_connection.py`
-    inbound.py        accepts connections; `receiver.py` delivers their messages
-    context.py        the limits, callbacks and checks that both directions share
+    outbound.py       dials each member, and keeps that connection
+    inbound.py        accepts connections, and delivers their messages
+    context.py        the limits, callbacks, checks and TCP options that both directions share
     handshake.py      proves the secret
     admission.py      decides whom to admit
     frames.py         frames that nobody can alter, replay or drop unnoticed
@@ -18,8 +18,10 @@ member that it claims to be, on the disk that the cluster knows. A refusal says 
     tunnel.py         byte streams over the same connections, for requests that need the leader
     forming.py        the bootstrap of a new cluster
     identity.py       `identity.json`: the node's name, its disk's ID and its cluster
-    known_members.py  members that the node's own log does not name yet
-    moves.py          notices that a member runs at another address than the recorded one
+    known_members.py  members that the node's own log does not name yet, or that run at a new address
+
+**Threads.** Everything here runs on the node's event loop, so nothing needs a lock. The exception is
+`identity.py`, whose functions block on the disk.
 
 **Concepts.**
 

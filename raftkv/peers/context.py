@@ -1,13 +1,16 @@
-"""What all of a node's peer connections share: limits, secrets, callbacks and the admission check."""
+"""What all of a node's peer connections share: limits, secrets, callbacks, checks and TCP options."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import socket
+import struct
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from importlib import metadata
 
+from raftkv.errors import ConfigError
 from raftkv.net.tls.credentials import Credentials
 from raftkv.net.tls.members import PEER_SUFFIX, alternative_names, names_host, names_member
 from raftkv.peers.admission import AdmissionState, Hello, Refusal, check_admission
@@ -24,6 +27,11 @@ SECRET_REVOKED = "the secret that it was established with is no longer accepted"
 
 # The first bytes of a TLS handshake, and of an alert in response to one.
 _TLS_PREFIXES = (b"\x16\x03", b"\x15\x03")
+# tcpi_min_rtt in struct tcp_info (linux/tcp.h): the minimum of the last five minutes, in microseconds. The
+# smoothed value would include the receiver's delayed ACKs, because a connection carries data one way only.
+_TCP_MIN_ROUND_TRIP = struct.Struct("=148xI")
+# Linux rejects more. That shortens no timeout there, because TCP_USER_TIMEOUT overrides the count.
+_KEEPALIVE_PROBES_MAX = 127
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +52,7 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Callbacks:
-    """The transport's events. Each callback runs on the event loop and must not block.
+    """The transport's events. No callback may block.
 
     A Hello argument identifies the peer at the other end of the connection.
     """
@@ -62,18 +70,14 @@ class Callbacks:
 
 @dataclass(slots=True)
 class PeerContext:
-    """The state that all connections of one transport share. They use it only on the event loop."""
+    """The state that all connections of one transport share."""
 
-    secrets: tuple[bytes, ...]  # the accepted ones, newest first
+    secrets: tuple[bytes, ...]  # the accepted ones, newest first; a change closes no connection
     admission_state: Callable[[], AdmissionState]
     callbacks: Callbacks
     limits: Limits
     credentials: Credentials | None  # None without TLS
     process: str = field(default_factory=draw_id)  # tells this run of the node from any other
-
-    def accept_secrets(self, secrets: tuple[bytes, ...]) -> None:
-        """Applies to later handshakes. It closes no connection."""
-        self.secrets = secrets
 
     def hello(self, peer: str) -> Hello:
         return self.admission_state().hello(target=peer, release=RELEASE, process=self.process)
@@ -125,3 +129,39 @@ def describe_failure(error: HandshakeFailed, received: bytes) -> str:
             "--peer-tls-key and --peer-tls-ca to both, or to neither"
         )
     return str(error)
+
+
+def split_address(address: str) -> tuple[str, int]:
+    """Parses HOST:PORT or [IPV6]:PORT. Raises ConfigError."""
+    host, colon, port = address.rpartition(":")
+    if not colon or not host or not port.isascii() or not port.isdigit() or not 0 <= int(port) <= 65535:
+        raise ConfigError(f"{address!r} is not HOST:PORT")
+    return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+def set_socket_options(transport: asyncio.Transport, peer_timeout_ms: int) -> None:
+    """Disables Nagle's algorithm, and detects a dead peer within `peer_timeout_ms` even when idle."""
+    connection = transport.get_extra_info("socket")
+    seconds = max(1, peer_timeout_ms // 1000)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in (
+        ("TCP_USER_TIMEOUT", peer_timeout_ms),
+        ("TCP_KEEPIDLE", seconds),
+        ("TCP_KEEPINTVL", 1),
+        ("TCP_KEEPCNT", min(seconds, _KEEPALIVE_PROBES_MAX)),
+    ):
+        if hasattr(socket, name):  # Linux has them all; elsewhere, a new connection replaces a dead one
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def round_trip_seconds(connection: socket.socket) -> float | None:
+    """Returns the round-trip time that the kernel has measured, or None if it is not available."""
+    if not hasattr(socket, "TCP_INFO"):
+        return None
+    try:
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_MIN_ROUND_TRIP.size)
+        (microseconds,) = _TCP_MIN_ROUND_TRIP.unpack(info)
+    except (OSError, struct.error):
+        return None
+    return None if microseconds in (0, 0xFFFFFFFF) else float(microseconds) / 1e6

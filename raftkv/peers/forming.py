@@ -163,8 +163,6 @@ class Forming:
 
     It lives as long as the node, because a formed node still informs members that start late. `founding` is
     the membership that was on disk at startup, if any. `draw` returns 32 unpredictable hex digits.
-
-    All events arrive on the node's event loop, so it needs no lock.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
 """Outbound peer connections, over which this node sends messages.
 
-A `Connector` keeps one connection to one peer. Its task dials (`dialing.py`), uses the connection until that
-ends (`outbound_connection.py`), backs off, and starts over.
+A `Connector` keeps one connection to one peer. Its task dials, uses the `OutboundConnection` until that ends,
+backs off, and starts over.
 
 A peer is dialed at its recorded address first. If it is not there, the connector tries where it may have
 moved, because recording a new address needs a leader, and electing one may need that peer.
@@ -14,16 +14,32 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import random
+import ssl
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from time import monotonic
+from typing import cast
 
+from raftkv.levels import WITH_PINGS
 from raftkv.net.resolver import Resolver
+from raftkv.net.tls.credentials import Credentials
+from raftkv.net.tls.port import SHUTDOWN_S, reason_of
 from raftkv.peers.admission import Hello
-from raftkv.peers.context import SECRET_REVOKED, Limits, PeerContext, logger
-from raftkv.peers.dialing import Dialing, Unreachable
-from raftkv.peers.handshake import Refused
-from raftkv.peers.outbound_connection import OutboundConnection
+from raftkv.peers.context import (
+    SECRET_REVOKED,
+    Limits,
+    PeerContext,
+    describe_failure,
+    logger,
+    round_trip_seconds,
+    set_socket_options,
+    split_address,
+)
+from raftkv.peers.frames import FrameError, Opener, Sealer, reverse_key
+from raftkv.peers.handshake import NONCE_BYTES, Dialer, Established, HandshakeFailed, Refused, Send
+from raftkv.peers.pings import PING, PONG, STALL_TIMEOUTS_MAX, Pings
 
 # The delay between attempts to move a connection to the newest secret. Until the peer knows that secret, each
 # attempt adds a line to its log.
@@ -34,34 +50,15 @@ RENEW_SECONDS = 2.0
 _QUICK_DIALS = 4
 _DOUBLINGS_MAX = 16  # This only bounds the exponent. `Limits` bounds the delay itself.
 _RIVALS_MAX = 16  # A clone that is restarted in a loop is a new process each time.
+# A larger payload is written separately from its header, which is cheaper than copying it.
+_JOIN_BYTES_MAX = 64 * 1024
 
 
-class _Backoff:
-    """The pause between two attempts. It doubles each time, and has jitter."""
+@dataclass(frozen=True, slots=True)
+class Unreachable:
+    """There is no connection to the peer. `reason` is for operators."""
 
-    def __init__(self, limits: Limits, rng: random.Random) -> None:
-        self._limits = limits
-        self._rng = rng
-        self._doublings = 0  # of `reconnect_seconds_min`; negative after `restart`
-        self._skipped = asyncio.Event()
-
-    async def pause(self, spent_s: float) -> None:
-        """Waits for the next attempt. The time that was spent on the last one counts toward that."""
-        limits = self._limits
-        delay_s = min(limits.reconnect_seconds_max, limits.reconnect_seconds_min * 2.0**self._doublings)
-        self._doublings = min(self._doublings + 1, _DOUBLINGS_MAX)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(delay_s * self._rng.uniform(0.5, 1.0) - spent_s):
-                await self._skipped.wait()
-        self._skipped.clear()
-
-    def skip(self) -> None:
-        """Ends the current pause, or else the next one, at once."""
-        self._skipped.set()
-
-    def restart(self) -> None:
-        self._doublings = -_QUICK_DIALS
-        self.skip()
+    reason: str
 
 
 class Connector:
@@ -70,8 +67,6 @@ class Connector:
     `other_addresses` returns where the peer may have moved. `on_linked` is called before the node learns of a
     new connection, and `on_closed_port` whenever nothing listens at the peer's address. `is_sending` returns
     whether a large message of the peer is arriving.
-
-    Its tasks and its callers all run on the node's event loop, so it needs no lock.
     """
 
     def __init__(
@@ -272,3 +267,334 @@ class Connector:
                 task.cancel()
         if self._renewed is not None:
             self._renewed.end("closed")
+
+
+class Dialing:
+    """Makes authenticated connections to the member `name`: name resolution, TCP, TLS and the handshake.
+
+    A proxy accepts a connection at once, so silence may mean a lost attempt as well as a slow one. New
+    attempts are therefore started beside the earlier ones. The first to get a response ends the others,
+    because the peer would keep only the last to finish.
+
+    `on_closed_port` is called with an address at which nothing listens.
+    """
+
+    def __init__(
+        self,
+        context: PeerContext,
+        name: str,
+        *,
+        tasks: asyncio.TaskGroup,
+        resolver: Resolver,
+        on_closed_port: Callable[[str], None],
+    ) -> None:
+        self._context = context
+        self._name = name
+        self._tasks = tasks
+        self._resolver = resolver
+        self._on_closed_port = on_closed_port
+
+    async def open(self, address: str, secret: bytes) -> OutboundConnection | Refused | Unreachable:
+        """Returns the outcome of the first attempt that ends, and closes all others."""
+        attempts: dict[OutboundConnection, asyncio.Task[Established | Refused | Unreachable]] = {}
+
+        def keep_only(kept: OutboundConnection | None) -> None:
+            for link in [link for link in attempts if link is not kept]:
+                attempts.pop(link).cancel()
+                link.end("closed")
+
+        established = None
+        try:
+            while not any(task.done() for task in attempts.values()):
+                if not any(link.has_responded for link in attempts):
+                    link = OutboundConnection(self._context, self._name, address, secret, keep_only)
+                    attempts[link] = self._tasks.create_task(self._dial(link, address))
+                pause_s = self._context.limits.redial_seconds
+                await asyncio.wait(attempts.values(), timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
+            first = next(link for link, task in attempts.items() if task.done())
+            outcome = attempts[first].result()
+            if not isinstance(outcome, Established):
+                return outcome
+            established = first
+            return established
+        finally:
+            keep_only(established)
+
+    async def _dial(self, link: OutboundConnection, address: str) -> Established | Refused | Unreachable:
+        """Makes one attempt."""
+        limits = self._context.limits
+        credentials = self._context.credentials
+        try:
+            # With TLS, `link` takes over only once that is up, or it would greet in plain text.
+            transport = await self._connect(link if credentials is None else asyncio.Protocol(), address)
+            async with asyncio.timeout(limits.handshake_seconds_max):
+                if credentials is not None:
+                    await self._start_tls(transport, link, credentials)
+                await asyncio.wait((link.ready, link.lost), return_when=asyncio.FIRST_COMPLETED)
+        except TimeoutError:
+            return Unreachable(f"no response from {address} in time")
+        except ConnectionRefusedError:
+            self._on_closed_port(address)
+            return Unreachable(f"can't connect to {address}: connection refused")
+        except (ssl.SSLError, ConnectionError) as error:
+            return Unreachable(f"can't connect to {address}: {reason_of(error)}")
+        except OSError as error:  # after ssl.SSLError, which is one
+            return Unreachable(f"can't connect to {address}: {error.strerror or error}")
+        return link.ready.result() if link.ready.done() else Unreachable(link.lost.result())
+
+    async def _connect(self, protocol: asyncio.BaseProtocol, address: str) -> asyncio.Transport:
+        """Connects to the first of the host's addresses that responds. Raises OSError."""
+        loop = asyncio.get_running_loop()
+        host, port = split_address(address)
+        problem = OSError(f"{host} has no address")
+        for resolved in await self._resolver.resolve(host):
+            try:
+                async with asyncio.timeout(self._context.limits.connect_seconds_max):
+                    transport, _ = await loop.create_connection(lambda: protocol, resolved["host"], port)
+                return transport
+            except OSError as error:
+                problem = error
+        raise problem
+
+    async def _start_tls(
+        self, transport: asyncio.Transport, link: OutboundConnection, credentials: Credentials
+    ) -> None:
+        """Starts TLS on an open connection. This is safe because the other end never speaks first."""
+        if transport.is_closing():  # the loop would not notice before the deadline
+            raise ConnectionResetError("the other end hung up")
+        secured = await asyncio.get_running_loop().start_tls(
+            transport,
+            link,
+            credentials.client,
+            server_hostname=self._name,
+            ssl_handshake_timeout=self._context.limits.handshake_seconds_max,
+            ssl_shutdown_timeout=SHUTDOWN_S,
+        )
+        assert secured is not None
+        link.tls_started(secured, tcp_transport=transport)
+
+
+class OutboundConnection(asyncio.Protocol):
+    """One connection to the member `name`: first the handshake, then frames out and pongs back. `on_response`
+    is called when the peer's first bytes arrive.
+
+    If a slow peer's backlog exceeds `backlog_bytes_max`, the connection is closed instead of dropping single
+    messages, so that it never has gaps. It is also closed if the peer does not respond to pings (`pings.py`).
+
+    Two futures hold its state. `ready` gets the outcome of the handshake. `lost` gets the reason why the
+    connection has ended, which may happen before that.
+    """
+
+    def __init__(
+        self,
+        context: PeerContext,
+        name: str,
+        address: str,
+        secret: bytes,
+        on_response: Callable[[OutboundConnection], None],
+    ) -> None:
+        self._context = context
+        self._name = name
+        self._address = address
+        self._on_response = on_response
+        self.secret = secret
+        self.has_responded = False  # whether any byte has arrived
+        self.pings = Pings(monotonic())
+
+        # These are None until the socket is connected.
+        self.transport: asyncio.Transport | None = None
+        self._tcp_transport: asyncio.Transport | None = None  # the one under TLS; it stays None without TLS
+
+        # These are None until the handshake has succeeded.
+        self.sealer: Sealer | None = None
+        self._pongs: Opener | None = None  # It stays None if the peer's release has no pings.
+
+        loop = asyncio.get_running_loop()
+        self.ready: asyncio.Future[Established | Refused] = loop.create_future()
+        self.lost: asyncio.Future[str] = loop.create_future()
+        self._handshake = Dialer(
+            secret=secret,
+            nonce=os.urandom(NONCE_BYTES),
+            hello=context.hello(name),
+            check_admission=context.check_peer,
+        )
+
+    @property
+    def peer(self) -> Hello:
+        """Who is at the other end. It is known once the connection is `ready`."""
+        return self.ready.result().peer
+
+    @property
+    def has_pings(self) -> bool:
+        return self._pongs is not None
+
+    def tls_started(self, transport: asyncio.Transport, *, tcp_transport: asyncio.Transport) -> None:
+        """Takes over a secured connection. Both transports buffer bytes, so both count as backlog."""
+        self._tcp_transport = tcp_transport
+        self.connection_made(transport)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        if self.lost.done():  # abandoned while connecting
+            self.transport.abort()
+            return
+        set_socket_options(self.transport, self._context.limits.peer_timeout_ms)
+        refusal = self._context.check_certificate(self.transport, self._name, self._address)
+        if refusal is not None:  # before this node sends anything
+            self.end(f"this node refuses {self._name}: {refusal.reason}")
+            return
+        self.transport.set_write_buffer_limits(high=self._context.limits.backlog_bytes_max)
+        self.transport.write(self._handshake.greeting)
+
+    def send_encrypted(self, kind: bytes, body: bytes) -> bool:
+        """Like `send`, for a frame whose body may hold a client's credentials."""
+        return self.sealer is not None and self.send(kind + self.sealer.encrypt(body))
+
+    def send(self, payload: bytes | bytearray) -> bool:
+        """Sends one frame. Returns False if the connection is not established, or has ended, perhaps just
+        now because of its backlog."""
+        if self.sealer is None or self.transport is None or self.lost.done():
+            return False
+        if self.backlog_bytes() > self._context.limits.backlog_bytes_max:
+            self.end("the peer reads its messages too slowly: disconnected because of its backlog")
+            return False
+        header = self.sealer.seal(payload)
+        if len(payload) <= _JOIN_BYTES_MAX:
+            self.transport.write(header + payload)
+        else:
+            self.transport.writelines((header, payload))
+        return True
+
+    def backlog_bytes(self) -> int:
+        """Returns the number of bytes that the kernel has not accepted yet."""
+        size = 0 if self.transport is None else self.transport.get_write_buffer_size()
+        return size if self._tcp_transport is None else size + self._tcp_transport.get_write_buffer_size()
+
+    def data_received(self, data: bytes) -> None:
+        assert self.transport is not None
+        if self.lost.done():
+            return
+        if self.ready.done():
+            self._read_pongs(data)
+            return
+        if not self.has_responded:
+            self.has_responded = True
+            self._on_response(self)
+        try:
+            events = self._handshake.feed(data)
+        except HandshakeFailed as error:
+            self.end(describe_failure(error, data))
+            return
+        for event in events:
+            match event:
+                case Send():
+                    self.transport.write(event.data)
+                case Established():
+                    self._established(self.transport, event)
+                case Refused():
+                    self.ready.set_result(event)
+
+    def _established(self, transport: asyncio.Transport, event: Established) -> None:
+        self.sealer = Sealer(event.frame_key, event.frame_form)
+        if event.peer.protocol >= WITH_PINGS:
+            self._pongs = Opener(reverse_key(event.frame_key), frame_bytes_max=len(PONG))
+            # From now on pings detect a dead peer, so the kernel need not give up on a slow one.
+            set_socket_options(transport, STALL_TIMEOUTS_MAX * self._context.limits.peer_timeout_ms)
+        self.ready.set_result(event)
+
+    async def watch(self, is_sending: Callable[[], bool]) -> str:
+        """Keeps pinging the peer until the connection ends, and returns why it did.
+
+        `is_sending` returns whether a large message of the peer is arriving, which may delay its pongs.
+        """
+        while self.has_pings and not self.lost.done():
+            await asyncio.wait((self.lost,), timeout=self._context.limits.ping_seconds)
+            is_excused = self.pings.may_be_crowded_out and is_sending()
+            if self.pings.is_silent and not is_excused:
+                self.end("the connection is open, but the peer does not respond")
+            else:
+                self.ping()
+        return await self.lost
+
+    def ping(self) -> None:
+        if self.has_pings:
+            self.pings.sent(monotonic())
+            self._write_ping()
+
+    def probe(self) -> bool:
+        """Sends an extra ping, and returns whether the peer has responded to the latest ones."""
+        if not self.has_pings:
+            return False
+        now = monotonic()
+        self.pings.probed(now)
+        self._write_ping()
+        return self.pings.is_prompt(now)
+
+    def round_trip_s(self) -> float | None:
+        """Returns the round trip of the pings. Before the first pong it returns the kernel's figure, which
+        ends at the first proxy, or None if there is none."""
+        seconds = self.pings.round_trip_s
+        if seconds is None and self.transport is not None and not self.transport.is_closing():
+            return round_trip_seconds(self.transport.get_extra_info("socket"))
+        return seconds
+
+    def _write_ping(self) -> None:
+        assert self.transport is not None
+        assert self.sealer is not None
+        if not self.transport.is_closing():
+            self.transport.write(self.sealer.seal(PING) + PING)
+
+    def _read_pongs(self, data: bytes) -> None:
+        try:
+            if self._pongs is None:
+                raise FrameError("it was sent no ping")
+            for payload in self._pongs.feed(data):
+                self.pings.received(bytes(payload), monotonic())
+        except FrameError as error:
+            self.end(f"the peer sent bytes on a connection that it may only read from: {error}")
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self.ready.done():
+            self.end(f"connection lost ({error or 'closed by the peer'})")
+        elif isinstance(error, ssl.SSLError):
+            self.end(reason_of(error))
+        else:
+            self.end(
+                "the peer closed the connection during the handshake: is its secret this node's, is it a "
+                "raftkv raft port, and do both speak TLS or neither? Its log says more"
+            )
+
+    def end(self, reason: str) -> None:
+        """Closes the connection at once. Only the first reason is kept."""
+        if not self.lost.done():
+            self.lost.set_result(reason)
+        if self.transport is not None:
+            self.transport.abort()
+
+
+class _Backoff:
+    """The pause between two attempts. It doubles each time, and has jitter."""
+
+    def __init__(self, limits: Limits, rng: random.Random) -> None:
+        self._limits = limits
+        self._rng = rng
+        self._doublings = 0  # of `reconnect_seconds_min`; negative after `restart`
+        self._skipped = asyncio.Event()
+
+    async def pause(self, spent_s: float) -> None:
+        """Waits for the next attempt. The time that was spent on the last one counts toward that."""
+        limits = self._limits
+        delay_s = min(limits.reconnect_seconds_max, limits.reconnect_seconds_min * 2.0**self._doublings)
+        self._doublings = min(self._doublings + 1, _DOUBLINGS_MAX)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(delay_s * self._rng.uniform(0.5, 1.0) - spent_s):
+                await self._skipped.wait()
+        self._skipped.clear()
+
+    def skip(self) -> None:
+        """Ends the current pause, or else the next one, at once."""
+        self._skipped.set()
+
+    def restart(self) -> None:
+        self._doublings = -_QUICK_DIALS
+        self.skip()

@@ -31,14 +31,12 @@ from raftkv.model import Member
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Credentials
 from raftkv.peers.admission import AdmissionState, Hello
-from raftkv.peers.context import RELEASE, Callbacks, Limits, PeerContext
+from raftkv.peers.context import RELEASE, Callbacks, Limits, PeerContext, split_address
 from raftkv.peers.forming import Control, encode_control
 from raftkv.peers.frames import KIND_CONTROL, KIND_RAFT, KIND_TUNNEL
 from raftkv.peers.handshake import SECRET_BYTES_MIN
 from raftkv.peers.inbound import Listener
-from raftkv.peers.outbound import Connector
-from raftkv.peers.outbound_connection import OutboundConnection
-from raftkv.peers.sockets import split_address
+from raftkv.peers.outbound import Connector, OutboundConnection
 from raftkv.peers.tunnel import Segment, encode_segment
 from raftkv.raft import messages
 from raftkv.raft.messages import Message
@@ -62,8 +60,6 @@ class Transport:
     `admission_state` is called at each handshake, so a change of membership needs no restart. `legacy_secret`
     is how an earlier release reads the same secret file. It is tried last, and is accepted until the secrets
     change or `drop_legacy_secret` is called.
-
-    It is used only on the node's event loop, so it needs no lock.
     """
 
     def __init__(
@@ -187,7 +183,7 @@ class Transport:
             self._use_configured_secrets()
 
     def _use_configured_secrets(self) -> None:
-        self._context.accept_secrets(self._configured_secrets)
+        self._context.secrets = self._configured_secrets
         self._listener.secrets_changed()
         for connector in self._connectors.values():
             connector.secrets_changed()

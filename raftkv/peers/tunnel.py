@@ -66,10 +66,7 @@ OnOpened = Callable[[ConnectionError | None], None]
 
 
 class Tunnel:
-    """All streams of one node. `send` returns False if the peer is not connected.
-
-    It is used only on the node's event loop, so it needs no lock.
-    """
+    """All streams of one node. `send` returns False if the peer is not connected."""
 
     def __init__(
         self,

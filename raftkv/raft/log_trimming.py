@@ -6,7 +6,7 @@ An entry leaves in three steps. It is *released* once this member no longer need
 
 Entries are released after each snapshot, which `compaction.py` takes. A large state has rare snapshots, so
 they are also released in between. The journal is then longer than the log in memory, and is read from disk
-for a follower that lacks it (`log_catch_up.py`), and at a restart (`node/checkpoint.py`).
+for a follower that lacks it (`log_catch_up.py`), and at a restart (`node/startup.py`).
 """
 
 from __future__ import annotations

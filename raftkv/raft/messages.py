@@ -203,7 +203,7 @@ class FitnessReport(_Message, frozen=True, tag="ft"):
 
 
 class Marks(_Message, frozen=True, tag="mk"):
-    """For each member's disk, a committed index that it has held. Level 6; see `node/witness.py`."""
+    """For each member's disk, a committed index that it has held (`node/rollback_detection.py`). Level 6."""
 
     marks: dict[str, Number]
 

@@ -37,9 +37,9 @@ from raftkv.rest.batch_lines import Line, parse_lines
 from raftkv.rest.batch_responses import bug_line, encode_line, error_line, result_line
 from raftkv.rest.batch_window import Part, Window
 from raftkv.rest.line_splitting import RawLine, lines_of
-from raftkv.service.cold_writes import may_be_overtaken
-from raftkv.service.reads import LINEARIZABLE
-from raftkv.service.writes import Outcome
+from raftkv.service.reads.barrier import LINEARIZABLE
+from raftkv.service.writes.cold_writes import may_be_overtaken
+from raftkv.service.writes.dispatch import Outcome
 from raftkv.system.clock import Deadline, seconds_until
 from raftkv.wire.headers import parse_idempotency_key
 from raftkv.wire.parsing import over_limit, quoted

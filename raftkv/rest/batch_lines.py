@@ -33,7 +33,7 @@ from raftkv.rest.bodies import (
     members_of,
     parse_value,
 )
-from raftkv.service.coordination import lock_prefix
+from raftkv.service.lock_queue import lock_prefix
 from raftkv.wire.headers import check_idempotency_key
 from raftkv.wire.parsing import check_key, lease_of, quoted
 

@@ -17,7 +17,7 @@ from raftkv.kv.operations.history import HistoryKept
 from raftkv.kv.prefixes import prefix_end
 from raftkv.model import key_fields
 from raftkv.rest.schemas import keys as schemas
-from raftkv.service.past import check_revision, latest_changes
+from raftkv.service.reads.past import check_revision, latest_changes
 from raftkv.wire.responses import Response, envelope, json_response
 
 

@@ -44,7 +44,7 @@ from raftkv.kv.operations.put import Written
 from raftkv.model import Item, Result
 from raftkv.rest import large_values
 from raftkv.service.kv_service import LONG_BYTES
-from raftkv.service.past import record_at
+from raftkv.service.reads.past import record_at
 from raftkv.values.resolver import blank
 from raftkv.wire.conditions import (
     NO_READ_CONDITIONS,

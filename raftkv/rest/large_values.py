@@ -34,7 +34,7 @@ from raftkv.kv.operations.operation import PreconditionFailed
 from raftkv.kv.operations.values import PutReference
 from raftkv.model import Applied, IdempotencyMismatch, Reference, Result
 from raftkv.service.kv_service import KVService
-from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.service.reservations import Reservation, across_elections, reserve
 from raftkv.system.clock import deadline_in, seconds_until
 from raftkv.values.cache import store_timed_out

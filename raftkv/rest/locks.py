@@ -30,11 +30,10 @@ from raftkv.kv.operations.leases import LeaseEnded
 from raftkv.kv.operations.locks import has_own_lease
 from raftkv.model import Item
 from raftkv.rest.schemas import leases as schemas
-from raftkv.service.coordination import claim_of, claims, lock_prefix, was_released
 from raftkv.service.kv_service import KVService
-from raftkv.service.lock_claims import Comeback, LockRequest
-from raftkv.service.locks import acquire
-from raftkv.service.past import check_kept
+from raftkv.service.lock_queue import claim_of, claims, lock_prefix, was_released
+from raftkv.service.locks import Comeback, LockRequest, acquire
+from raftkv.service.reads.past import check_kept
 from raftkv.wire.parsing import check_key, check_value, lease_of, parse_ttl_ms, parse_wait_s, quoted
 from raftkv.wire.problems import idempotency_mismatch
 from raftkv.wire.responses import Response, json_response

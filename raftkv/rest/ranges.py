@@ -25,7 +25,7 @@ from raftkv.kv.operations.delete import Deleted, RangeDeleted
 from raftkv.model import key_fields
 from raftkv.rest.pages import Range
 from raftkv.rest.schemas import keys as schemas
-from raftkv.service.scans import FOLDED, Selection, scan
+from raftkv.service.reads.scans import FOLDED, Selection, scan
 from raftkv.values.resolver import stream_deadline
 from raftkv.wire.headers import wants_ndjson
 from raftkv.wire.responses import NDJSON, Response, encode_json, envelope, json_response, key_lists

@@ -22,7 +22,7 @@ from raftkv.kv.record import Record
 from raftkv.rest.history import range_of
 from raftkv.rest.watch_messages import Form
 from raftkv.rest.watch_stream import Server, WatchStream
-from raftkv.service.past import check_after, check_kept
+from raftkv.service.reads.past import check_after, check_kept
 from raftkv.values.resolver import stream_deadline
 from raftkv.wire.conditions import REVISION
 from raftkv.wire.headers import wants_ndjson

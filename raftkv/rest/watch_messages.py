@@ -22,7 +22,7 @@ from raftkv.kv.history.changes import is_gone
 from raftkv.kv.history.history import Change
 from raftkv.kv.record import Record
 from raftkv.rest.history import change_body
-from raftkv.service.feeds import Revision
+from raftkv.service.watch_feeds import Revision
 from raftkv.values.resolver import records_of
 from raftkv.wire.responses import encode_json
 

@@ -16,8 +16,8 @@ from raftkv.budget import Budget, Part
 from raftkv.errors import Compacted, RaftkvError
 from raftkv.net.tls.transports import secured
 from raftkv.rest.watch_messages import Form
-from raftkv.service.feeds import Feed, Range
 from raftkv.service.kv_service import KVService
+from raftkv.service.watch_feeds import Feed, Range
 from raftkv.service.watchers import Taken
 
 log = logging.getLogger("raftkv.http")

@@ -1,7 +1,8 @@
 """The composition root: the only package that may import all others.
 
 **The problem.** A node's parts depend on each other, so they must start in one order and stop in the reverse,
-also when the start fails halfway.
+also when the start fails halfway. Everything here runs on the node's event loop, except for the thread that
+writes the log.
 
 **A node.** These change nothing process-wide, so `raftkv.embedded` uses them too.
 
@@ -13,7 +14,7 @@ also when the start fails halfway.
 **The process** of `raftkv serve`:
 
     main.py            signals and exit codes
-    log_setup.py       the log's format; `log_writer.py` keeps it from blocking
+    logs.py            the log's format, and a writer that never blocks
     systemd.py         notifies the service manager
     allocator.py       tunes malloc
     preflight.py       `--check`

@@ -12,16 +12,13 @@ from functools import partial
 from typing import Final
 
 from raftkv.config.load import Config
+from raftkv.disk.history_cut import HistoryCut
 from raftkv.disk.space import DiskSpace
-from raftkv.disk.stages import Disk, cut_delay_s
 from raftkv.node.raft_node import RaftNode
-from raftkv.raft.status import Room
 from raftkv.service import resources
-from raftkv.service.history_cut import HistoryCut
+from raftkv.service.capacity import memory_of
 from raftkv.service.kv_service import KVService
-from raftkv.service.memory import memory_of
-from raftkv.service.outcome_expiry import OutcomeExpiry
-from raftkv.service.readings import Reading
+from raftkv.service.resources import Reading
 
 CAPACITY_POLL_S: Final = 1.0
 TIGHT_POLL_S: Final = 0.1  # a second of batches can take 20 MB, the whole minimum of a small node
@@ -31,10 +28,7 @@ RESERVED_BYTES_PER_KEY: Final = 16
 
 
 class CapacityCheck:
-    """The supervisor repeats `run`. Between two runs, `read_followers` adds what other members report.
-
-    Only the event loop uses it, so it needs no lock.
-    """
+    """The supervisor repeats `run`. Between two runs, `read_followers` adds what other members report."""
 
     def __init__(self, service: KVService, raft: RaftNode, config: Config) -> None:
         self._service = service
@@ -42,8 +36,7 @@ class CapacityCheck:
         self._data_dir = config.data_dir
         self._memory_bytes_max = config.limits.memory_bytes_max
         self._measured_space: DiskSpace | None = None  # None until the disk has been measured once
-        self._history_cut = HistoryCut(service)
-        self._outcome_expiry = OutcomeExpiry(service)
+        self._history_cut = HistoryCut(service.writes.write_own)
 
     async def run(self) -> float:
         """Returns the seconds until the next check. A hung disk blocks only an executor thread."""
@@ -51,8 +44,14 @@ class CapacityCheck:
         await self._measure(space)
         capacity.quota.update(service.machine.bytes)
         if space is not None:
-            self._check_history(space)
-        self._outcome_expiry.check(self._raft.log_time_ms())
+            self._history_cut.check(
+                capacity.reading.taken_at,
+                service.machine,
+                leads=service.leads,
+                delay_s=capacity.disks.cut_delay_s(space),
+                spare_bytes=space.usage().spare_history_bytes,
+            )
+        service.outcome_expiry.check(self._raft.log_time_ms())
         if (engine := self._raft.engine_if_formed()) is not None:
             engine.compaction.note_memory(is_tight=capacity.memory_is_tight)
         is_tight = capacity.memory_is_tight or capacity.disks.are_tight
@@ -76,24 +75,10 @@ class CapacityCheck:
         try:
             if space is not None:
                 room = await space.measure(capacity.disks.room_bytes_min)
-                reading = _with_others(reading_with(room=room, gauge=space), space)
+                reading = _with_others(reading_with(room=room, space=space), space)
                 self._measured_space = space
         finally:  # a reserve that can't be kept must not turn off the other checks
             capacity.read(reading, memory_of(service.machine))
-
-    def _check_history(self, space: DiskSpace) -> None:
-        """Lets `HistoryCut` decide whether to give up old revisions for disk space."""
-        capacity, usage = self._service.capacity, space.usage()
-        disk = Disk(Room(capacity.disks.least_room_bytes()), capacity.disks.room_bytes_min, usage)
-        delay_s = cut_delay_s(
-            capacity.disks.stage,
-            disk,
-            space.others.low_rooms().values(),
-            space.others.spaces_of_full_members(),
-        )
-        self._history_cut.check(
-            capacity.reading.taken_at, delay_s=delay_s, spare_bytes=usage.spare_history_bytes
-        )
 
     def read_followers(self) -> None:
         """Call this when a member reports its room. A leader with a roomy disk checks only once a second, in

@@ -24,8 +24,7 @@ from raftkv.http.listeners import raise_open_files_limit
 from raftkv.kv import collector
 from raftkv.net.addresses import port_of
 from raftkv.server import allocator
-from raftkv.server.log_setup import configure_log
-from raftkv.server.log_writer import drain, non_blocking, print_line
+from raftkv.server.logs import configure_log, drain, non_blocking, print_line
 from raftkv.server.node import NodeServer
 from raftkv.server.replace_lost import replace_lost_member, should_replace
 from raftkv.server.systemd import exit_code_for_retry, host_is_booting, notify

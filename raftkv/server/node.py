@@ -37,7 +37,7 @@ from raftkv.node.raft_node import RaftNode
 from raftkv.raft.fitness import Condition
 from raftkv.server.capacity_check import CapacityCheck
 from raftkv.server.client_url import OwnUrl
-from raftkv.server.log_setup import audit_to_file, hide_in_log
+from raftkv.server.logs import audit_to_file, hide_in_log
 from raftkv.server.wiring import (
     host_names,
     issuers_of,

@@ -4,8 +4,8 @@ A write that grows the data is rejected if it would exceed `--quota-bytes`, or w
 Deletes are always accepted, so a client can always get back below the quota. So are values that don't grow,
 except on the last megabytes of the disk, because they too take space in the journal and the history.
 
-A *reading* is a periodic measurement of disk and memory. From it, `disks.py` and `memory.py` decide whether
-either is short. `quota.py` does the same for the quota, and this module applies all three to writes.
+A *reading* is a periodic measurement of disk and memory (`resources.py`). From it, `disk/admission.py` and
+`Memory` decide whether either is short. `Capacity` applies those two and the `Quota` to writes.
 
 Only the leader checks, when it admits a write. Nodes must agree on a command's effect, but their disks
 differ, so nothing is checked when a command is applied. Writes in flight can therefore slightly exceed the
@@ -14,20 +14,29 @@ quota.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
-from raftkv.disk import stages
-from raftkv.disk.stages import Stage
-from raftkv.errors import DiskSpaceLow, MemoryLow, NoRoom, Overloaded
+from raftkv.disk.admission import FOLLOWERS_ARE_LOW, TIGHT_FACTOR, Disks, log_shortage
+from raftkv.disk.stages import Stage, clear_level
+from raftkv.errors import DiskSpaceLow, MemoryLow, NoRoom, Overloaded, QuotaExceeded
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.operation import Sizes
-from raftkv.service.disks import FOLLOWERS_ARE_LOW, Disks
-from raftkv.service.memory import Memory
-from raftkv.service.quota import Quota
-from raftkv.service.readings import TIGHT_FACTOR, Reading, log_shortage
+from raftkv.service.resources import Reading
+
+log = logging.getLogger("raftkv.service.capacity")
 
 OVERHEAD_BYTES_MAX = 4096 + 1024  # a command's key and content type
+
+# The data rarely reaches the quota, because a write that would exceed it is rejected. So the quota counts
+# as full once a large value no longer fits, or, if the quota is small, when a 64th of it is left.
+FULL_ROOM_BYTES = 2 << 20
+FULL_ROOM_DIVISOR = 64
+
+KEY_OVERHEAD_BYTES = 100  # the headers of a key's two objects, and its slot in the table
+# Large values cannot reuse the memory of small ones, so a part of the minimum must be free in any case.
+REUSABLE_SHARE_MAX = 0.75
 
 
 class Capacity:
@@ -68,9 +77,9 @@ class Capacity:
     def successor_room_bytes_min(self, state_bytes: int) -> int | None:
         """Returns the room on disk that makes another member a better leader. Returns None unless this node's
         disk is LOW and nothing else is short."""
-        if self.disks.own_stage is not Stage.LOW or self._memory.is_low or self.quota.is_full(state_bytes):
+        if self._memory.is_low or self.quota.is_full(state_bytes):
             return None
-        return stages.successor_room_bytes_min(self.disks.own_disk())
+        return self.disks.successor_room_bytes_min()
 
     @property
     def memory_is_low(self) -> bool:
@@ -171,6 +180,113 @@ class Capacity:
         if growth <= 0 or not self.quota.is_exceeded_by(machine.bytes + in_flight_bytes + growth):
             return None
         return self.quota.reject(machine.bytes)
+
+
+class Quota:
+    """The limit on the size of all keys and values, `--quota-bytes`. A `limit_bytes` of 0 is no limit.
+    Without `has_margin`, it is not full until the data has reached it.
+
+    Whether a write fits depends only on sizes. The state here serves the log and etcd's alarm NOSPACE."""
+
+    def __init__(self, limit_bytes: int, *, has_margin: bool) -> None:
+        self.limit_bytes = limit_bytes
+        self._has_margin = has_margin
+        self._was_full = False  # as last logged
+        # The size of the state when a write was last rejected, or None if no rejection is remembered.
+        self._rejected_at_bytes: int | None = None
+
+    def is_exceeded_by(self, state_bytes: int) -> bool:
+        return self.limit_bytes != 0 and state_bytes > self.limit_bytes
+
+    def is_full(self, state_bytes: int) -> bool:
+        """Whether the quota is reported as full. Small writes may still fit into its margin."""
+        margin = min(FULL_ROOM_BYTES, self.limit_bytes // FULL_ROOM_DIVISOR) if self._has_margin else 0
+        return self.limit_bytes != 0 and state_bytes + margin >= self.limit_bytes
+
+    def update(self, state_bytes: int) -> None:
+        """Forgets a rejection once space was freed, and logs when the quota becomes or stops being full."""
+        if not self.has_rejected(state_bytes):
+            self.forget_rejection()
+        is_full = self.is_full(state_bytes)
+        if is_full and not self._was_full:
+            log.warning("room_low what=quota bytes=%d quota=%d", state_bytes, self.limit_bytes)
+        elif self._was_full and not is_full:
+            log.info("room_again what=quota bytes=%d quota=%d", state_bytes, self.limit_bytes)
+        self._was_full = is_full
+
+    def reject(self, state_bytes: int) -> QuotaExceeded:
+        """Records that a write did not fit, and returns its error."""
+        # Below half of the quota, the write was too large, and space is not short.
+        if self._has_margin and state_bytes >= self.limit_bytes // 2:
+            self._rejected_at_bytes = state_bytes
+        return self.error(state_bytes)
+
+    def has_rejected(self, state_bytes: int) -> bool:
+        """Whether the quota has rejected a write here, and no space has been freed since."""
+        return self._rejected_at_bytes is not None and state_bytes >= self._rejected_at_bytes
+
+    def forget_rejection(self) -> None:
+        self._rejected_at_bytes = None
+
+    def error(self, state_bytes: int) -> QuotaExceeded:
+        return QuotaExceeded(
+            f"keys and values have {state_bytes} bytes; with this write they would have more than the quota "
+            f"of {self.limit_bytes} (--quota-bytes): delete keys, which is always allowed, or raise it",
+            limit=self.limit_bytes,
+            size=state_bytes,
+            flag="--quota-bytes",
+        )
+
+
+class Memory:
+    """Decides whether memory is too low for writes that add data. Once it is, it stays so until it is clearly
+    above the minimum, or writes would be accepted and rejected in turns.
+
+    Python returns the memory of small objects to the system only in arenas of 1 MiB, and a single live object
+    pins an arena. So deleting small keys hardly lowers the resident memory, although new keys reuse it. Such
+    memory counts toward the minimum, or a node that was full once would reject writes until its next restart.
+    """
+
+    def __init__(self) -> None:
+        self.is_low = False
+        self.left_bytes = 0  # what was compared with the minimum: the available and the reusable memory
+        self._available_bytes = 0
+        self._minimum = 0
+        # The largest that the data has been, and the resident memory at that time.
+        self._peak_data_bytes = 0
+        self._resident_at_peak = 0
+
+    def update(
+        self, *, available: int | None, reserved: int, resident: int, data_bytes: int, minimum: int
+    ) -> None:
+        """Takes a reading in bytes. If `available` is unknown, memory is not low."""
+        if data_bytes >= self._peak_data_bytes:
+            self._peak_data_bytes, self._resident_at_peak = data_bytes, resident
+        self._minimum = minimum
+        self._available_bytes = max(0, (available or 0) - reserved)
+        reusable = min(self._reusable_bytes(data_bytes, resident), int(minimum * REUSABLE_SHARE_MAX))
+        self.left_bytes = self._available_bytes + reusable
+        threshold = clear_level(minimum) if self.is_low else minimum
+        self.is_low = available is not None and self.left_bytes < threshold
+
+    def describe_shortage(self) -> str:
+        """Returns the message for clients while memory is low."""
+        return (
+            f"the node has {self._available_bytes} bytes of memory left; below {self._minimum} "
+            "(--memory-available-bytes-min) writes that add data are rejected, until there are "
+            f"{clear_level(self._minimum)}: add memory, or delete keys"
+        )
+
+    def _reusable_bytes(self, data_bytes: int, resident: int) -> int:
+        """Estimates the memory that was freed since the data was largest, but is still resident."""
+        freed = self._peak_data_bytes - data_bytes
+        returned = max(0, self._resident_at_peak - resident)
+        return max(0, freed - returned)
+
+
+def memory_of(machine: Machine) -> int:
+    """Estimates the memory that the keys and values take, in bytes."""
+    return machine.items.bytes + KEY_OVERHEAD_BYTES * machine.keys
 
 
 def _stores_bytes(command: Command, sizes: Sizes) -> bool:

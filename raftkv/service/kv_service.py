@@ -26,17 +26,17 @@ from raftkv.model import Applied
 from raftkv.raft.membership import Change
 from raftkv.raft.quorum import Quorum, quorum_of
 from raftkv.raft.status import Leadership
-from raftkv.service.admission import Admission
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
-from raftkv.service.exports import Exports
-from raftkv.service.idempotency import IdempotencyKeys
 from raftkv.service.leases import Leases
-from raftkv.service.queries import Queries
-from raftkv.service.reads import LINEARIZABLE, Reads
+from raftkv.service.reads.barrier import LINEARIZABLE, Reads
+from raftkv.service.reads.exports import Exports
+from raftkv.service.reads.queries import Queries
 from raftkv.service.stored_values import StoredValues
 from raftkv.service.watches import Watches
-from raftkv.service.writes import GroupDone, Outcome, Writes
+from raftkv.service.writes.admission import Admission
+from raftkv.service.writes.dispatch import GroupDone, Outcome, Writes
+from raftkv.service.writes.idempotency import IdempotencyKeys, OutcomeExpiry
 from raftkv.system.clock import Deadline, deadline_in
 from raftkv.system.futures import callback_for
 from raftkv.values.mover import NO_MARKS, Marks
@@ -55,11 +55,7 @@ class Changed:
 
 
 class KVService:
-    """What one node offers to its clients, whichever protocol they speak.
-
-    It is used only on the node's event loop, so its state needs no lock. A long read that runs in a thread
-    works on a copy of the items (`scans.py`).
-    """
+    """What one node offers to its clients, whichever protocol they speak."""
 
     def __init__(
         self,
@@ -109,6 +105,7 @@ class KVService:
         self.writes = Writes(
             consensus, self.admission, name=name, resolver=self.resolver, stall_bytes=marks.stall
         )
+        self.outcome_expiry = OutcomeExpiry(consensus, keys, self.writes.write_own)
         self.stored_values: StoredValues = StoredValues(
             consensus, self.writes, self.capacity, values, name=name, marks=marks
         )

@@ -14,15 +14,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from raftkv.errors import NoSuchLease, NotReady, RaftkvError
+from raftkv.errors import NoLeader, NoSuchLease, NotReady, RaftkvError
 from raftkv.kv.operations import RenewLeases
 from raftkv.kv.operations.leases import LeasesRenewed
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied
 from raftkv.service.consensus import Consensus
-from raftkv.service.older.leases import renew_in_memory
-from raftkv.service.reads import Reads
-from raftkv.service.writes import Writes
+from raftkv.service.reads.barrier import LINEARIZABLE, Reads
+from raftkv.service.writes.dispatch import Writes
 from raftkv.system.clock import Deadline
 
 RENEWALS_PER_COMMAND: Final = 1_000  # applying them takes 4 ms
@@ -32,7 +31,7 @@ Renewed = Callable[[int | RaftkvError], None]  # gets the TTL in ms, or 0 if the
 
 
 @dataclass(slots=True)
-class _Batch:
+class _RenewalBatch:
     """The renewals of one command. Coroutines wait for `done`, and other callers have `callbacks`."""
 
     deadline: Deadline
@@ -50,7 +49,7 @@ class Leases:
         self._consensus = consensus
         self._writes = writes
         self._reads = reads
-        self._open: dict[int, _Batch] = {}  # by their deadline, in steps of `DEADLINE_STEP_S`
+        self._open: dict[int, _RenewalBatch] = {}  # by their deadline, in steps of `DEADLINE_STEP_S`
 
     @property
     def are_logged(self) -> bool:
@@ -77,7 +76,7 @@ class Leases:
         Raises NotLeader if this node can neither renew nor forward, and NoLeader, NotReady, Draining or
         Overloaded."""
         if self._consensus.machine.level < WITH_LOGGED_LEASES:
-            renewed = await renew_in_memory(self._consensus, self._writes, self._reads, ids, deadline)
+            renewed = await self._renew_in_memory(ids, deadline)
             if renewed is not None:
                 return renewed
         batches = [self._add(lease, deadline) for lease in ids]
@@ -89,6 +88,26 @@ class Leases:
             ttls_ms.append(batch.outcome[lease])
         return ttls_ms
 
+    async def _renew_in_memory(self, ids: Sequence[int], deadline: Deadline) -> list[int] | None:
+        """Below level 5, renewals are not logged, and only the leader renews. Returns None if the level has
+        risen meanwhile, so that only the log counts.
+
+        It renews before the read barrier, so that no lease ends during it. It renews again afterwards,
+        because only then is it certain that this node still led when the request arrived.
+        """
+        consensus = self._consensus
+        self._writes.check_leads()
+        term = consensus.leadership.term
+        for lease in ids:
+            consensus.keep_lease(lease)
+        await self._reads.read_barrier(LINEARIZABLE, deadline=deadline)
+        if self.are_logged:
+            return None
+        self._writes.check_leads()
+        if consensus.leadership.term != term:
+            raise NoLeader("the leader changed while the lease was renewed; try again")
+        return [consensus.keep_lease(lease) or 0 for lease in ids]
+
     def left_ms(self, lease: int) -> int | None:
         """Returns the lease's remaining time, or None if it does not exist or this node can't tell. Only the
         leader knows which leases were renewed, but a single key's own lease is rarely renewed, so any node
@@ -98,23 +117,23 @@ class Leases:
             return None
         return self._consensus.lease_left_ms(lease)
 
-    def _add(self, lease: int, deadline: Deadline) -> _Batch:
+    def _add(self, lease: int, deadline: Deadline) -> _RenewalBatch:
         """Adds the lease to an open batch. A new batch is submitted in the loop's next iteration."""
         step = int(deadline / DEADLINE_STEP_S)
         batch = self._open.get(step)
         if batch is None or len(batch.ids) >= RENEWALS_PER_COMMAND:
-            batch = self._open[step] = _Batch(deadline)
+            batch = self._open[step] = _RenewalBatch(deadline)
             asyncio.get_running_loop().call_soon(self._submit, step, batch)
         batch.ids[lease] = None
         return batch
 
-    def _submit(self, step: int, batch: _Batch) -> None:
+    def _submit(self, step: int, batch: _RenewalBatch) -> None:
         if self._open.get(step) is batch:
             del self._open[step]
         self._writes.write_own(RenewLeases(tuple(batch.ids)), partial(_finish, batch), batch.deadline)
 
 
-def _finish(batch: _Batch, outcome: Sequence[Applied] | RaftkvError) -> None:
+def _finish(batch: _RenewalBatch, outcome: Sequence[Applied] | RaftkvError) -> None:
     """Passes the outcome of the batch's command to everyone who waits for it."""
     if not isinstance(outcome, RaftkvError):
         result = outcome[0].result

@@ -16,7 +16,7 @@ from raftkv.errors import NoLeader, NotLeader, Overloaded, RaftkvError, Reservat
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.values import AbandonObject, AbandonUpload, ExtendReservation, ObjectReserved
 from raftkv.service.kv_service import KVService
-from raftkv.service.writes import NODE_OWNER
+from raftkv.service.writes.dispatch import NODE_OWNER
 from raftkv.system.clock import Deadline, seconds_until
 from raftkv.values.store import reserving
 

@@ -6,10 +6,20 @@ Free memory is the smaller of the system's and what is left below the process's 
 from __future__ import annotations
 
 import os
+from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.service.readings import Reading
+from raftkv.disk.admission import DiskReading
 from raftkv.system import cgroups
+
+
+@dataclass(frozen=True, slots=True)
+class Reading(DiskReading):
+    """One periodic measurement of disk and memory. Sizes are in bytes, or None if they are unknown."""
+
+    memory_available: int | None = None
+    memory_resident: int | None = None
+    memory_reserved: int = 0  # must stay available too, on top of the minimum
 
 
 def read(data_dir: Path, root: Path = Path("/"), *, memory_bytes_max: int = 0) -> Reading:
@@ -18,7 +28,7 @@ def read(data_dir: Path, root: Path = Path("/"), *, memory_bytes_max: int = 0) -
     if memory_bytes_max and resident is not None:
         free = max(0, memory_bytes_max - resident)
         available = free if available is None else min(available, free)
-    return Reading(disk_free(data_dir), available, resident)
+    return Reading(disk_free(data_dir), memory_available=available, memory_resident=resident)
 
 
 def disk_free(path: Path) -> int | None:

@@ -10,19 +10,20 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from raftkv.backup.restorable import Restorable
 from raftkv.errors import BadRequest, MemoryLow, NotReady, QuotaExceeded, RaftkvError
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
-from raftkv.kv.operations.values import SetValueMode
+from raftkv.kv.operations.values import NameMirror, NameRetention, NominateStore, SetMarks, SetValueMode
 from raftkv.levels import WITH_STORED_VALUES
-from raftkv.model import Applied, Result
-from raftkv.service.announcements import Announcements
+from raftkv.model import Applied, Result, StoreIdentity
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
-from raftkv.service.writes import Writes
+from raftkv.service.writes.dispatch import Writes
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
 from raftkv.system.futures import callback_for
 from raftkv.system.supervisor import Supervisor
@@ -36,6 +37,7 @@ PROPOSE_S: Final = 10.0  # the timeout of a proposal that has no deadline of its
 POLL_S: Final = 0.05  # At 100 MB/s, the data grows by 5 MB in this time.
 RETRY_S: Final = 1.0
 COLLECT_S: Final = 10.0  # between two rounds of the garbage collector
+ANNOUNCE_S: Final = 0.25  # between two rounds
 
 
 class StoredValues:
@@ -145,7 +147,7 @@ class StoredValues:
         collector = Collector(
             store, lambda: consensus.machine, self.propose, restorable=restorable, log_time_ms=log_time_ms
         )
-        announcements = Announcements(self._name, store, lambda: consensus.machine, self.propose)
+        announcements = _Announcements(self._name, store, lambda: consensus.machine, self.propose)
 
         async def start_once_configured() -> float | None:
             """Polls until the cluster has set the mode. Then it starts the other jobs, and ends."""
@@ -162,7 +164,7 @@ class StoredValues:
         supervisor.repeat("turn_on_values", start_once_configured)
         supervisor.repeat("nominate_store", announcements.announce_stores)
 
-    async def _share_marks(self, mover: Mover, announcements: Announcements) -> float:
+    async def _share_marks(self, mover: Mover, announcements: _Announcements) -> float:
         """Publishes this member's marks, and adopts the lowest ones of all members."""
         mover.adopt_lowest_marks()
         self._writes.throttle.stall_at(mover.marks.stall)
@@ -196,6 +198,66 @@ class StoredValues:
             await self._collecting.attempt(collector.collect)
             await mover.find_sparse_packs()
         return COLLECT_S
+
+
+class _Announcements:
+    """Tells the cluster about the settings that the member `name` has for the store, through the log.
+
+    The settings are flags of each member, but the leader decides for all of them. So each member compares its
+    own settings with what the state machine has recorded for it, and proposes any difference. A failed
+    proposal needs no handling, because the next round finds the same difference.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        store: ValueStore,
+        machine: Callable[[], Machine],
+        propose: Callable[[Command], Awaitable[Result]],
+    ) -> None:
+        self._name = name
+        self._store = store
+        self._machine = machine
+        self._propose = propose
+
+    async def announce_stores(self) -> float:
+        """Announces `--snapshots`, `--mirror` and the retention. Returns the seconds until the next round."""
+        store, machine = self._store, self._machine()
+        can_announce = store.level >= NominateStore.since and machine.level >= WITH_STORED_VALUES
+        if store.recorded is None or not can_announce:
+            return ANNOUNCE_S
+        if not self._is_store_announced(store.recorded):
+            await self._announce(NominateStore(self._name, store.stores.own.url, store.stores.own_id))
+        mirror = "" if store.stores.mirror is None else store.stores.mirror.url
+        if machine.objects.mirror(self._name) != mirror:
+            await self._announce(NameMirror(self._name, mirror))
+        if store.level >= NameRetention.since:
+            retention = store.retention.announcement(self._name, machine.objects)
+            if retention is not None:
+                await self._announce(retention)
+        return ANNOUNCE_S
+
+    async def announce_marks(self, marks: Marks) -> None:
+        """Announces the sizes of the data at which this member needs values to move, and writes to stall."""
+        objects = self._machine().objects
+        if objects.mode == "on" and objects.marks(self._name) != (marks.move, marks.stall):
+            await self._announce(SetMarks(self._name, marks.move, marks.stall))
+
+    def _is_store_announced(self, recorded: StoreIdentity) -> bool:
+        """Whether the cluster knows this member's `--snapshots`, and the id of the store at that URL. A
+        member that has announced nothing counts as using the store that the cluster has `recorded`."""
+        objects, stores = self._machine().objects, self._store.stores
+        announced_url = objects.nominee(self._name) or recorded.url
+        announced_id = objects.found_store(self._name)
+        if announced_url != stores.own.url:
+            return False
+        if announced_id == stores.own_id:
+            return True
+        return not announced_id and stores.of(recorded) is stores.own
+
+    async def _announce(self, command: Command) -> None:
+        with suppress(RaftkvError):
+            await self._propose(command)
 
 
 class _Job:

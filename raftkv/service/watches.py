@@ -4,8 +4,8 @@ A watcher is a cursor into the history (`kv/history/`). It holds no changes, so 
 here; it gets Compacted once the history's window has passed it. A watcher that has caught up *waits* until
 one of its keys changes, and is then *due* for a turn. `watchers.py` has all states and their transitions.
 
-**Turns.** In its turn, a watcher takes one batch from its feed (`feeds.py`). Watchers that are due take turns
-round robin. After a bounded amount of work the scheduler yields to the event loop, so that a write with
+**Turns.** In its turn, a watcher takes one batch from its feed (`watch_feeds.py`). Watchers that are due take
+turns round robin. After a bounded amount of work the scheduler yields to the event loop, so that a write with
 thousands of watchers delays no heartbeat.
 
 **Progress.** While there are watchers, the node runs a read barrier every second. Each barrier that succeeds
@@ -20,25 +20,25 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import Final
 
-from raftkv.errors import InternalError, NoLeader, RaftkvError
-from raftkv.kv.history.history import History, Segment
+from raftkv.errors import Compacted, InternalError, NoLeader, RaftkvError
+from raftkv.kv.history.history import Change, History, Segment
 from raftkv.kv.machine import Machine
-from raftkv.service.backlog import Backlog
-from raftkv.service.feed_index import FeedIndex
-from raftkv.service.feeds import Feed, Form, Range
-from raftkv.service.first_change import AnyChange, FirstChange
-from raftkv.service.watchers import Watcher, WatcherState
+from raftkv.kv.prefixes import beginning
+from raftkv.kv.record import Key
+from raftkv.service.watch_feeds import Backlog, Feed, Form, Range, Revision
+from raftkv.service.watchers import Taken, Watcher, WatcherState
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
 from raftkv.values.resolver import Resolver
 
 log = logging.getLogger("raftkv.service")
 
-# The unit of work is one write to a socket, as in `feeds.py`.
+# The unit of work is one write to a socket, as in `watch_feeds.py`.
 TURN_WORK: Final = 125  # for all turns of one round; then other tasks on the loop may run
 FIRST_WORK: Final = 32  # done before responding to the writes that were just applied
 LOOKUPS_MAX: Final = 8 << 10  # above this many changed keys, each feed searches for its keys instead
@@ -59,8 +59,7 @@ class Watches:
     delay. `read_barrier(done, timeout_s)` is `Consensus.read_soon`. `progress_s` shortens the time between
     progress messages.
 
-    It is used only on the node's event loop, so it needs no lock. A watcher may call `leave` or `resume`
-    during its own turn.
+    A watcher may call `leave` or `resume` during its own turn.
     """
 
     def __init__(
@@ -137,8 +136,8 @@ class Watches:
         """Returns True as soon as a key in the ranges has changed after that revision, and False when the
         time is up or, unless it `outlasts_close`, the node is about to stop. Raises Compacted, and NoLeader
         if the node is cut off."""
-        follow = partial(self.follow, ranges=ranges, form=AnyChange())
-        waiter = FirstChange(after, follow, outlasts_close=outlasts_close)
+        follow = partial(self.follow, ranges=ranges, form=_AnyChange())
+        waiter = _FirstChange(after, follow, outlasts_close=outlasts_close)
         try:
             async with asyncio.timeout(max(seconds_until(deadline), WAIT_S_MIN)):
                 return await waiter.changed
@@ -312,6 +311,47 @@ class Watches:
             watcher.fail(error)
 
 
+class FeedIndex:
+    """Finds the feeds that contain a key in a few lookups, however many feeds there are.
+
+    Each range is filed under the common prefix of its two ends, because every key in the range has that
+    prefix. For example, the range from `app/a` to `app/m` is filed under `app/`. To find the feeds of a key,
+    the index cuts the key to each length that some prefix has, and checks only the feeds that are filed
+    there.
+    """
+
+    def __init__(self) -> None:
+        self._feeds: dict[bytes, dict[Feed, None]] = {}  # by prefix; none is empty
+        self._lengths: dict[int, int] = {}  # the lengths of those prefixes, ascending, with their counts
+
+    def add(self, feed: Feed) -> None:
+        for prefix in {beginning(*bounds) for bounds in feed.ranges}:
+            if prefix not in self._feeds:
+                self._lengths[len(prefix)] = self._lengths.get(len(prefix), 0) + 1
+                if self._lengths[len(prefix)] == 1:
+                    self._lengths = dict(sorted(self._lengths.items()))
+            self._feeds.setdefault(prefix, {})[feed] = None
+
+    def remove(self, feed: Feed) -> None:
+        for prefix in {beginning(*bounds) for bounds in feed.ranges}:
+            feeds = self._feeds[prefix]
+            del feeds[feed]
+            if not feeds:
+                del self._feeds[prefix]
+                self._lengths[len(prefix)] -= 1
+                if not self._lengths[len(prefix)]:
+                    del self._lengths[len(prefix)]
+
+    def at(self, key: Key) -> Iterator[Feed]:
+        """Yields the feeds that contain the key. One with several ranges may come more than once."""
+        for length in self._lengths:
+            if length > len(key):
+                return
+            for feed in self._feeds.get(key[:length], ()):
+                if feed.has(key):
+                    yield feed
+
+
 class _Scheduled:
     """A callback that is pending at most once, however often it is requested."""
 
@@ -352,3 +392,50 @@ class _ProgressQueue:
         """Makes the next group due. Call it once for each tick."""
         self.due += self._groups[0].items()
         self._groups.rotate(-1)
+
+
+@dataclass(frozen=True, slots=True)
+class _AnyChange:
+    """The form of callers that only need to know that something has changed. Any bytes will do."""
+
+    def encode(self, changes: Sequence[Change]) -> bytes:
+        return b"x"
+
+    def records(self, change: Change) -> tuple[()]:
+        return ()
+
+    def changes(self, revisions: Sequence[Revision]) -> bytes:
+        return b"x"
+
+
+class _FirstChange:
+    """The watcher behind `Watches.changed`, for long polls and locks. It sends nothing, and ends with the
+    first change. `follow` starts it, and returns its feed."""
+
+    def __init__(self, after: int, follow: Callable[[Watcher], Feed], *, outlasts_close: bool) -> None:
+        self.position = after
+        self._outlasts_close = outlasts_close
+        self.changed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self.feed = follow(self)
+
+    def take(self, *, last: bool) -> Taken:
+        if self.changed.done():
+            return Taken.NOT_READING
+        try:
+            batch = self.feed.after(self.position)
+        except Compacted as error:
+            self.fail(error)
+            return Taken.NOT_READING
+        self.position = batch.position
+        caught_up = self.feed.is_caught_up(batch.position)
+        if batch.message or (last and caught_up and not self._outlasts_close):
+            self.changed.set_result(bool(batch.message))
+            return Taken.NOT_READING
+        return Taken.CAUGHT_UP if caught_up else Taken.MORE
+
+    def progress(self, revision: int) -> None:
+        pass
+
+    def fail(self, error: RaftkvError) -> None:
+        if not self.changed.done():
+            self.changed.set_exception(error)

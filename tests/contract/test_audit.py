@@ -19,7 +19,7 @@ from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import OBSERVE, PUT, RANGE, WATCH
 from raftkv.net.tls.credentials import Security
-from raftkv.server.log_setup import audit_to_file
+from raftkv.server.logs import audit_to_file
 from raftkv.wire.pause_detector import reset
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request

@@ -28,9 +28,9 @@ from raftkv.kv.operations.values import (
     TrimHistory,
 )
 from raftkv.model import Membership, Reference
-from raftkv.service import cold_writes
-from raftkv.service.cold_writes import ColdWrites
-from raftkv.service.idempotency import keyed
+from raftkv.service.writes import cold_writes
+from raftkv.service.writes.cold_writes import ColdWrites
+from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
 from raftkv.values import cache, resolver
 from raftkv.values.objects import Objects

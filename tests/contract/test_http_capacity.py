@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from raftkv.config.limits import Limits
-from raftkv.service.readings import Reading
+from raftkv.service.resources import Reading
 from tests.contract.conftest import Node, start_node
 
 

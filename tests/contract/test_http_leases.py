@@ -13,7 +13,7 @@ from raftkv.api import turns
 from raftkv.config.limits import Limits
 from raftkv.kv import machine
 from raftkv.kv.machine import Machine
-from raftkv.service import coordination, locks
+from raftkv.service import lock_queue, locks
 from tests.contract.conftest import Node
 from tests.contract.plain import DEADLINE_S, Http, Reply
 from tests.waiting import until
@@ -273,7 +273,7 @@ async def test_a_lock_is_rejected_if_its_prefix_has_too_many_keys(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The holder's key may lie beyond the scanned ones, so that two clients would hold the lock."""
-    monkeypatch.setattr(coordination, "LOCK_KEYS_MAX", 3)
+    monkeypatch.setattr(lock_queue, "LOCK_KEYS_MAX", 3)
     monkeypatch.setattr(machine, "LOCK_KEYS_MAX", 3)
     token = (await post(node.http, "/v1/locks/jobs", {"lease": "f"})).json["token"]
     for n in range(3):
@@ -347,7 +347,7 @@ async def test_a_waiter_rescans_claims_only_when_its_predecessor_leaves(
     """Otherwise a thousand waiters would repeatedly scan a million claims."""
     scans, keepalives = 0, 0
     renewed_often = asyncio.Event()
-    claim_records, keep = coordination.claim_records, node.consensus.keep_lease
+    claim_records, keep = lock_queue.claim_records, node.consensus.keep_lease
 
     def claims(*arguments: Any) -> Any:
         nonlocal scans

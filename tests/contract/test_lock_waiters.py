@@ -35,8 +35,7 @@ from raftkv.kv.operations import (
     RenewLeases,
 )
 from raftkv.service import locks, watches
-from raftkv.service.lock_claims import Claim, Comeback, LockRequest
-from raftkv.service.older.lock_claims import claim_for
+from raftkv.service.locks import Claim, Comeback, LockRequest, claim_for
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
@@ -338,7 +337,7 @@ async def test_a_claim_uses_the_newest_command_that_every_member_knows(node: Nod
 
 async def test_a_removal_that_could_hit_a_newer_claim_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     """Below level 5, a removal does not name its request."""
-    monkeypatch.setattr("raftkv.service.lock_claims.RETRY_S", 0)
+    monkeypatch.setattr("raftkv.service.locks.RETRY_S", 0)
     consensus, service = make_service()
     consensus.keep_history()
     claim = claim_for(service, lock_request(1, ttl_ms=60_000))

@@ -15,9 +15,10 @@ from raftkv.kv import idempotency
 from raftkv.kv.operations import Append, Compare, Delete, Get, Idempotency, Put, Transaction
 from raftkv.kv.operations.values import PutReference, ReserveObject, SetMarks, TrimHistory
 from raftkv.model import Member, Membership, Reference
-from raftkv.service import cold_writes, stored_values
+from raftkv.service import stored_values
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
+from raftkv.service.writes import cold_writes
 from raftkv.system.clock import deadline_in
 from raftkv.system.supervisor import Supervisor
 from raftkv.values import garbage, mover

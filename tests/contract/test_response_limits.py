@@ -14,7 +14,7 @@ from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
 from raftkv.kv.operations import Put
 from raftkv.rest.batch_window import BYTES_IN_FLIGHT_MAX
-from raftkv.service.idempotency import keyed
+from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
 from raftkv.wire.body import Body
 from tests.contract.conftest import Node

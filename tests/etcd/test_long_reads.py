@@ -7,7 +7,7 @@ from functools import partial
 
 from raftkv.etcd.snapshot.file import SnapshotWriter
 from raftkv.kv.operations import Put
-from raftkv.service import scans
+from raftkv.service.reads import scans
 from tests.etcd.test_snapshot_file import machine_of
 
 

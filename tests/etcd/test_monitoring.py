@@ -11,7 +11,7 @@ from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
 from raftkv.etcd.methods import PUT, RANGE, WATCH
 from raftkv.etcd.metrics import API_VERSIONS_MAX, EtcdMetrics
-from raftkv.service.readings import Reading
+from raftkv.service.resources import Reading
 from tests.contract.conftest import start_node
 from tests.etcd.peers import Caller
 

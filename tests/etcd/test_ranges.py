@@ -19,7 +19,7 @@ from raftkv.etcd.transport import json_mapping
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, GetRange, Put, operation, transaction
 from raftkv.kv.operations import delete as delete_operations
-from raftkv.service import queries, scans
+from raftkv.service.reads import queries, scans
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller

@@ -28,7 +28,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import DeletePrefix, DeleteRange, Get, GetRange, Put, users
 from raftkv.kv.tokens import Permission, User
 from raftkv.net.tls.credentials import Security
-from raftkv.node.older_data import level_of
+from raftkv.node.restore import level_of
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import start_node
 from tests.contract.tokens import install_token, make_token

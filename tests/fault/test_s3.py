@@ -217,7 +217,7 @@ def test_the_log_has_no_session_token(s3: S3Server) -> None:
 import sys
 from raftkv.backup.s3 import S3Bucket
 from raftkv.errors import StoreUnavailable
-from raftkv.server.log_setup import configure_log
+from raftkv.server.logs import configure_log
 configure_log("text", "debug", "n1", sys.stdout)
 try:
     S3Bucket.at(sys.argv[1]).load("store")

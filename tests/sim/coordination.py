@@ -40,8 +40,8 @@ from raftkv.kv.record import value
 from raftkv.model import Applied, Membership
 from raftkv.node.startup import found
 from raftkv.raft import lease_deadlines, replication, tenure
-from raftkv.service import feeds, watches
-from raftkv.service.feeds import Revision
+from raftkv.service import watch_feeds, watches
+from raftkv.service.watch_feeds import Revision
 from raftkv.service.watchers import Taken
 from raftkv.service.watches import Watches
 from tests.hooks import set_hooks
@@ -396,8 +396,8 @@ def run_coordination(seed: int, nodes: int = 3, transcript: Callable[[str], None
     rng = random.Random(f"{seed} messages")
     with (
         small_limits(random.Random(f"{seed} bounds")),
-        mock.patch.object(feeds, "PIECE_BYTES", rng.choice((1, 50, feeds.PIECE_BYTES))),
-        mock.patch.object(feeds, "STEP_WORK", rng.choice((0.1, feeds.STEP_WORK))),
+        mock.patch.object(watch_feeds, "PIECE_BYTES", rng.choice((1, 50, watch_feeds.PIECE_BYTES))),
+        mock.patch.object(watch_feeds, "STEP_WORK", rng.choice((0.1, watch_feeds.STEP_WORK))),
     ):
         return CoordinationWorld(seed, nodes, transcript=transcript).run()
 
@@ -451,7 +451,7 @@ MUTANTS = tuple(
         (
             "cached-message-catches-up",
             "a watcher that gets a cached message assumes that it has caught up",
-            (feeds.Feed, "is_caught_up", "position >= self._machine().revision", "True"),
+            (watch_feeds.Feed, "is_caught_up", "position >= self._machine().revision", "True"),
         ),
         (
             "woken-too-late",
@@ -466,8 +466,8 @@ MUTANTS = tuple(
         (
             "half-a-revision",
             "a message ends in the middle of a revision",
-            (feeds.Feed, "_build", "if size >= PIECE_BYTES and revision not in parts:", "if size:"),
-            (feeds.Feed, "_build", "self._make_batch(max(parts), ", "self._make_batch(revision, "),
+            (watch_feeds.Feed, "_build", "if size >= PIECE_BYTES and revision not in parts:", "if size:"),
+            (watch_feeds.Feed, "_build", "self._make_batch(max(parts), ", "self._make_batch(revision, "),
         ),
     )
 )

@@ -37,8 +37,8 @@ from raftkv.etcd.snapshot.stored_auth import PERMISSION_TYPES, role_permissions
 from raftkv.kv.operations import users
 from raftkv.kv.tokens import PERMISSIONS_MAX, ROLES_MAX, ROOT, TOKENS_MAX, Permission, User
 from raftkv.levels import WITH_EXPIRING_SIGN_INS
-from raftkv.service.reads import LINEARIZABLE
-from raftkv.service.writes import NODE_OWNER
+from raftkv.service.reads.barrier import LINEARIZABLE
+from raftkv.service.writes.dispatch import NODE_OWNER
 from raftkv.wire.parsing import check_key
 
 NAME_CHARACTERS_MAX: Final = 255

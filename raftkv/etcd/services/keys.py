@@ -48,8 +48,8 @@ from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX, TransactionDone
 from raftkv.kv.record import Key, Record
 from raftkv.levels import WITH_LASTING_HISTORY, WITH_UNLIMITED_KEYS
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Result
-from raftkv.service.reads import LINEARIZABLE, Freshness
-from raftkv.service.scans import KEYS_PER_STEP
+from raftkv.service.reads.barrier import LINEARIZABLE, Freshness
+from raftkv.service.reads.scans import KEYS_PER_STEP
 from raftkv.wire.parsing import check_key, value_too_large
 from raftkv.wire.problems import ConditionFailed
 from raftkv.wire.responses import Response

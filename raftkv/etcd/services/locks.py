@@ -35,9 +35,9 @@ from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.kv.prefixes import prefix_end
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service import locks
-from raftkv.service.coordination import claim_of, lock_prefix
-from raftkv.service.lock_claims import LockRequest
-from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.lock_queue import claim_of, lock_prefix
+from raftkv.service.locks import LockRequest
+from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import deadline_in
 from raftkv.values.resolver import stream_deadline
 from raftkv.wire.parsing import check_key, value_too_large

@@ -23,7 +23,7 @@ from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Table
 from raftkv.service.kv_service import KVService
-from raftkv.service.past import table_at
+from raftkv.service.reads.past import table_at
 from raftkv.system.clock import deadline_in
 from raftkv.values.resolver import BATCH_BYTES
 

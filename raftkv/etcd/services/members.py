@@ -20,7 +20,7 @@ from raftkv.net.addresses import parse_peer
 from raftkv.raft.membership import Change, Promote, Redirect, Remove, Reserve
 from raftkv.raft.status import PeerStatus
 from raftkv.service.kv_service import KVService
-from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import seconds_until
 
 RETRY_S: Final = 0.05  # between attempts, while another change is in flight

@@ -1,4 +1,4 @@
-"""`Range` and `RangeStream`: decodes the request for `service/scans.py`, and encodes the result.
+"""`Range` and `RangeStream`: decodes the request for `service/reads/scans.py`, and encodes the result.
 
 The scan returns a selection, which only points to the stored keys and records. The selection is cut into
 **parts** that take one step of the event loop to encode. Protobuf merges concatenated messages, so a response
@@ -25,9 +25,9 @@ from raftkv.kv.operations.get import GotRange, Order
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
 from raftkv.kv.record import Items, Key
-from raftkv.service import scans
-from raftkv.service.reads import Freshness
-from raftkv.service.scans import Selection
+from raftkv.service.reads import scans
+from raftkv.service.reads.barrier import Freshness
+from raftkv.service.reads.scans import Selection
 from raftkv.system.clock import Deadline
 from raftkv.values.resolver import blank, stream_deadline
 from raftkv.wire.problems import NotImplementedHere

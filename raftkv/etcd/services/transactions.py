@@ -43,9 +43,9 @@ from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.kv.record import Key
 from raftkv.model import Item, Result
-from raftkv.service.admission import response_too_large
-from raftkv.service.reads import LINEARIZABLE
-from raftkv.service.scans import KEYS_PER_STEP
+from raftkv.service.reads.barrier import LINEARIZABLE
+from raftkv.service.reads.scans import KEYS_PER_STEP
+from raftkv.service.writes.admission import response_too_large
 from raftkv.wire.responses import Response
 
 _Work = Literal[

@@ -52,10 +52,10 @@ from raftkv.kv.history.history import Change
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import GetRange
 from raftkv.kv.record import Record
-from raftkv.service.feeds import Feed, Range, Revision
 from raftkv.service.kv_service import KVService
-from raftkv.service.past import check_kept
-from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.reads.barrier import LINEARIZABLE
+from raftkv.service.reads.past import check_kept
+from raftkv.service.watch_feeds import Feed, Range, Revision
 from raftkv.service.watchers import Taken
 from raftkv.service.watches import Watches
 from raftkv.system.clock import deadline_in, seconds_until
@@ -373,7 +373,7 @@ class _Ticker:
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """Which events a watch wants, and how they are encoded. It implements `service.feeds.Form`."""
+    """Which events a watch wants, and how they are encoded. It implements `service.watch_feeds.Form`."""
 
     previous: bool  # Events include the previous value, as `prev_kv`.
     puts: bool

@@ -1,7 +1,7 @@
 """`get`: reads one key, or items of a range, within a transaction.
 
 A range is read in three stages: filter by revision, sort (`kv/sorting.py`), and cut at the limits.
-`service/scans.py` uses the first two for ranges outside of transactions too.
+`service/reads/scans.py` uses the first two for ranges outside of transactions too.
 """
 
 from __future__ import annotations

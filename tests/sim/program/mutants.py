@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.backup import log_shipper, restore_plan
+from raftkv.disk import history_cut
 from raftkv.disk.space import DiskSpace
 from raftkv.etcd.services import keys, ranges, watch
 from raftkv.etcd.transport import grpc_streams
@@ -19,9 +20,9 @@ from raftkv.journal import reserve
 from raftkv.kv.history import history
 from raftkv.kv.operations import transaction
 from raftkv.kv.operations.values import moves
-from raftkv.node import witness
+from raftkv.node import rollback_detection
 from raftkv.peers import inbound, transport
-from raftkv.peers.moves import Moves
+from raftkv.peers.known_members import Moves
 from raftkv.raft import (
     compaction,
     departures,
@@ -38,7 +39,9 @@ from raftkv.raft import (
     sync_timer,
 )
 from raftkv.rest import batch
-from raftkv.service import history_cut, idempotency, lock_claims, locks, reads, watches
+from raftkv.service import locks, watches
+from raftkv.service.reads import barrier
+from raftkv.service.writes import idempotency
 from raftkv.values import garbage
 from raftkv.wire import pause_detector, problems
 from tests.sim import mutants
@@ -94,7 +97,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "with a read lease, the read barrier doesn't call back",
         (
             Edit(
-                reads.Reads,
+                barrier.Reads,
                 "read_barrier_soon",
                 "check_formed()\n        done(None)",
                 "check_formed()",
@@ -200,7 +203,7 @@ MUTANTS: tuple[Mutant, ...] = (
                 "await service.read_barrier(LINEARIZABLE, deadline=self._request.step_deadline(1)); "
                 "self._client.waited(",
             ),
-            Edit(lock_claims._Removal, "_ended", "retries = self._retries", "retries = False"),
+            Edit(locks._Removal, "_ended", "retries = self._retries", "retries = False"),
         ),
         exposed_by=scenario("queue"),
     ),
@@ -349,7 +352,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "deleted-values-keep-their-space",
         "the history is not cut when the disk is low",
-        (Edit(history_cut.HistoryCut, "check", "not self._service.leads", "True"),),
+        (Edit(history_cut.HistoryCut, "check", "not leads", "True"),),
         exposed_by=lambda shape: plot("fill")(shape) and shape.limits.history_changes_max > 1_000,
     ),
     Mutant(
@@ -413,7 +416,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "old-copy-votes",
         "members forget at a restart how far each other's logs have reached",
-        (Edit(witness.Witness, "__init__", "dict(marks)", "{}"),),
+        (Edit(rollback_detection.RollbackDetector, "__init__", "dict(marks)", "{}"),),
         exposed_by=plot("start_an_old_copy"),
     ),
     # --- values in the store ---

@@ -24,7 +24,8 @@ from raftkv.kv import record
 from raftkv.kv.history.changes import is_gone
 from raftkv.kv.machine import Machine
 from raftkv.model import Reference
-from raftkv.service import cold_writes, reservations, stored_values
+from raftkv.service import reservations, stored_values
+from raftkv.service.writes import cold_writes
 from raftkv.values import cursor, garbage, maintenance, mover
 from raftkv.values import objects as object_format
 from raftkv.values.objects import Objects, parse_part_name

@@ -43,7 +43,7 @@ from raftkv.kv.operations import (
 )
 from raftkv.kv.tokens import ENDS_WITH_MAKER, Grant, Permission, Role, Token
 from raftkv.model import Applied
-from raftkv.server.log_setup import values_of
+from raftkv.server.logs import values_of
 from raftkv.system.clock import deadline_in
 from tests.contract.tokens import SampleToken, make_token
 from tests.unit.kv.test_machine_model import Commands

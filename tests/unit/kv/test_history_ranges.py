@@ -11,7 +11,7 @@ from raftkv.kv.history.changes import DELETED
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Compact, Delete, DeleteRange, Put, RangeTransaction, Step
 from raftkv.kv.operations.operation import ALL_KEYS
-from raftkv.service import past
+from raftkv.service.reads import past
 
 KEYS = [b"k%02d" % number for number in range(25)]
 

@@ -29,7 +29,7 @@ from raftkv.kv.operations import (
 from raftkv.kv.operations.history import HistoryKept, NotInHistory
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Record, value
-from raftkv.service.past import check_after, check_revision, latest_changes
+from raftkv.service.reads.past import check_after, check_revision, latest_changes
 from raftkv.snapshot.codec import encode_page
 from tests.unit.snapshot_samples import pages_of, reloaded
 

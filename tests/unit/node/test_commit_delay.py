@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftkv.node.commit_delay import HOLD_S, CommitDelay
+from raftkv.node.links import HOLD_S, CommitDelay
 from raftkv.raft.messages import AppendEntries, Commit, Entry, Message, ReadIndexReply
 
 APPEND = AppendEntries(1, 1, 1, 1, 1, (Entry(1, b"\0"),))

@@ -27,7 +27,7 @@ from raftkv.kv.operations import Put
 from raftkv.model import Identity, Membership
 from raftkv.node import running_member
 from raftkv.node.raft_node import RaftNode
-from raftkv.node.store_probe import StoreProbe
+from raftkv.node.store_duties import StoreProbe
 from raftkv.peers.admission import DUPLICATE, AdmissionState, Refusal
 from raftkv.peers.identity import FILE as IDENTITY_FILE
 from raftkv.peers.transport import Limits
@@ -36,7 +36,7 @@ from raftkv.raft.messages import Marks, Removed
 from raftkv.system.clock import deadline_in, now_s
 from tests.sim.bucket import MemoryBucket
 from tests.unit.node.test_node import UNREACHABLE, form, started
-from tests.unit.node.test_witness import Inline
+from tests.unit.node.test_rollback_detection import Inline
 from tests.unit.raft_port import Node, instance_of
 from tests.waiting import until
 
@@ -212,9 +212,7 @@ async def test_a_node_stops_as_a_duplicate_only_on_proof_and_if_nobody_admits_it
             links.known.outbound_disconnected("n2")
         links._refusals._stop_if_duplicate("n3", refusal)
         assert not fatals
-        monkeypatch.setattr(
-            "raftkv.node.refusals.now_s", lambda: now_s() + Limits().handshake_seconds_max + 1
-        )
+        monkeypatch.setattr("raftkv.node.links.now_s", lambda: now_s() + Limits().handshake_seconds_max + 1)
         links._refusals._stop_if_duplicate("n3", refusal)
         assert bool(fatals) == (proven and not is_admitted)
 

@@ -12,12 +12,12 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.errors import ConfigError
-from raftkv.peers import receiver
+from raftkv.peers import inbound
 from raftkv.peers.admission import AdmissionState
+from raftkv.peers.context import round_trip_seconds, set_socket_options, split_address
 from raftkv.peers.frames import HEADER_BYTES, Sealer
-from raftkv.peers.outbound_connection import OutboundConnection
+from raftkv.peers.outbound import OutboundConnection
 from raftkv.peers.pings import PING, PONG, RECEIPT
-from raftkv.peers.sockets import round_trip_seconds, set_socket_options, split_address
 from raftkv.peers.transport import Limits
 from raftkv.peers.tunnel import Segment
 from tests.unit.raft_port import SECRET, BarePeer, Node, connected, introduce
@@ -89,14 +89,14 @@ async def test_each_ping_gets_a_pong_and_other_bytes_get_an_occasional_receipt(m
             return [(await peer.reader.readexactly(HEADER_BYTES + 1))[-1:] for _ in range(count)]
 
     now = 100.0
-    monkeypatch.setattr(receiver, "monotonic", lambda: now)
+    monkeypatch.setattr(inbound, "monotonic", lambda: now)
     async with Node("n1") as n1, Node("n2") as n2:
         introduce(n1, n2, dial=False)
         with closing(await BarePeer.call(n1)) as peer:
             await peer.shake_hands("n2", n1)
             for _ in range(2):
                 assert await responses(peer.frame(PING) + peer.frame(PING), 2) == [PONG, PONG]
-            now += receiver.RECEIPT_S
+            now += inbound.RECEIPT_S
             assert await responses(peer.frame(PING)[:5], 1) == [RECEIPT]
 
 
@@ -130,7 +130,7 @@ async def test_a_stalled_message_counts_as_arriving_while_its_sender_responds(
     monkeypatch, responds: bool, stalled_s: int, is_alive: bool
 ) -> None:
     now = 100.0
-    monkeypatch.setattr(receiver, "monotonic", lambda: now)
+    monkeypatch.setattr(inbound, "monotonic", lambda: now)
     async with Node("n1") as n1, Node("n2") as n2:
         introduce(n1, n2, dial=False)
         listener = n1.transport._listener
@@ -187,7 +187,7 @@ async def test_the_sender_of_a_stalled_message_is_probed_between_two_pings() -> 
     async with Node("n1", limits=limits) as n1, Node("n2", limits=limits) as n2:
         introduce(n1, n2)
         await connected(n1, n2)
-        pings, began_at = n2.transport._connectors["n1"].link.pings, receiver.monotonic()
+        pings, began_at = n2.transport._connectors["n1"].link.pings, inbound.monotonic()
         begin_a_large_message(n1, "n2")
 
         await until(lambda: pings.alive_after > began_at)

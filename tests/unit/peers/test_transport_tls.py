@@ -16,7 +16,7 @@ from raftkv.model import Member
 from raftkv.net.tls.credentials import Credentials
 from raftkv.net.tls.files import PeerFiles
 from raftkv.peers import inbound
-from raftkv.peers.dialing import Dialing
+from raftkv.peers.outbound import Dialing
 from raftkv.peers.transport import Limits
 from raftkv.raft.messages import Echo, SnapshotPart
 from tests.certificates import Certificates, old_tls

@@ -22,9 +22,9 @@ from raftkv.raft.messages import Forward, ForwardRejected
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership
 from raftkv.service.capacity import Capacity
-from raftkv.service.forwarded_writes import ForwardedIntake
-from raftkv.service.idempotency import keyed
 from raftkv.service.kv_service import KVService
+from raftkv.service.writes.dispatch import ForwardedIntake
+from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in, seconds_until
 from tests.unit.raft.test_engine import Node, Trio, applied
 

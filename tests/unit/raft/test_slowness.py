@@ -15,7 +15,7 @@ from aiohttp.test_utils import RawTestServer
 from raftkv.client import Client, requests
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
-from raftkv.node import store_probe
+from raftkv.node import store_duties
 from raftkv.raft import part_stream
 from raftkv.raft.link_window import LinkWindow
 from raftkv.raft.membership_changes import CAUGHT_UP_ENTRIES, is_caught_up
@@ -235,11 +235,11 @@ def test_an_offer_that_crosses_the_acknowledgement_starts_no_second_transfer() -
 
 
 async def test_one_request_that_hangs_does_not_silence_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_probe, "RETRY_S", 0.0)
+    monkeypatch.setattr(store_duties, "PROBE_RETRY_S", 0.0)
     executors = SimpleNamespace(run=lambda thread, job, done: thread == "hung" or done(job()))
     store = SimpleNamespace(url="memory://", probe=lambda leads: True)
-    probe = store_probe.StoreProbe(store, executors, lambda store: False, lambda: True, "hung")
-    assert await probe.step() == store_probe.INTERVAL_S
+    probe = store_duties.StoreProbe(store, executors, lambda store: False, lambda: True, "hung")
+    assert await probe.step() == store_duties.PROBE_INTERVAL_S
 
 
 @pytest.mark.parametrize("call", ["status", "keep_lease", "end_lease"])

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from raftkv.server.log_writer import LogWriter
+from raftkv.server.logs import LogWriter
 from tests.waiting import HANG_S, wait_until
 
 

@@ -19,7 +19,7 @@ from raftkv.api.telemetry.trace import TraceContext, trace_context
 from raftkv.config.load import load
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
-from raftkv.server.log_setup import configure_log
+from raftkv.server.logs import configure_log
 from raftkv.server.wiring import spans_of
 from raftkv.wire.headers import collect_headers
 

@@ -30,14 +30,14 @@ from raftkv.kv.operations.operation import Sizes
 from raftkv.raft.status import Room
 from raftkv.service import resources
 from raftkv.service.capacity import Capacity
-from raftkv.service.readings import Reading
+from raftkv.service.resources import Reading
 from tests.unit.kv.test_machine_model import Commands
 
 MIB = 1 << 20
 
 
 @dataclass
-class FixedGauge:
+class FixedSpace:
     used_bytes: int = 0
     journal_bytes: int = 0
     followers_room_bytes: int | None = None
@@ -48,7 +48,11 @@ class FixedGauge:
     def usage(self) -> Usage:
         return Usage(journal_bytes=self.journal_bytes)
 
-    def expected_room_of_followers(self, copies: int) -> int | None:
+    @property
+    def others(self) -> FixedSpace:
+        return self
+
+    def expected_room_bytes(self, copies: int) -> int | None:
         return self.followers_room_bytes
 
 
@@ -225,9 +229,9 @@ def test_the_room_after_the_next_snapshot_decides_what_is_accepted(
     room: Room, followers_room_bytes: int | None, accepted: str
 ) -> None:
     machine, capacity = machine_with(a=10), Capacity(disk_free_bytes_min=64 * MIB)
-    gauge = FixedGauge(followers_room_bytes=followers_room_bytes)
+    space = FixedSpace(followers_room_bytes=followers_room_bytes)
     stage = Stage.AMPLE if followers_room_bytes is None else Stage.LOW
-    capacity.read(Reading(disk_free=1 << 40, room=room, gauge=gauge, followers_stage=stage))
+    capacity.read(Reading(disk_free=1 << 40, room=room, space=space, followers_stage=stage))
     writes: dict[str, Command] = {
         "new": Put(b"b", b"v"),
         "update": Put(b"a", b"v"),
@@ -241,9 +245,9 @@ def test_the_room_after_the_next_snapshot_decides_what_is_accepted(
 
 def test_writes_between_two_readings_count() -> None:
     machine, capacity = machine_with(), Capacity(disk_free_bytes_min=64 * MIB)
-    gauge = FixedGauge()
-    capacity.read(Reading(room=Room(100 * MIB), gauge=gauge))
-    gauge.used_bytes = 37 * MIB
+    space = FixedSpace()
+    capacity.read(Reading(room=Room(100 * MIB), space=space))
+    space.used_bytes = 37 * MIB
     assert fits(capacity, machine, Put(b"b", b"v")) == 0
     assert isinstance(capacity.reject(Put(b"b", b"v" * 9), machine), DiskSpaceLow)
 
@@ -251,7 +255,7 @@ def test_writes_between_two_readings_count() -> None:
 def test_a_long_journal_delays_writes_and_raises_the_alarm_only_if_it_stays() -> None:
     machine, capacity, put = machine_with(), Capacity(disk_free_bytes_min=64 * MIB), Put(b"b", b"v")
     for now, error in ((100, Overloaded), (101, Overloaded), (100 + RECLAIMING_S_MAX, DiskSpaceLow)):
-        capacity.read(Reading(room=Room(60 * MIB), gauge=FixedGauge(journal_bytes=50 * MIB), taken_at=now))
+        capacity.read(Reading(room=Room(60 * MIB), space=FixedSpace(journal_bytes=50 * MIB), taken_at=now))
         assert not fits(capacity, machine, put)
         assert type(capacity.reject(put, machine)) is error
         assert bool(capacity.refusing(0)) == (error is DiskSpaceLow)

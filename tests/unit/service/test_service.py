@@ -40,10 +40,10 @@ from raftkv.kv.operations.put import Written
 from raftkv.kv.tokens import Grant, Token
 from raftkv.model import Applied, IdempotencyMismatch, Item
 from raftkv.service.capacity import Capacity
-from raftkv.service.idempotency import keyed
 from raftkv.service.kv_service import KVService
-from raftkv.service.reads import Freshness
-from raftkv.service.writes import TOGETHER_BYTES_MAX
+from raftkv.service.reads.barrier import Freshness
+from raftkv.service.writes.dispatch import TOGETHER_BYTES_MAX
+from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
 from tests.contract.local import LocalConsensus
 from tests.unit.test_budget import BUSY

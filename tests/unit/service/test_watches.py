@@ -17,12 +17,10 @@ from raftkv.kv.history.history import Change, Segment
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, Compact, Delete, DeletePrefix, KeepHistory, Put, Transaction
 from raftkv.kv.prefixes import prefix_end
-from raftkv.service import feeds, watches
-from raftkv.service.backlog import Backlog
-from raftkv.service.feed_index import FeedIndex
-from raftkv.service.feeds import Feed, Range, Revision
+from raftkv.service import watch_feeds, watches
+from raftkv.service.watch_feeds import Backlog, Feed, Range, Revision
 from raftkv.service.watchers import Taken
-from raftkv.service.watches import Watches
+from raftkv.service.watches import FeedIndex, Watches
 
 KEEP = KeepHistory(1_000, 1 << 20, 3_600_000, 0)
 
@@ -142,8 +140,8 @@ RANGES: tuple[tuple[Range, ...], ...] = (
 def test_every_watcher_gets_exactly_the_changes_in_its_ranges(seed: int) -> None:
     rng = random.Random(seed)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(feeds, "PIECE_BYTES", rng.choice((10, 1 << 16)))
-        patch.setattr(feeds, "STEP_WORK", rng.choice((0.1, 50)))
+        patch.setattr(watch_feeds, "PIECE_BYTES", rng.choice((10, 1 << 16)))
+        patch.setattr(watch_feeds, "STEP_WORK", rng.choice((0.1, 50)))
         patch.setattr(history, "SEGMENT_CHANGES", rng.choice((1, 2, 5, 1024)))
         patch.setattr(watches, "LOOKUPS_MAX", rng.choice((2, 1 << 13)))
         patch.setattr(watches, "TURN_WORK", rng.choice((1, 3, 250)))

@@ -1,0 +1,198 @@
+"""Stops writes when a disk that they need has no room for them. No I/O.
+
+A write needs the leader's disk, and those of enough followers for a majority. A disk's *room* is the space
+that will be left after its next snapshot, and its *stage* says how serious a lack of room is.
+`stages.py` has the rules. This module keeps the state that they need from one reading to the next.
+`service/capacity.py` asks it about each write.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from raftkv.disk.space import DiskSpace
+from raftkv.disk.stages import (
+    COPIES_ON_DISK,
+    ROOM_BYTES_MIN,
+    ROOM_INODES_MIN,
+    Disk,
+    Shortage,
+    Stage,
+    Usage,
+    clear_level,
+    cut_delay_s,
+    holds,
+    stage_of,
+    successor_room_bytes_min,
+)
+from raftkv.raft.status import Room
+
+log = logging.getLogger("raftkv.service.capacity")
+
+FOLLOWERS_ARE_LOW = (
+    "too few members have disk space left to form a majority, so writes that add data are rejected: free "
+    "some space on the members that raise no_room themselves, or delete keys"
+)
+INODES_ARE_LOW = (
+    "the data directory's file system is running out of inodes, so writes that add data are rejected: delete "
+    "files of other programs on it (see df -i)"
+)
+CHECKED_ROOM_BYTES = 2 << 30  # no node writes this much between two readings
+TIGHT_FACTOR = 4  # Below this multiple of its minimum, memory or disk is *tight*, and is read more often.
+
+
+@dataclass(frozen=True, slots=True)
+class DiskReading:
+    """What a node has measured of its disk, and heard about the others. Sizes are in bytes, or None if they
+    are unknown. Until a node has joined a cluster, it has no `room` or `space`."""
+
+    disk_free: int | None = None
+    room: Room | None = None
+    space: DiskSpace | None = None  # It follows the writes, a burst of which can fill a disk.
+    taken_at: float = 0.0  # on the monotonic clock
+    followers_stage: Stage = Stage.AMPLE  # of those that this leader depends on
+    least_room_of_others: int | None = None
+
+
+class _Onset(NamedTuple):
+    """The last reading before the disk's current shortage, or the latest one if there is none."""
+
+    at: float
+    data_bytes: int
+
+
+class Disks:
+    """This node's disk, and what it knows of its followers'. A disk is *short* from RECLAIMING on."""
+
+    def __init__(self, free_bytes_min: int) -> None:
+        self.free_bytes_min = free_bytes_min
+        self.own_stage = Stage.AMPLE  # follows each reading; `notice_burst` can also update it between two
+        self._onset = _Onset(at=0.0, data_bytes=0)
+        # The arguments of the last `read`.
+        self._reading = DiskReading()
+        self._data_bytes = 0
+
+    def read(self, reading: DiskReading, data_bytes: int) -> None:
+        """Takes a reading, and the size of the data at that time."""
+        self._reading = reading
+        self._data_bytes = data_bytes
+        self._update_stage()
+
+    def notice_burst(self) -> None:
+        """Updates the stage if writes have used up the room since the last reading."""
+        room_bytes = self.room_bytes
+        if room_bytes is not None and room_bytes < self.room_bytes_min and self.own_stage < Stage.RECLAIMING:
+            self._update_stage()
+
+    @property
+    def stage(self) -> Stage:
+        """The worse stage of this node's disk, and of the followers' that it depends on."""
+        return max(self.own_stage, self._reading.followers_stage)
+
+    @property
+    def room_bytes(self) -> int | None:
+        """This node's room, or None if it is unknown. Before it joins a cluster, all free space counts."""
+        room, space = self._reading.room, self._reading.space
+        if room is None:
+            return self._reading.disk_free
+        return room.bytes if space is None else room.bytes - space.used_since_measured()
+
+    @property
+    def room_bytes_min(self) -> int:
+        """The room below which the disk is short. A member keeps ROOM_BYTES_MIN whatever is configured."""
+        if self._reading.room is None:
+            return self.free_bytes_min
+        return max(self.free_bytes_min, ROOM_BYTES_MIN)
+
+    @property
+    def low_room_bytes(self) -> int | None:
+        """`room_bytes` if this node's own disk is short, and otherwise None."""
+        return self.room_bytes if self.own_stage >= Stage.RECLAIMING else None
+
+    @property
+    def may_run_short(self) -> bool:
+        """Whether writes could use up the room of any member before the next reading."""
+        own = None if self._reading.room is None else self._reading.room.bytes
+        safe_bytes = self.room_bytes_min + CHECKED_ROOM_BYTES
+        return any(
+            room < safe_bytes for room in (own, self._reading.least_room_of_others) if room is not None
+        )
+
+    @property
+    def are_tight(self) -> bool:
+        """Whether a disk is short, or this node's nearly so. Readings should then be more frequent."""
+        if self.stage >= Stage.RECLAIMING:
+            return True
+        room_bytes = self.room_bytes
+        return room_bytes is not None and room_bytes < TIGHT_FACTOR * self.room_bytes_min
+
+    def least_room_bytes(self, copies: int = COPIES_ON_DISK) -> int:
+        """The room of this node, or of the followers that it depends on if that is less. Each byte that was
+        logged after their reports counts `copies` times."""
+        own, space = self.room_bytes or 0, self._reading.space
+        followers = None if space is None else space.others.expected_room_bytes(copies)
+        return own if followers is None else min(own, followers)
+
+    def hold(self, value_bytes: int, copies: int = COPIES_ON_DISK) -> bool:
+        """Whether this node, and the followers that it depends on, have room for values of this size."""
+        return self._reading.room is None or holds(self.least_room_bytes(copies), value_bytes)
+
+    def successor_room_bytes_min(self) -> int | None:
+        """Returns the room that makes another member a better leader, or None unless this disk is LOW."""
+        return successor_room_bytes_min(self._own_disk()) if self.own_stage is Stage.LOW else None
+
+    def cut_delay_s(self, space: DiskSpace) -> float:
+        """Returns how long the shortage may last before the history is cut, or infinity."""
+        disk, others = Disk(Room(self.least_room_bytes()), self.room_bytes_min, space.usage()), space.others
+        return cut_delay_s(self.stage, disk, others.low_rooms().values(), others.spaces_of_full_members())
+
+    def _own_disk(self) -> Disk:
+        """Describes this node's disk as it is now, for the rules of `stages.py`."""
+        measured, space = self._reading.room, self._reading.space
+        room = Room(self.room_bytes or 0, None if measured is None else measured.inodes)
+        return Disk(room, self.room_bytes_min, Usage() if space is None else space.usage())
+
+    def describe_shortage(self) -> str:
+        """Returns the message for clients while this node's stage is LOW or NO_INODES."""
+        if self.own_stage is Stage.NO_INODES:
+            return INODES_ARE_LOW
+        return (
+            f"the data directory's file system has {max(0, self.room_bytes or 0)} bytes left after the next "
+            f"snapshot; below {self.room_bytes_min} (--disk-free-bytes-min) writes that add data are "
+            f"rejected, until there are {clear_level(self.room_bytes_min)}: free some space, enlarge the "
+            "volume, or delete keys if they are what fills it"
+        )
+
+    def _update_stage(self) -> None:
+        """Updates this node's own stage, and logs when it becomes or stops being LOW or NO_INODES."""
+        shortage = self._shortage()
+        if shortage is None:
+            self._onset = _Onset(self._reading.taken_at, self._data_bytes)
+        before, disk = self.own_stage, self._own_disk()
+        self.own_stage = Stage.AMPLE if self.room_bytes is None else stage_of(disk, shortage)
+
+        def log_change(what: str, stage: Stage, *, left: int, minimum: int) -> None:
+            log_shortage(what, left, minimum, was_low=before is stage, is_low=self.own_stage is stage)
+
+        log_change("disk", Stage.LOW, left=disk.room.bytes, minimum=disk.room_bytes_min)
+        log_change("inodes", Stage.NO_INODES, left=disk.room.inodes or 0, minimum=ROOM_INODES_MIN)
+
+    def _shortage(self) -> Shortage | None:
+        """Returns what has happened since this node's disk became short, or None if it is not short."""
+        if self.own_stage < Stage.RECLAIMING:
+            return None
+        return Shortage(
+            self.own_stage,
+            lasted_s=self._reading.taken_at - self._onset.at,
+            data_has_halved=self._data_bytes < self._onset.data_bytes // 2,
+        )
+
+
+def log_shortage(what: str, left: int, minimum: int, *, was_low: bool, is_low: bool) -> None:
+    """Logs the beginning and the end of a shortage of `what`."""
+    if is_low and not was_low:
+        log.warning("room_low what=%s left=%d least=%d", what, left, minimum)
+    elif was_low and not is_low:
+        log.info("room_again what=%s left=%d", what, left)

@@ -1,0 +1,58 @@
+"""Shortens the history while a disk is short of room. `stages.cut_delay_s` decides when.
+
+A value that was deleted or replaced stays in the history, and so in every snapshot. Without this, deleting
+keys would free no space until the history's own limits drop them, which for etcd's clients may be never.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from enum import Enum, auto
+
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import Command, Compact
+from raftkv.kv.operations.values import TrimHistory
+from raftkv.levels import WITH_LASTING_HISTORY
+from raftkv.raft.proposals import Done
+
+log = logging.getLogger("raftkv.service.capacity")
+
+
+class _State(Enum):
+    IDLE = auto()
+    CUTTING = auto()  # A cut goes on until no history is spare, or the next writes would need another.
+    WRITING = auto()  # One step of the cut is in flight.
+
+
+class HistoryCut:
+    """`write` proposes a command on the node's own authority."""
+
+    def __init__(self, write: Callable[[Command, Done], None]) -> None:
+        self._write = write
+        self._state = _State.IDLE
+        # When the current shortage began, or infinity. Followers track it too, so that a new leader does not
+        # wait all over again.
+        self._short_since = math.inf
+
+    def check(self, now: float, machine: Machine, *, leads: bool, delay_s: float, spare_bytes: int) -> None:
+        """Call it after each reading of the disk. During a cut, each call drops about half of the history."""
+        self._short_since = math.inf if delay_s == math.inf else min(self._short_since, now)
+        if self._state is _State.WRITING:
+            return
+        if not leads or not spare_bytes:
+            self._state = _State.IDLE
+        elif self._state is _State.CUTTING:
+            self._drop_half(machine)
+        elif now >= self._short_since + delay_s:
+            log.warning("history_cut_for_space bytes=%d", machine.history.bytes_kept)
+            self._drop_half(machine)
+
+    def _drop_half(self, machine: Machine) -> None:
+        command = TrimHistory if machine.level >= WITH_LASTING_HISTORY else Compact
+        self._state = _State.WRITING
+        self._write(command(machine.history.middle_revision()), self._written)
+
+    def _written(self, outcome: object) -> None:
+        self._state = _State.CUTTING  # After a failure, the next check tries again.

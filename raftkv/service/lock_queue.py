@@ -1,0 +1,95 @@
+"""The keys of locks and elections. `locks.py` waits for them.
+
+The lock `jobs` consists of the keys that begin with `jobs/`. etcd's clients use the same layout, so theirs
+and ours exclude each other:
+
+    jobs/6d2f10000   created at revision 57     holds the lock, and 57 is its fencing token
+    jobs/6d3010000   created at revision 61     is next
+
+Each key belongs to a lease and is named after its id. Any other key below `jobs/` counts too if it has a
+lease, as in etcd, so the lock `jobs` also waits for the lock `jobs/mail`. The oldest key holds the lock.
+Each waiting client watches only its own key and the one before it, so the end of a holder wakes one client.
+An election is a lock whose holder announces the value of its key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import NamedTuple
+
+from raftkv.errors import BadRequest
+from raftkv.kv import record
+from raftkv.kv.history.changes import DELETED, is_gone
+from raftkv.kv.leases import LOCK_KEYS_MAX
+from raftkv.kv.machine import Machine
+from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.record import Key, Record
+from raftkv.model import Item
+from raftkv.service.reads.past import STEPS_AT_ONCE
+
+
+class QueueEntry(NamedTuple):
+    """A claim as it is stored: one key of a lock. `token` is the revision at which it was created."""
+
+    token: int
+    item: Item
+
+
+def lock_prefix(name: bytes) -> bytes:
+    return name + b"/"
+
+
+def claims(machine: Machine, prefix: bytes) -> list[QueueEntry]:
+    """Returns the holder's claim, then the waiters' claims in order. Raises BadRequest if there are too many
+    keys to scan, since the holder's may be among the rest."""
+    queue = [QueueEntry(token, record.item(key, data)) for token, key, data in claim_records(machine, prefix)]
+    return sorted(queue, key=lambda claim: claim.token)
+
+
+def claim_of(machine: Machine, prefix: bytes, token: int | None = None) -> QueueEntry | None:
+    """Returns the claim with `token`, by default the holder's, or None if there is no such claim. It is
+    cheaper than `claims`, because it builds only one item."""
+    queue = claim_records(machine, prefix)
+    if token is not None:
+        queue = [(created, key, data) for created, key, data in queue if created == token]
+    if not queue:
+        return None
+    token, key, stored = min(queue)
+    return QueueEntry(token, record.item(key, stored))
+
+
+def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Record]]:
+    """Returns `(token, key, record)` of each claim, in key order. Raises as `claims` does.
+
+    They are plain tuples, because each waiter reads the whole queue."""
+    page = machine.scan_page(prefix, prefix_end(prefix), LOCK_KEYS_MAX + 1)
+    if len(page) > LOCK_KEYS_MAX:
+        name = prefix.decode(errors="backslashreplace")
+        raise BadRequest(
+            f"more than {LOCK_KEYS_MAX} keys begin with {name!r}; use a lock name with fewer keys below it"
+        )
+    pairs = zip(page.keys, page.records, strict=True)
+    return [(record.create_revision(data), key, data) for key, data in pairs if record.lease(data)]
+
+
+async def was_released(machine: Machine, prefix: bytes, token: int) -> bool:
+    """Returns whether the history shows that the claim was released, rather than ending with its lease."""
+    history = machine.history
+    if token <= history.floor:
+        return False
+    # The token is the revision that created the claim. That change names the key, and the key's next removal
+    # has the cause.
+    claim_key: Key | None = None
+    for number, segment in enumerate(history.after(token - 1), 1):
+        if number % STEPS_AT_ONCE == 0:
+            await asyncio.sleep(0)
+        if claim_key is not None and not segment.may_have(claim_key, claim_key + b"\0"):
+            continue
+        for revision, key, new in zip(segment.revisions, segment.keys, segment.news, strict=True):
+            if revision == token and key.startswith(prefix) and not is_gone(new) and record.lease(new):
+                claim_key = key
+            elif key == claim_key and is_gone(new):
+                return new == DELETED
+        if claim_key is None:
+            return False
+    return False

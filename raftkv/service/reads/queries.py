@@ -1,0 +1,80 @@
+"""Reads of this node's state that may have to wait: for cold values from the store, or for a thread.
+
+They don't go through the log, and they don't check how fresh the state is. So the caller first passes a read
+barrier (`barrier.py`). A snapshot can replace the state machine during any wait, which is why it is looked up
+again after each.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftkv.kv import work
+from raftkv.kv.operations import Command, Transaction
+from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
+from raftkv.kv.operations.values import WithValues
+from raftkv.kv.record import Key, Record
+from raftkv.levels import WITH_UNLIMITED_KEYS
+from raftkv.model import Result
+from raftkv.service.consensus import Consensus
+from raftkv.service.reads.scans import copy_of_items, read_transaction
+from raftkv.service.writes.admission import Admission
+from raftkv.service.writes.cold_writes import ColdWrites
+from raftkv.system.clock import Deadline
+from raftkv.values.resolver import Resolver, cold_references, filled
+
+
+class Queries:
+    """Looks up single keys, and runs transactions that only read."""
+
+    def __init__(
+        self, consensus: Consensus, admission: Admission, cold: ColdWrites, resolver: Resolver
+    ) -> None:
+        self._consensus = consensus
+        self._admission = admission
+        self._cold = cold
+        self._resolver = resolver
+        # Only one transaction runs in a thread at a time, since each holds its whole result in memory.
+        self._long_read = asyncio.Lock()
+
+    async def lookup(self, key: Key, deadline: Deadline) -> Record | None:
+        """Returns the key's record as it is when this returns, with its value if that is cold.
+
+        Raises StoreUnavailable or ValueLost."""
+        stored = self._consensus.machine.lookup(key)
+        while stored is not None and (cold := cold_references((stored,))):
+            values = await self._resolver.fetch(cold, deadline)
+            stored = self._consensus.machine.lookup(key)  # It may have changed during the fetch.
+            if stored is not None:
+                stored = filled(stored, values)
+        return stored
+
+    async def run(self, command: Command, deadline: Deadline) -> Result:
+        """Runs a command that only reads on this node's state, without the log."""
+        machine = self._consensus.machine
+        self._admission.check_response_size(command, command.response_bytes(Incoming(machine)))
+        if machine.level < WITH_UNLIMITED_KEYS or command.range_keys(machine) <= RANGE_KEYS_MAX:
+            command = await self._with_cold_values(command, deadline)
+            machine = self._consensus.machine
+            result = command.apply(machine, machine.revision)
+        else:
+            async with self._long_read:
+                command = await self._with_cold_values(command, deadline)
+                result = (await read_transaction(self._consensus.machine, command)).result
+        if not self._consensus.machine.objects.count:
+            return result
+        return await self._resolver.items(result, deadline)
+
+    async def visited_keys(self, transaction: Transaction, limit: int, deadline: Deadline) -> int:
+        """Runs `work.visited_keys` on this node's state, in a thread."""
+        async with self._long_read:
+            command = await self._with_cold_values(transaction, deadline)
+            copy = copy_of_items(self._consensus.machine)
+            if isinstance(command, WithValues):
+                copy.attach(command.values)
+            return await asyncio.to_thread(work.visited_keys, transaction, copy, limit)
+
+    async def _with_cold_values(self, command: Command, deadline: Deadline) -> Command:
+        if not self._consensus.machine.objects.count:
+            return command
+        return await self._cold.attach(command, deadline)

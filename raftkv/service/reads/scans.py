@@ -1,0 +1,223 @@
+"""Reads a range of any size at one revision, in steps that keep the event loop responsive.
+
+`scan` serves the lists of both APIs, now and at an earlier revision. Its `Selection` shares keys and records
+with the store. That costs two pointers a key, so a protocol can encode even a very large one part by part
+without holding a copy of the data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import accumulate
+from operator import add
+from typing import Final, TypeVar
+
+import msgspec
+
+from raftkv.kv import record
+from raftkv.kv.collector import untracked
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import Command, GetRange
+from raftkv.kv.operations.operation import ALL_KEYS
+from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.record import Key, Record
+from raftkv.kv.table import Table
+from raftkv.model import Applied, Item
+from raftkv.service.reads.past import count_at, table_at
+from raftkv.system.clock import Deadline
+from raftkv.values.resolver import Resolver, references
+
+KEYS_PER_STEP: Final = 1_001  # a page of 1,000 keys, and the key that shows whether more follow
+POINTER_BYTES: Final = 8
+FOLDED: Final = b""  # the record of a row that stands for all keys with a prefix
+
+Pause = Callable[[], Awaitable[None]]
+Rank = Callable[[Sequence[Record]], Awaitable[list[int]]]  # see `Resolver.ranks`
+T = TypeVar("T")
+Fold = Callable[[Key], Key | None]  # returns the prefix that a key is folded into, if any
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """Keys and their records, as they were at `revision`. If a limit ended the scan before the end of its
+    range, `following` is the key to continue from."""
+
+    revision: int
+    keys: list[Key]
+    records: list[Record]
+    following: Key | None = None
+    has_references: bool = False  # whether any of its values may be in the store
+
+    def drop_last(self) -> None:
+        del self.keys[-1], self.records[-1]
+
+    def release(self, part: slice) -> None:
+        """Blanks rows that are no longer needed. Releasing millions at the end would block the loop."""
+        self.keys[part] = self.records[part] = [b""] * (part.stop - part.start)
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory that the selection takes in addition to the store's."""
+        return 2 * POINTER_BYTES * len(self.keys)
+
+    def sizes(self, part: slice = slice(None), *, keys_only: bool = False) -> Iterator[int]:
+        """Returns the size of each key and its record. A cold value counts as if it were in memory."""
+        sizes: Iterator[int] = map(len, self.keys[part])
+        if keys_only:
+            return sizes
+        records = self.records[part]
+        if self.has_references:
+            sizes = map(add, sizes, (record.cold_bytes(data) if data else 0 for data in records))
+        return map(add, sizes, map(len, records))
+
+    async def resolved(self, resolver: Resolver, deadline: Deadline) -> Selection:
+        """Returns the selection with its cold values, which the caller must know to fit into memory."""
+        if not self.has_references:
+            return self
+        return replace(self, records=await resolver.records(self.records, deadline))
+
+    def items(self, *, keys_only: bool) -> Iterator[Item]:
+        records = map(record.without_value, self.records) if keys_only else self.records
+        return map(record.item, self.keys, records)
+
+    def parts(self, bytes_max: int, *, keys_only: bool) -> Iterator[slice]:
+        """Cuts the selection into runs of at most `KEYS_PER_STEP` keys. A run ends with the key that brings
+        it to `bytes_max`."""
+        for first in range(0, len(self.keys), KEYS_PER_STEP):
+            step = slice(first, min(first + KEYS_PER_STEP, len(self.keys)))
+            # Keys without values usually fit into one run, and a sum is cheaper than the running totals.
+            if keys_only and sum(self.sizes(step, keys_only=True)) <= bytes_max:
+                yield step
+                continue
+            sizes = self.sizes(step, keys_only=keys_only)
+            offsets = list(accumulate(sizes, initial=0))
+            at, count = 0, len(offsets) - 1
+            while at < count:
+                end = min(bisect_left(offsets, offsets[at] + bytes_max, at + 1), count)
+                yield slice(first + at, first + end)
+                at = end
+
+
+async def scan(
+    machine: Callable[[], Machine],
+    start: Key,
+    end: Key | None,
+    *,
+    pause: Pause,
+    revision: int | None = None,
+    limit: int = ALL_KEYS,
+    bytes_max: int | None = None,
+    fold: Fold | None = None,
+) -> Selection:
+    """Reads `start <= key < end` in key order, at `revision` or else at the current revision.
+
+    An `end` or a `bytes_max` of None is no limit. It stops after `limit` rows, or after the row that reaches
+    `bytes_max`. Keys that `fold` maps to the same prefix become one row, which takes one seek however many
+    keys it covers.
+
+    `machine()` returns the node's current state machine, and `pause` is awaited between two steps. Writes
+    that are applied meanwhile do not show in the result.
+
+    With a `revision`, raises Compacted, BadRequest if it is in the future, and NotReady.
+    """
+    if revision is None:
+        revision, table = machine().revision, machine().items
+    else:  # One more row shows whether the range goes on.
+        table = await table_at(machine, revision, start, end, limit + 1, fold)
+    selection = Selection(revision, keys=[], records=[], has_references=table.extra_bytes is not None)
+    keys, records = selection.keys, selection.records
+    step = KEYS_PER_STEP if fold is None else 1  # Any key may be folded, which skips those after it.
+    with closing(table.view(start, end)) as view:
+        while len(keys) < limit and (bytes_max is None or bytes_max > 0):
+            if keys:  # Python's garbage collector must not walk through a long selection.
+                keys, records = untracked(keys), untracked(records)
+                await pause()
+            more_keys, more_records = view.read(min(step, limit - len(keys)), bytes_max)
+            if not more_keys:
+                return selection
+            following: Key | None = more_keys[-1] + b"\0"  # the smallest key after the last one
+            if fold is not None and (prefix := fold(more_keys[0])) is not None:
+                more_keys, more_records, following = [prefix], [FOLDED], prefix_end(prefix)
+                view.skip_to(following)
+            keys.extend(more_keys)
+            records.extend(more_records)
+            if view.is_over:
+                return selection
+            assert following is not None
+            start = following
+            if bytes_max is not None:
+                bytes_max -= sum(selection.sizes(slice(-len(more_keys), None)))
+        further_keys, _ = view.read(1)
+        return replace(selection, following=start) if further_keys else selection
+
+
+async def select(
+    machine: Callable[[], Machine], query: GetRange, revision: int | None, pause: Pause, rank: Rank
+) -> tuple[Selection, int]:
+    """Like `scan`, with the order and the filters of `query`, whose `bytes_max` is ignored. Also returns the
+    number of keys in the whole range, whatever the limit and the filters.
+
+    `rank` orders the records by value, if some of their values are in the store."""
+    start, end = query.start, query.end
+    if revision is None or revision == machine().revision:
+        revision, count = None, machine().items.count_within(start, end)
+    else:
+        count = await count_at(machine, revision, start, end)
+    if not query.limit:  # Only the count was requested.
+        return Selection(revision or machine().revision, keys=[], records=[]), count
+    if query.takes_first_keys:
+        return await scan(machine, start, end, pause=pause, revision=revision, limit=query.limit), count
+    if revision is None:
+        revision, table = machine().revision, machine().items
+    else:
+        table = await table_at(machine, revision, start, end, ALL_KEYS)
+    has_references = table.extra_bytes is not None
+    keys, records = await _filter_and_sort(query, table, rank)
+    return Selection(revision, untracked(keys), untracked(records), has_references=has_references), count
+
+
+async def read_transaction(machine: Machine, command: Command) -> Applied:
+    """Runs a transaction that only reads, but too many keys to do so on the loop. It runs on a copy of the
+    keys as they are now, in an executor thread."""
+    index, copy = machine.applied_index, copy_of_items(machine)
+    return Applied(index, await asyncio.to_thread(command.apply, copy, copy.revision))
+
+
+def copy_of_items(machine: Machine) -> Machine:
+    """Returns a machine for another thread that has the same items, but no history and no leases."""
+    copy = Machine()
+    copy.revision = machine.revision
+    copy.open_history.set_level(machine.level, leases_since_ms=0)
+    copy.items.copy_from(machine.items)
+    return copy
+
+
+async def _filter_and_sort(query: GetRange, items: Table, rank: Rank) -> tuple[list[Key], list[Record]]:
+    """Reads the items as they are now: a short range at once, and a long one from a copy."""
+    is_short = items.count_within(query.start, query.end) <= KEYS_PER_STEP
+    table = items
+    if not is_short:
+        table = Table()
+        table.copy_from(items)
+
+    async def run(work: Callable[[], T]) -> T:
+        """Keeps a long range off the loop: sorting a million keys takes a second."""
+        return work() if is_short else await asyncio.to_thread(work)
+
+    matching = await run(partial(query.matching, table.blocks(query.start, query.end)))
+
+    def has_cold_match() -> bool:
+        return any(references(list(block.values())) for block in matching)
+
+    may_order_cold_values = query.order == "value" and table.extra_bytes is not None
+    if not (may_order_cold_values and await run(has_cold_match)):
+        return await run(partial(query.sorting.first, matching))
+    # Only the store can order cold values, so all matches are ranked before the limit is applied.
+    by_key = msgspec.structs.replace(query, order="key", descending=False, limit=ALL_KEYS)
+    keys, records = await run(partial(by_key.sorting.first, matching))
+    return await run(partial(query.sorting.ranked, keys, records, await rank(records)))

@@ -1,0 +1,7 @@
+"""Takes each write from its admission to its outcome: applied, not applied, or unknown.
+
+dispatch.py     proposes or forwards a write, and accepts those that followers forward
+admission.py    the limits on writes in flight
+idempotency.py  the idempotency keys of writes in flight, and the limits on stored outcomes
+cold_writes.py  proposes a write again with the values that it needs from the store
+"""

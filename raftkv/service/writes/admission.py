@@ -1,0 +1,244 @@
+"""Decides how many writes a node takes on. The others are rejected at once, and never queued.
+
+A write is *in flight* from its admission until its outcome is known or its deadline passes. Limits on such
+writes bound the node's memory when clients send faster than the cluster commits. The checks, in order:
+
+    what is limited                                         error
+    the number and size of the writes in flight             Overloaded
+    the stored outcomes of idempotency keys                 Overloaded
+    the quota, the disks and the memory (`capacity.py`)     NoRoom, or Overloaded if the shortage will pass
+    the size of one response                                BadRequest
+    the size of the responses to all writes in flight       Overloaded
+
+A follower that forwards a write applies only the first check. Of several commands, only the leading ones are
+ever admitted, which keeps them in order.
+
+There are two exceptions. Renewals of leases are always admitted, because a lease that is renewed in time must
+survive an overload. And while nothing else is in flight, a write may exceed the limits on bytes in flight, or
+it would be told to retry for ever.
+
+This is the hot path, and it is compiled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import takewhile
+
+from raftkv.errors import BadRequest, Overloaded, RaftkvError
+from raftkv.kv.operations import Command, Idempotency, Put, RangeTransaction, RenewLeases
+from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
+from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
+from raftkv.levels import WITH_UNLIMITED_KEYS
+from raftkv.model import Applied
+from raftkv.raft.proposals import Done
+from raftkv.service.capacity import Capacity
+from raftkv.service.consensus import Consensus
+from raftkv.service.writes.idempotency import IdempotencyKeys, keys_of
+
+
+class Admission:
+    """The limits on one node's writes, and how much of them is in use.
+
+    `in_flight_max` and `bytes_in_flight_max` bound the writes in flight, and `response_bytes_max` the
+    response to one of them. `expects_room` says whether values are moving from memory to the store.
+
+    No method awaits, so nothing comes between a check and the reservation that follows it.
+    """
+
+    def __init__(
+        self,
+        consensus: Consensus,
+        keys: IdempotencyKeys,
+        capacity: Capacity,
+        *,
+        in_flight_max: int,
+        bytes_in_flight_max: int,
+        response_bytes_max: int,
+        expects_room: Callable[[], bool],
+    ) -> None:
+        # Sums over all `Admitted` writes that have not been released.
+        self.in_flight = 0  # commands
+        self.bytes_in_flight = 0
+        self.response_bytes_in_flight = 0  # of the items that their responses will hold
+
+        self._in_flight_max = in_flight_max
+        self.bytes_in_flight_max = bytes_in_flight_max  # for commands, and separately for their responses
+        self._response_bytes_max = response_bytes_max
+        self.etcd_response_bytes_max = max(response_bytes_max, min(bytes_in_flight_max, RESPONSE_BYTES_MAX))
+
+        self._consensus = consensus
+        self.keys = keys
+        self._capacity = capacity
+        self._expects_room = expects_room
+
+    def admit(
+        self,
+        commands: Sequence[Command],
+        keys: Sequence[Idempotency],
+        size_bytes: int,
+        owner: str,
+        done: Done,
+    ) -> Admitted:
+        """Puts as many leading commands in flight as pass all checks. Raises if the first one does not.
+
+        `keys` are the commands' idempotency keys, `size_bytes` is their total size, and `owner` is the id of
+        their token. `done` will get the outcome of those that were admitted.
+        """
+        first = commands[0]
+        if type(first) is RenewLeases:
+            count = 1
+        else:
+            count = self._count_with_slots(len(commands), size_bytes)
+            if keys or self._capacity.bounded:
+                count = self._count_with_space(commands[:count], keys, size_bytes, owner)
+        response_bytes = 0
+        is_plain_put = count == 1 and type(first) is Put and not first.return_previous
+        if not is_plain_put:  # That is the common case, and its response holds no item.
+            count, response_bytes = self._responses_that_fit(commands[:count])
+        if count < len(commands):
+            keys, size_bytes = keys_of(commands[:count]), size_of(commands[:count])
+        return self._reserve(Admitted(self, done, count, size_bytes, response_bytes, keys))
+
+    def admit_to_forward(self, command: Command, size_bytes: int, done: Done) -> Admitted:
+        """Puts a follower's command in flight, or raises Overloaded. The leader makes the other checks."""
+        if type(command) is not RenewLeases:
+            self._count_with_slots(1, size_bytes)
+        return self._reserve(Admitted(self, done, count=1, size_bytes=size_bytes, response_bytes=0, keys=()))
+
+    def release(self, writes: Admitted) -> None:
+        """Frees what the writes have taken of the limits, and their idempotency keys."""
+        self.in_flight -= writes.count
+        self.bytes_in_flight -= writes.size_bytes
+        self.response_bytes_in_flight -= writes.response_bytes
+        if writes.keys:
+            self.keys.end(writes.keys)
+
+    def _reserve(self, writes: Admitted) -> Admitted:
+        self.in_flight += writes.count
+        self.bytes_in_flight += writes.size_bytes
+        self.response_bytes_in_flight += writes.response_bytes
+        if writes.keys:
+            self.keys.begin(writes.keys)
+        return writes
+
+    def _count_with_space(
+        self, commands: Sequence[Command], keys: Sequence[Idempotency], size_bytes: int, owner: str
+    ) -> int:
+        """Returns how many leading commands have space for their outcomes and their data. Raises Overloaded
+        or NoRoom if none has."""
+        if keys and self.keys.has_no_room_for(owner):
+            commands = list(takewhile(lambda command: command.idempotency is None, commands))
+            if not commands:
+                raise self.keys.refusal()
+        capacity = self._capacity
+        if not capacity.bounded:
+            return len(commands)
+        machine = self._consensus.machine
+        count = capacity.fits(commands, machine, self.bytes_in_flight, size_bytes)
+        if not count:
+            raise capacity.reject(
+                commands[0], machine, self.bytes_in_flight, values_leave=self._expects_room()
+            )
+        return count
+
+    def _count_with_slots(self, count: int, size_bytes: int) -> int:
+        """Returns how many of `count` further writes may be in flight. Raises Overloaded if none may."""
+        free = self._in_flight_max - self.in_flight
+        if free <= 0:
+            raise Overloaded(
+                f"{self.in_flight} writes are already waiting to be committed (--writes-in-flight-max "
+                f"{self._in_flight_max}); try again shortly"
+            )
+        if self.bytes_in_flight + size_bytes > self.bytes_in_flight_max and self.in_flight:
+            raise Overloaded(
+                f"writes of {self.bytes_in_flight} bytes are already waiting to be committed "
+                f"(--write-bytes-in-flight-max {self.bytes_in_flight_max}); try again shortly"
+            )
+        return count if count < free else free
+
+    def _responses_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
+        """Returns how many leading commands have responses that fit together, and their size in bytes. The
+        size is computed before anything is built. Raises BadRequest or Overloaded."""
+        total = 0
+        for number, command in enumerate(commands):
+            if type(command) is Put and not command.return_previous:  # the common case
+                continue
+            size = command.response_bytes(Incoming(self._consensus.machine))
+            if not size:
+                continue
+            in_flight_bytes = self.response_bytes_in_flight + total + size
+            exceeds_in_flight = self.in_flight > 0 and in_flight_bytes > self.bytes_in_flight_max
+            if total + size <= self._response_bytes_max and not exceeds_in_flight:
+                total += size
+                continue
+            if number > 0:
+                return number, total
+            self.check_response_size(command, size)
+            if exceeds_in_flight:
+                raise Overloaded(
+                    f"the responses to uncommitted writes take {self.response_bytes_in_flight} bytes "
+                    f"already (--write-bytes-in-flight-max {self.bytes_in_flight_max}); try again shortly"
+                )
+            return 1, size  # A transaction from etcd's API may be this large, but it goes alone.
+        return len(commands), total
+
+    def check_response_size(self, command: Command, size_bytes: int) -> None:
+        """Raises BadRequest if the command's result may not be that large. etcd has no such limit, so once
+        all members allow it, its transactions are bounded only by the memory for writes in flight."""
+        is_from_etcd = (
+            type(command) is RangeTransaction and self._consensus.machine.level >= WITH_UNLIMITED_KEYS
+        )
+        limit = self.etcd_response_bytes_max if is_from_etcd else self._response_bytes_max
+        if size_bytes > limit:
+            raise response_too_large(limit)
+
+
+class Admitted:
+    """`count` writes in flight that succeed or fail together.
+
+    Pass `ended` to consensus as their callback. If consensus raises instead, call `Admission.release`."""
+
+    __slots__ = ("_admission", "_done", "count", "keys", "response_bytes", "size_bytes")
+
+    def __init__(
+        self,
+        admission: Admission,
+        done: Done,
+        count: int,
+        size_bytes: int,
+        response_bytes: int,
+        keys: Sequence[Idempotency],
+    ) -> None:
+        self._admission = admission
+        self._done = done
+        self.count = count
+        self.size_bytes = size_bytes
+        self.response_bytes = response_bytes
+        self.keys = keys
+
+    def ended(self, outcome: Sequence[Applied] | RaftkvError) -> None:
+        """Reports the outcome, and then resumes the writes that have waited for the same keys."""
+        self._admission.release(self)
+        if not self.keys:
+            self._done(outcome)
+            return
+        known_keys = self._admission.keys
+        if isinstance(outcome, RaftkvError):
+            if outcome.outcome == "unknown":
+                known_keys.note_doubt(self.keys)
+            outcome = known_keys.error_to_report(outcome, self.keys)
+        self._done(outcome)
+        known_keys.wake(self.keys)
+
+
+def size_of(commands: Sequence[Command]) -> int:
+    return sum([command.size_bytes for command in commands])
+
+
+def response_too_large(limit: int) -> BadRequest:
+    return BadRequest(
+        f"nothing was done: the response would have more than {limit:,} bytes of keys and values "
+        "(--list-bytes-max, or --write-bytes-in-flight-max for etcd's API), or, before all members are "
+        f"upgraded, its ranges have more than {RANGE_KEYS_MAX:,} keys; read less in one transaction"
+    )

@@ -1,0 +1,181 @@
+"""What writes do differently while values are in the store. Both happen on the node that has the client.
+
+**Cold values.** A command that needs the bytes of a value in the store has the result `Cold`, and no effect.
+This node then fetches the value, and proposes or forwards the command again with the bytes attached. A
+read-only transaction gets its values in the same way.
+
+**Backpressure.** The *mover* is the leader's job that takes values from memory to the store. While it is
+behind, the responses to large writes are delayed. That slows their clients down to the speed of the store
+before the quota has to reject anything, and it reorders no writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftkv.errors import BadRequest, NotReady, Overloaded, RaftkvError, ValueNotInline
+from raftkv.kv import record
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import Command
+from raftkv.kv.operations.operation import KeyWrite, Operation
+from raftkv.kv.operations.values import WithValues
+from raftkv.model import Applied, Cold, Reference
+from raftkv.raft.proposals import Done
+from raftkv.service.writes.idempotency import IdempotencyKeys, keys_of
+from raftkv.system.clock import Deadline, seconds_until
+from raftkv.values import mover
+from raftkv.values.resolver import HELD_BYTES_MAX, Resolver
+
+DELAY_S: Final = 1.0  # the longest that a response is held back
+
+Outcome = Sequence[Applied] | RaftkvError
+
+
+def may_need_values(command: Command) -> bool:
+    """Whether this kind of command can have the result `Cold`. Those that can override `Operation.needs`."""
+    return type(command).needs is not Operation.needs
+
+
+def may_be_overtaken(command: Command, machine: Machine) -> bool:
+    """Whether the command may have to be proposed twice, so that the caller's next write must wait for it.
+
+    That includes a value that is still in memory, but old enough to move before the command is applied. If
+    the guess is wrong, the command fails as not applied."""
+    if machine.objects.mode == "off" or not may_need_values(command):
+        return False
+    if not isinstance(command, KeyWrite):
+        return True
+    stored = machine.lookup(command.key)
+    if stored is None or record.value_length(stored) < mover.VALUE_BYTES_MIN:
+        return False
+    # The value was written before the middle of the history.
+    is_old = 2 * record.mod_revision(stored) <= machine.open_history.floor + machine.revision
+    return is_old or record.is_reference(stored)
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """A write that may have to be proposed again."""
+
+    command: Command
+    done: Done
+    deadline: Deadline
+    submit: Callable[[Command, Done, Deadline], object]  # raises, or calls `done` by the deadline
+
+
+class ColdWrites:
+    """Fetches the cold values that commands need, and proposes those commands again.
+
+    At most `bytes_max` of commands and their values wait for the store at a time."""
+
+    def __init__(
+        self, machine: Callable[[], Machine], keys: IdempotencyKeys, resolver: Resolver, *, bytes_max: int
+    ) -> None:
+        self._machine = machine
+        self._keys = keys
+        self._resolver = resolver
+        self._bytes_max = bytes_max
+        self._bytes = 0  # of the commands that are waiting, with the values that they need
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def attach(self, command: Command, deadline: Deadline) -> Command:
+        """Returns the command with the values that it needs in the current state. Raises StoreUnavailable,
+        ValueLost, ValueNotInline, BadRequest or Overloaded."""
+        values: dict[bytes, bytes] = {}
+        while True:  # Another value may move while this waits for the store.
+            needed = {reference.digest: reference for reference in command.needs(self._machine())}
+            missing = [reference for digest, reference in needed.items() if digest not in values]
+            if not missing:
+                attached = tuple((digest, values[digest]) for digest in needed)
+                return WithValues(command, attached, command.idempotency) if needed else command
+            size = command.size_bytes + _attached_bytes(needed.values(), missing)
+            if self._bytes and self._bytes + size > self._bytes_max:
+                raise Overloaded("too many requests are waiting for values from the store; try again shortly")
+            self._bytes += size
+            try:
+                values.update(await self._resolver.fetch(missing, deadline))
+            finally:
+                self._bytes -= size
+
+    def ended(self, attempt: Attempt, outcome: Outcome) -> None:
+        """Completes the attempt, or starts the next one."""
+        if isinstance(outcome, RaftkvError) or type(outcome[0].result) is not Cold:
+            attempt.done(outcome)
+            return
+        task = asyncio.create_task(self._retry(attempt))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _retry(self, attempt: Attempt) -> None:
+        command = attempt.command.command if isinstance(attempt.command, WithValues) else attempt.command
+        try:
+            command = await self.attach(command, attempt.deadline)
+            if not seconds_until(attempt.deadline):
+                raise NotReady("nothing was written: a value could not be read from the store in time")
+            attempt.submit(command, attempt.done, attempt.deadline)
+        except RaftkvError as error:
+            attempt.done(self._keys.error_to_report(error, keys_of([command])))
+
+
+def _attached_bytes(needed: Collection[Reference], missing: Collection[Reference]) -> int:
+    """Returns the size of the needed values. Raises ValueNotInline or BadRequest if they are too large."""
+    if any(reference.large for reference in missing):
+        raise ValueNotInline("a large value can be compared for equality, but not ordered or extended")
+    size = sum(reference.length for reference in needed)
+    if size > HELD_BYTES_MAX and len(needed) > 1:
+        raise BadRequest(
+            f"nothing was done: the transaction appends to, orders or sorts {size:,} bytes of values "
+            f"that are in the store, and the limit is {HELD_BYTES_MAX:,}"
+        )
+    return size
+
+
+class Throttle:
+    """Delays responses while the data in memory exceeds `stall_bytes`."""
+
+    def __init__(self, machine: Callable[[], Machine], stall_bytes: int) -> None:
+        self._machine = machine
+        self.stall_bytes = stall_bytes
+        # The responses that are held back, each with the timer that sends it at the latest.
+        self._delayed: dict[Callable[[], None], asyncio.TimerHandle] = {}
+
+    def stall_at(self, stall_bytes: int) -> None:
+        """Moves the threshold. Responses that are held already see it after the next change."""
+        self.stall_bytes = stall_bytes
+
+    def delaying(self, command: Command, done: Done, deadline: Deadline) -> Done:
+        """Returns the callback to use for the command. It holds the response back if memory is short, and
+        the command is large enough for the mover to make room for it."""
+        is_retry = type(command) is WithValues  # Its callback is that of the first attempt.
+        if self._is_stalled() and not is_retry and command.size_bytes >= mover.VALUE_BYTES_MIN:
+            return partial(self.hold, done, deadline)
+        return done
+
+    def _is_stalled(self) -> bool:
+        machine = self._machine()
+        return machine.objects.mode == "on" and machine.bytes > self.stall_bytes
+
+    def hold(self, done: Done, deadline: Deadline, outcome: Outcome) -> None:
+        """Calls `done` once the mover has caught up, and in any case well before the deadline."""
+        if isinstance(outcome, RaftkvError) or not self._is_stalled():
+            done(outcome)
+            return
+        respond = partial(done, outcome)
+        delay_s = min(DELAY_S, seconds_until(deadline) / 2)
+        self._delayed[respond] = asyncio.get_running_loop().call_later(delay_s, self._end, respond)
+
+    def applied(self) -> None:
+        """Call this after each change to the machine."""
+        if self._delayed and not self._is_stalled():
+            delayed, self._delayed = self._delayed, {}
+            for respond, timer in delayed.items():
+                timer.cancel()
+                asyncio.get_running_loop().call_soon(respond)
+
+    def _end(self, respond: Callable[[], None]) -> None:
+        del self._delayed[respond]
+        respond()

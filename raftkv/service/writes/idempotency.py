@@ -1,0 +1,297 @@
+"""Tracks the idempotency keys of writes in flight, and limits the outcomes that are stored.
+
+- If the leader has a stored outcome, it returns that even when overloaded. The outcome is final, and a
+  rejection could make the client retry after the key has expired.
+- At most one write per key is in flight. A second one is told that the outcome is not known yet.
+- A write with an unknown outcome may still commit. Until that is decided, no response under its key says that
+  nothing happened.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+
+from raftkv.errors import Draining, InFlight, NoLeader, NotLeader, Overloaded, RaftkvError
+from raftkv.kv.command import meaning
+from raftkv.kv.idempotency import KEEP_MS
+from raftkv.kv.operations import Command, Idempotency, RenewLeases
+from raftkv.levels import WITH_LOGGED_LEASES
+from raftkv.model import Applied, IdempotencyMismatch
+from raftkv.raft.proposals import Done
+from raftkv.service.consensus import Consensus
+from raftkv.system.clock import Deadline
+
+C = TypeVar("C", bound=Command)
+
+OUTCOME_BYTES: Final = 300  # the size of an outcome without values
+SHARE_STEP_MS: Final = 10_000  # the resolution at which outcomes' ages are tracked
+
+IGNORED_BYTES_MAX: Final = 256 << 10  # Less than this is not worth waking an idle cluster and its backup.
+OVERDUE_MS: Final = 1_000  # A cluster that takes writes is never this late.
+COMMANDS_AT_ONCE: Final = 64
+
+
+def keyed(
+    command: C, key: bytes, extra: bytes = b"", requested: Command | None = None, *, owner: str = ""
+) -> C:
+    """Returns the command with an idempotency key and a fingerprint. `owner` is the token's id.
+
+    `extra` covers parts of the request that are not in the command. `requested` is fingerprinted instead of
+    `command` if this node's settings filled in something that the client left open."""
+    fingerprint = hashlib.blake2b(meaning(requested or command) + extra, digest_size=16).digest()
+    # Each token has its own keys, so that no client can get the stored response of another.
+    owned = b"%b\0%b" % (owner.encode(), key) if owner else key
+    return msgspec.structs.replace(command, idempotency=Idempotency(owned, fingerprint))
+
+
+def keys_of(commands: Sequence[Command]) -> Sequence[Idempotency]:
+    return [command.idempotency for command in commands if command.idempotency is not None]
+
+
+class IdempotencyKeys:
+    """What a leader knows about idempotency keys, beyond the outcomes that the state machine stores.
+
+    A key is *in flight* from `begin` to `end`. If its write ends with an unknown outcome, the key is *in
+    doubt* until the log decides. New keys are rejected once the stored outcomes exceed `outcome_bytes_max`
+    or `outcomes_max`.
+    """
+
+    def __init__(self, consensus: Consensus, *, outcome_bytes_max: int, outcomes_max: int) -> None:
+        self._consensus = consensus
+        self.outcome_bytes_max = outcome_bytes_max
+        self.outcomes_max = outcomes_max
+        self._shares = Shares(lambda: consensus.machine.log_time_ms)
+        self._in_flight: dict[bytes, bytes] = {}  # key to fingerprint
+        self._waiters: dict[bytes, list[Callable[[], None]]] = {}  # by key in flight
+        # Keys of writes with an unknown outcome, each with the last log index at that time. The outcome is
+        # decided once that index is applied, so there are never more of these keys than commands in the log.
+        self._in_doubt: dict[bytes, int] = {}
+
+    def known_outcome(self, idempotency: Idempotency) -> Applied | None:
+        """Returns the result for a key that was used before, or None for a key that is new or in doubt.
+        Raises InFlight if the same request is in flight under it."""
+        outcome = self._consensus.machine.outcome(idempotency)
+        pending_fingerprint = self._in_flight.get(idempotency.key)
+        if outcome is not None or pending_fingerprint is None:
+            return outcome
+        if pending_fingerprint != idempotency.fingerprint:
+            return Applied(0, IdempotencyMismatch())  # No log entry has decided this, so it has no index.
+        raise InFlight(
+            "the first request with this idempotency key is still in progress; retry to get its outcome"
+        )
+
+    def count_new(self, commands: Sequence[Command]) -> int:
+        """Returns how many leading commands have no key, or a key that is unknown here."""
+        machine = self._consensus.machine
+        seen: set[bytes] = set()
+        for number, command in enumerate(commands):
+            idempotency = command.idempotency
+            if idempotency is None:
+                continue
+            key = idempotency.key
+            if key in seen or key in self._in_flight or key in self._in_doubt:
+                return number
+            if machine.outcome(idempotency) is not None:
+                return number
+            seen.add(key)
+        return len(commands)
+
+    def begin(self, keys: Sequence[Idempotency]) -> None:
+        for idempotency in keys:
+            self._in_flight[idempotency.key] = idempotency.fingerprint
+
+    def end(self, keys: Sequence[Idempotency]) -> None:
+        for idempotency in keys:
+            del self._in_flight[idempotency.key]
+
+    def wait(self, idempotency: Idempotency, resume: Callable[[], None]) -> bool:
+        """Returns whether a write is in flight under this key. If so, `resume` is called after it ends."""
+        if idempotency.key not in self._in_flight:
+            return False
+        self._waiters.setdefault(idempotency.key, []).append(resume)
+        return True
+
+    def wake(self, keys: Sequence[Idempotency]) -> None:
+        """Resumes the writes that wait for these keys."""
+        if self._waiters:
+            for idempotency in keys:
+                for resume in self._waiters.pop(idempotency.key, ()):
+                    resume()
+
+    def note_doubt(self, keys: Sequence[Idempotency]) -> None:
+        """Records that these writes may still commit, although nobody waits for them any more."""
+        doubts, applied = self._in_doubt, self._consensus.machine.applied_index
+        # They are ordered by age, so those that have been decided are at the front.
+        while doubts and next(iter(doubts.values())) <= applied:
+            del doubts[next(iter(doubts))]
+        for idempotency in keys:
+            doubts.pop(idempotency.key, None)  # so that the newest is last
+            doubts[idempotency.key] = self._consensus.last_index
+
+    def error_to_report(self, error: RaftkvError, keys: Sequence[Idempotency]) -> RaftkvError:
+        """Returns the error to report for a rejected write. The write itself did nothing, but if an earlier
+        one under its key may still commit, the error must not promise that the write will not happen."""
+        if error.outcome == "unknown":
+            return error
+        if isinstance(error, NotLeader):  # The request goes on to the leader, which will know.
+            return error
+        if any(self._may_be_committed(idempotency.key) for idempotency in keys):
+            return _in_doubt_error(error)
+        return error
+
+    def defer_rejection(self, error: RaftkvError, command: Command, done: Done, deadline: Deadline) -> bool:
+        """Returns False if `error` may be reported for the command now.
+
+        A rejection says "not applied", which must also be true of earlier attempts under the command's key.
+        If that will be known soon, this returns True, and `done` gets the error then. Otherwise it raises
+        InFlight."""
+        keys = keys_of((command,))
+        reported = self.error_to_report(error, keys)
+        if reported is error:
+            return False
+        if self._reject_later(error, keys[0], done, deadline):
+            return True
+        raise reported from error
+
+    def _reject_later(
+        self, error: RaftkvError, idempotency: Idempotency, done: Done, deadline: Deadline
+    ) -> bool:
+        """Holds a rejection on a new leader until it has applied the entries of earlier terms, and returns
+        whether it did. Before that any key may be in the log, so the outcome would have to be unknown."""
+        consensus = self._consensus
+        rejection = error.bare()
+        if consensus.machine.applied_index >= consensus.inherited_index:
+            return False
+        if isinstance(error, NoLeader | Draining):
+            return False  # A follower resends such a write, and later ones may have overtaken it by then.
+
+        def report(failure: RaftkvError | None) -> None:
+            is_used = idempotency.key in self._in_flight or consensus.machine.outcome(idempotency) is not None
+            if failure is not None or is_used:
+                done(_in_doubt_error(rejection))
+            else:
+                done(self.error_to_report(rejection, (idempotency,)))
+
+        try:
+            consensus.read_soon(report, deadline=deadline)
+        except RaftkvError:
+            return False
+        return True
+
+    def _may_be_committed(self, key: bytes) -> bool:
+        """Whether this node's log may hold a write under that key that is not applied yet."""
+        applied = self._consensus.machine.applied_index
+        return applied < max(self._consensus.inherited_index, self._in_doubt.get(key, 0))
+
+    def has_no_room_for(self, owner: str) -> bool:
+        """Whether the outcomes exceed their limits, or this owner's take more memory than is left. So one
+        owner can use half of the memory, two a third each, and some is always left for another."""
+        machine = self._consensus.machine
+        used_bytes = machine.idempotency.memory_bytes
+        owner_bytes = min(self._shares.of(owner), used_bytes)
+        return (
+            self.outcome_bytes_max - used_bytes < owner_bytes
+            or machine.idempotency.records > self.outcomes_max
+        )
+
+    @property
+    def is_full(self) -> bool:
+        """Whether new keys are rejected, at least those of the owner with the largest share."""
+        return self.has_no_room_for(self._shares.largest_owner())
+
+    def charge(self, owner: str, keys: Sequence[Idempotency], response_bytes: int) -> None:
+        """Charges the owner for storing these writes' outcomes. Most replace the client's older outcomes."""
+        added_outcomes = sum(map(self._consensus.machine.idempotency.adds_outcome, keys))
+        self._shares.note(owner, added_outcomes * OUTCOME_BYTES + response_bytes)
+
+    def refusal(self) -> Overloaded:
+        """Returns the error for a new key whose outcome can't be stored."""
+        machine = self._consensus.machine
+        return Overloaded(
+            f"outcomes of {machine.idempotency.records} keyed writes take "
+            f"{machine.idempotency.memory_bytes} bytes "
+            f"(--idempotency-bytes-max {self.outcome_bytes_max}); one more would shorten the promise to "
+            "keep each for 2 minutes. They expire within 4 minutes. Until then, write without an idempotency "
+            "key. If this recurs, raise the flag, or read large values outside of transactions that write"
+        )
+
+
+class OutcomeExpiry:
+    """Expires the outcomes of keyed writes while no other writes do. `write` is `Writes.write_own`.
+
+    Outcomes expire only as commands are applied, so that all nodes agree (`kv/idempotency.py`). But if they
+    fill the disk or their share of memory, the leader rejects the very writes that would expire them.
+    """
+
+    def __init__(
+        self, consensus: Consensus, keys: IdempotencyKeys, write: Callable[[Command, Done], None]
+    ) -> None:
+        self._consensus = consensus
+        self._write = write
+        self._keys = keys
+        self._in_flight = 0
+
+    def check(self, log_time_ms: int) -> None:
+        """Call it regularly, with the leader's current log time."""
+        machine = self._consensus.machine
+        if (
+            self._consensus.leadership.role != "leader"
+            or machine.level < WITH_LOGGED_LEASES
+            or machine.idempotency.memory_bytes <= min(IGNORED_BYTES_MAX, self._keys.outcome_bytes_max // 4)
+        ):
+            return
+        if not self._in_flight and machine.idempotency.due_ms + OVERDUE_MS <= log_time_ms:
+            self._in_flight = COMMANDS_AT_ONCE
+            # A renewal of no lease changes nothing, and is always admitted.
+            for _ in range(COMMANDS_AT_ONCE):
+                self._write(RenewLeases(()), self._ended)
+
+    def _ended(self, outcome: object) -> None:
+        self._in_flight -= 1  # After a failure, the next check tries again.
+
+
+def _in_doubt_error(rejection: RaftkvError) -> InFlight:
+    return InFlight(
+        "an earlier request with this idempotency key may still be committed; retry to get its "
+        f"outcome. This request was rejected: {rejection}"
+    )
+
+
+class _Step(NamedTuple):
+    """The outcomes that were added within `SHARE_STEP_MS`."""
+
+    start_ms: int
+    bytes_by_owner: Counter[str]
+
+
+class Shares:
+    """Estimates the bytes of each owner's stored outcomes from the writes that this node proposed."""
+
+    def __init__(self, log_time_ms: Callable[[], int]) -> None:
+        self._log_time_ms = log_time_ms
+        self._bytes_by_owner: Counter[str] = Counter()
+        self._noted: deque[_Step] = deque()  # oldest first; they add up to `_bytes_by_owner`
+
+    def note(self, owner: str, size: int) -> None:
+        now_ms = self._log_time_ms()
+        if not self._noted or now_ms >= self._noted[-1].start_ms + SHARE_STEP_MS:
+            self._noted.append(_Step(now_ms, Counter()))
+        self._noted[-1].bytes_by_owner[owner] += size
+        self._bytes_by_owner[owner] += size
+
+    def of(self, owner: str) -> int:
+        self._expire()
+        return self._bytes_by_owner[owner]
+
+    def largest_owner(self) -> str:
+        self._expire()
+        return max(self._bytes_by_owner, key=self._bytes_by_owner.__getitem__, default="")
+
+    def _expire(self) -> None:
+        while self._noted and self._noted[0].start_ms + SHARE_STEP_MS + KEEP_MS <= self._log_time_ms():
+            self._bytes_by_owner -= self._noted.popleft().bytes_by_owner  # drops owners that reach zero

@@ -1,0 +1,76 @@
+"""Members remember how far each other's logs have reached, and never take a healthy disk for a copy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.errors import JournalDamaged
+from raftkv.levels import WITH_MARKS
+from raftkv.node.rollback_detection import FILE, RollbackDetector, binding_marks, load_marks
+from raftkv.raft.messages import Marks
+from tests.unit.core_bench import membership_of
+from tests.unit.raft.test_engine import Node
+from tests.unit.raft.test_fitness import Cluster
+
+
+class Inline:
+    def run(self, name: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
+        done(job())
+
+
+def detector_of(node: Node, directory: Path, sent: list[Marks]) -> RollbackDetector:
+    return RollbackDetector(
+        node.engine.core, {}, directory, Inline(), lambda peer, message: sent.append(message)
+    )
+
+
+def test_a_mark_covers_only_what_is_both_acknowledged_and_committed(tmp_path: Path) -> None:
+    cluster, sent = Cluster(WITH_MARKS), []
+    committed = cluster.leader.engine.core.commit_index
+    cluster.leader.held_lanes, cluster.cut = {"journal"}, {cluster.third.name}
+    cluster.leader.put(b"a later leader may truncate this")
+    cluster.settle()
+    assert cluster.leader.engine.core.match_index[cluster.second.name] > committed
+    detector_of(cluster.leader, tmp_path, sent).tick()
+    assert sent[0].marks == {node.instance: committed for node in cluster.nodes.values()}
+
+
+def test_an_older_release_is_sent_no_marks(tmp_path: Path) -> None:
+    cluster, sent = Cluster(WITH_MARKS - 1), []
+    detector = detector_of(cluster.leader, tmp_path, sent)
+    detector.tick()
+    detector.tell(cluster.second.name)
+    assert sent == []
+
+
+def test_a_node_that_lacks_its_mark_stores_it_and_stops(tmp_path: Path) -> None:
+    node = Cluster(WITH_MARKS).second
+    core, detector = node.engine.core, detector_of(node, tmp_path, [])
+    detector.on_marks(Marks({node.instance: core.last_index}))
+    with pytest.raises(JournalDamaged, match="older copy"):
+        detector.on_marks(Marks({node.instance: core.last_index + 1}))
+    assert load_marks(tmp_path, core.membership.cluster) == {node.instance: core.last_index + 1}
+    assert load_marks(tmp_path, "another cluster") == {}
+
+
+def test_a_damaged_file_is_ignored(tmp_path: Path) -> None:
+    cluster = Cluster(WITH_MARKS)
+    detector_of(cluster.leader, tmp_path, []).tick()
+    cluster_id, content = cluster.leader.engine.membership.cluster, (tmp_path / FILE).read_bytes()
+    assert load_marks(tmp_path, cluster_id)
+    for at in range(len(content) - 1):
+        for damaged in (content[:at], content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]):
+            (tmp_path / FILE).write_bytes(damaged)
+            assert load_marks(tmp_path, cluster_id) == {}
+
+
+def test_marks_bind_every_node_but_one_that_is_alone() -> None:
+    own, alone = {"disk": 9}, membership_of(("n1",))
+    assert binding_marks(own, "disk", alone) == {}
+    assert binding_marks(own, "disk", membership_of(("n1",), learners=("n2",))) == own
+    grown = own | {"the disk of a later member": 9}
+    assert binding_marks(grown, "disk", alone) == grown

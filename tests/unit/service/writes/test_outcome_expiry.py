@@ -1,0 +1,74 @@
+"""Outcomes that leave no room for keyed writes expire, although those writes are rejected."""
+
+import pytest
+
+from raftkv.api.telemetry.alarms import _capacity_alarms
+from raftkv.errors import Overloaded
+from raftkv.kv.idempotency import KEEP_MS
+from raftkv.kv.operations import Put
+from raftkv.raft.status import Room
+from raftkv.service.capacity import Capacity
+from raftkv.service.kv_service import KVService
+from raftkv.service.resources import Reading
+from raftkv.service.writes.idempotency import keyed
+from raftkv.system.clock import deadline_in
+from tests.contract.local import LocalConsensus
+from tests.waiting import HANG_S, until
+
+
+async def service_with_outcomes(count, bytes_max):
+    consensus = LocalConsensus()
+    consensus.keep_history(1 << 20, level=5)
+    service = KVService(consensus, name="n1", idempotency_bytes_max=bytes_max)
+    for number in range(count):
+        await write(service, b"key-%d" % number)
+    return service
+
+
+async def write(service, key):
+    await service.write(keyed(Put(b"a", b"1"), key), deadline=deadline_in(HANG_S))
+
+
+async def check_after(service, elapsed_ms):
+    service.consensus.log_time_ms = elapsed_ms
+    service.outcome_expiry.check(elapsed_ms)
+    await until(lambda: not service.writes.in_flight)
+
+
+async def test_outcomes_that_block_keyed_writes_expire_without_other_writes():
+    service = await service_with_outcomes(20, 1 << 20)
+    service.writes.keys.outcome_bytes_max = service.machine.idempotency.memory_bytes - 1
+    revision = service.machine.revision
+    await check_after(service, KEEP_MS - 1)
+    with pytest.raises(Overloaded):
+        await write(service, b"next")
+    assert service.writes.keys.is_full
+    await check_after(service, 2 * KEEP_MS)
+    assert not service.writes.keys.is_full
+    assert (service.machine.idempotency.records, service.machine.revision) == (0, revision)
+    await write(service, b"next")
+
+
+async def test_the_outcomes_count_as_full_once_one_token_has_used_its_share():
+    service = await service_with_outcomes(20, 1 << 20)
+    keys, used_bytes = service.writes.keys, service.machine.idempotency.memory_bytes
+    keys.outcome_bytes_max = used_bytes * 3 // 2
+    keys.charge("modest", (), 1)
+    assert not keys.is_full
+    keys.charge("greedy", (), used_bytes)
+    assert keys.is_full
+
+
+async def test_a_few_outcomes_do_not_wake_an_idle_cluster():
+    service = await service_with_outcomes(20, 256 << 20)
+    index = service.machine.applied_index
+    await check_after(service, 2 * KEEP_MS)
+    assert service.machine.applied_index == index
+
+
+@pytest.mark.parametrize(("outcome_mib", "is_named"), [(60, True), (0, False)])
+def test_the_alarm_names_outcomes_that_fill_the_disk(outcome_mib, is_named):
+    capacity = Capacity(disk_free_bytes_min=64 << 20)
+    capacity.read(Reading(room=Room(3 << 20)))
+    details = {alarm.name: alarm.detail for alarm in _capacity_alarms(capacity, 100, outcome_mib << 20)}
+    assert ("restart the clients" in details["no_room"]) == is_named
