@@ -28,8 +28,7 @@ from cluster.commands.user_command import (
 )
 from raftkv.client import Job, LockLost, SyncClient
 from raftkv.client.encoding import fields_of_value
-from raftkv.client.jobs import JobState
-from raftkv.client.queues import ATTEMPTS_MAX, BACKOFF_S, BACKOFF_S_MAX, default_attempts_max
+from raftkv.client.queues import ATTEMPTS_MAX, BACKOFF_S, BACKOFF_S_MAX, JobState, default_attempts_max
 
 _ID = click.IntRange(1)
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from cluster.diagnosis.readings import Readings
 from raftkv.client import Client, ClientError
-from raftkv.client.requests import requests_of
+from raftkv.client.transport.requests import requests_of
 
 NODE_SECONDS = 2.0  # a live node responds at once, whatever state the cluster is in
 LOOKUP_SECONDS = 6.0  # The system's resolver turns to its second name server only after 5 s.

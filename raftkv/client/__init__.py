@@ -10,33 +10,32 @@ Over TLS: `SyncClient("https://10.0.0.1:8400", tls=tls_context(Path("ca.pem")))`
 could lose it. So writes normally have idempotency keys, and the client retries only when that is safe. An
 error's `outcome` says whether the write may have been applied.
 
-**Where to start.** The public API:
+**Threads.** A `Client` and all its parts belong to one event loop in one process, so they need no locks.
+`Connections.adopt_loop` enforces that. Threads can share a `SyncClient`, which hands each call to its loop.
 
     asynchronous.py    `Client`, which inherits its methods from:
-      reads.py           get and list; `writes.py` has put and delete
+      reads.py           get, list and export
+      writes.py          put, delete and their relatives
       transactions.py    atomic transactions
-      bulk.py            batches and exports
-      watching.py        watches; `mirror.py` keeps a local copy of a prefix
+      batch.py           many operations in one stream
+      watching.py        watches
+      mirror.py          a local copy of a prefix
       coordination.py    leases, locks and elections
-      queues.py          job queues, with `jobs.py`, `job_claims.py` and `job_outcomes.py`
+      queues.py          job queues
       administration.py  nodes, members, tokens and snapshots
       deprecated.py      methods of earlier releases
-    synchronous.py     `SyncClient`, with `wrappers.py`, `value_file.py` and its thread, `loop_thread.py`
-
-The request path (start with `requests.py` to follow a `put`):
-
-    requests.py        sends a request until its deadline; `failover.py` is the retry loop
-    batch.py           does the same for the lines of a batch
-    uploads.py         does the same for a file; `downloads.py` reads a value like a file
-    retry.py           decides whether to retry, and `timeouts.py` when         PURE
-    nodes.py           chooses the next node                                    PURE
-    connections.py     makes one attempt, and tracks whether it was sent; `sessions.py` sets up aiohttp
-    race.py            keeps an overdue attempt open beside the next
-    cache.py           caches values and tracks their age                       PURE
+    synchronous.py     `SyncClient`, which consists of:
+      wrappers.py        the blocking form of each kind of method
+      loop_thread.py     the thread that runs the `Client`
+    transport/         takes a request to a node that responds; start there to follow a `put`
+    retry.py           decides whether a request may be sent again              PURE
     responses.py       the results and errors, and their parsing                PURE
     encoding.py        converts keys and values to and from JSON                PURE
     environment.py     finds the endpoints, the token and the certificates
     compat.py          lists the earlier behaviours that `RAFTKV_COMPAT` brings back
+
+The pickle of a result or an error names the module of its class, and other releases must be able to load it.
+So those classes stay in their modules, at the top of this package.
 """
 
 from importlib import import_module
@@ -71,13 +70,13 @@ if TYPE_CHECKING:
     from raftkv.client.asynchronous import Client
     from raftkv.client.batch import LineResult
     from raftkv.client.coordination import HeldLock, Lock
-    from raftkv.client.downloads import ValueReader
     from raftkv.client.mirror import Mirror, Snapshot
     from raftkv.client.queues import Job, JobStatus, Queue
     from raftkv.client.synchronous import SyncClient
     from raftkv.client.transactions import Append, Compare, Delete, Get, Increment, Put
-    from raftkv.client.value_file import ValueFile
+    from raftkv.client.transport.downloads import ValueReader
     from raftkv.client.watching import Change
+    from raftkv.client.wrappers import ValueFile
 
 __all__ = [
     "DEFAULT_ENDPOINTS",
@@ -133,8 +132,8 @@ _LAZY_IMPORTS = {
     **dict.fromkeys(("Mirror", "Snapshot"), "mirror"),
     **dict.fromkeys(("Job", "JobStatus", "Queue"), "queues"),
     "SyncClient": "synchronous",
-    "ValueFile": "value_file",
-    "ValueReader": "downloads",
+    "ValueFile": "wrappers",
+    "ValueReader": "transport.downloads",
     **dict.fromkeys(("Append", "Compare", "Delete", "Get", "Increment", "Put"), "transactions"),
     "Change": "watching",
 }

@@ -15,8 +15,8 @@ from urllib.parse import quote
 from yarl import URL
 
 from raftkv.client.encoding import Json
-from raftkv.client.requests import Mixin, Request, json_request
 from raftkv.client.responses import Unavailable, integer_of, transient
+from raftkv.client.transport.requests import Mixin, Request, json_request
 
 OPERATION_POLL_SECONDS: Final = 0.1
 _AS_STORED: Final = {"Raftkv-Snapshot-Format": "6"}  # the newest format of this release

@@ -10,9 +10,7 @@ from random import Random
 from typing import Final, Self
 
 from raftkv.client.administration import Administration
-from raftkv.client.bulk import Bulk
-from raftkv.client.cache import Cache
-from raftkv.client.connections import Connections
+from raftkv.client.batch import Batches
 from raftkv.client.deprecated import DeprecatedCalls
 from raftkv.client.environment import (
     TokenFile,
@@ -23,15 +21,17 @@ from raftkv.client.environment import (
     token_of,
 )
 from raftkv.client.mirror import Mirrors
-from raftkv.client.nodes import Nodes
 from raftkv.client.queues import Queues
-from raftkv.client.requests import Requests
+from raftkv.client.transport.cache import Cache
+from raftkv.client.transport.connections import Connections
+from raftkv.client.transport.failover import Nodes
+from raftkv.client.transport.requests import Requests
 from raftkv.system.clock import now_s
 
 DEFAULT_TIMEOUT_SECONDS: Final = 15.0
 
 
-class Client(Queues, Mirrors, Bulk, Administration, DeprecatedCalls):
+class Client(Queues, Mirrors, Batches, Administration, DeprecatedCalls):
     """A client for asyncio, on one event loop at a time. `SyncClient` has its methods for blocking code.
 
         async with Client("http://127.0.0.1:8400,http://127.0.0.1:8410") as client:

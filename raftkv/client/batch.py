@@ -5,10 +5,9 @@
 - Two lines for the same key are never in flight together, so they are applied in order despite retries.
 - At most IN_FLIGHT_MAX lines, totalling about IN_FLIGHT_BYTES_MAX bytes, are in memory.
 
-Three tasks share the unfinished lines, the `_Window`. `Batch._read` adds a line for each of the caller's
-operations, the *source*. aiohttp's task takes lines out in chunks and sends them. `Batch._send_all` opens the
-streams and reads the responses, which a node sends in the order of the lines. All three run on the client's
-event loop, so the window needs no lock.
+Three tasks share the unfinished lines, the `_Window`. `_read` adds a line for each of the caller's
+operations, the *source*. aiohttp's task takes lines out in chunks and sends them. `_send_all` opens the
+streams and reads the responses, which a node sends in the order of the lines.
 """
 
 from __future__ import annotations
@@ -25,11 +24,18 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.encoding import Json, from_json, key_of, to_json
-from raftkv.client.requests import ANSWER_SECONDS, ATTEMPT_SECONDS_FIRST, Request, Requests, Stream
 from raftkv.client.responses import ClientError, Response, not_a_raftkv
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, Step
+from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_lines
+from raftkv.client.transport.requests import (
+    ANSWER_SECONDS,
+    ATTEMPT_SECONDS_FIRST,
+    Mixin,
+    Request,
+    Requests,
+    Stream,
+)
 
 IN_FLIGHT_BYTES_MAX: Final = 8 << 20
 CHUNK_BYTES: Final = 64 << 10  # lines are sent in chunks of about this size
@@ -51,6 +57,33 @@ class LineResult:
     error: ClientError | None = None
 
 
+class Batches(Mixin):
+    """The method of `Client` for batches."""
+
+    async def batch(
+        self,
+        operations: AsyncIterable[Operation] | Iterable[Operation],
+        on_result: Callable[[LineResult], None],
+    ) -> None:
+        """Runs many operations, each exactly once. A batch is not atomic: use `txn` for that.
+
+        >>> results = []
+        >>> rows = ({"op": "put", "key": f"row/{n}", "value": str(n)} for n in range(1000))
+        >>> await client.batch(rows, results.append)
+        >>> len(results)
+        1000
+
+        Each operation is a dict in the format of a line of `POST /v1/batch`. `on_result` is called once per
+        operation. If it raises, the batch stops. `SyncClient` runs `operations` and `on_result` on its own
+        thread, where they can't call the same client. While they block, it renews no locks.
+
+        An operation gets an error result after 100 seconds without a response. Until the batch's first
+        response, the client's `timeout_s` applies instead.
+        """
+        with self._requests.writing(key=None):  # A batch may write any key.
+            await _BatchSender(self._requests, on_result).run(operations)
+
+
 @dataclass(slots=True)
 class _Line:
     """One operation, encoded as a line of the request's body."""
@@ -62,7 +95,7 @@ class _Line:
     deadline: float  # on the event loop's clock; it is checked only between two streams
 
 
-class Batch:
+class _BatchSender:
     """One call of `Client.batch`. It calls `on_result` once per line, in order except for retried lines.
     If `on_result` raises, the batch stops."""
 
@@ -123,7 +156,7 @@ class Batch:
         attempt_timeout_s = ATTEMPT_SECONDS_FIRST if len(nodes.endpoints) > 1 else math.inf
         while await self._window.wait_for_lines():
             done_before = self._window.finished_count
-            timeout_s = min(attempt_timeout_s, self._patience_s())
+            timeout_s = min(attempt_timeout_s, self._open_timeout_s())
             opened = await self._requests.open_once(
                 attempts, request, self._window.chunks(), origin, timeout_s=timeout_s
             )
@@ -147,7 +180,7 @@ class Batch:
             for line in self._window.pop_expired(asyncio.get_running_loop().time()):
                 self._finish(line, LineResult(line.number, answer={}, error=line.attempts.out_of_time()))
 
-    def _patience_s(self) -> float:
+    def _open_timeout_s(self) -> float:
         """Returns how long to wait for a stream to open: not beyond the deadline of its first line."""
         return max(ANSWER_SECONDS, self._window.next_deadline - asyncio.get_running_loop().time())
 

@@ -23,15 +23,6 @@ from typing import Any, Final, Literal, Protocol, Self
 from urllib.parse import quote
 
 from raftkv.client.encoding import Json, key_of
-from raftkv.client.requests import (
-    TIMEOUT_SECONDS_MAX,
-    TIMEOUT_SECONDS_MIN,
-    Mixin,
-    Query,
-    Request,
-    json_request,
-    requests_of,
-)
 from raftkv.client.responses import (
     NO_STATUS,
     LockHeld,
@@ -41,6 +32,15 @@ from raftkv.client.responses import (
     Unavailable,
     integer_of,
     transient,
+)
+from raftkv.client.transport.requests import (
+    TIMEOUT_SECONDS_MAX,
+    TIMEOUT_SECONDS_MIN,
+    Mixin,
+    Query,
+    Request,
+    json_request,
+    requests_of,
 )
 from raftkv.system.clock import now_s
 

@@ -8,8 +8,8 @@ from contextlib import AbstractAsyncContextManager
 
 import aiohttp
 
-from raftkv.client.requests import Mixin, Query, Request, Stream
 from raftkv.client.retry import Accept, Attempts, Step
+from raftkv.client.transport.requests import Mixin, Query, Request, Stream
 
 
 def _warn(name: str, advice: str) -> None:

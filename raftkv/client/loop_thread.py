@@ -21,9 +21,9 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from raftkv.client.asynchronous import Client
-from raftkv.client.connections import CLOSED
-from raftkv.client.requests import requests_of
 from raftkv.client.responses import NO_STATUS, ClientError, OutcomeUnknown, Problem, Unavailable, transient
+from raftkv.client.transport.connections import CLOSED
+from raftkv.client.transport.requests import requests_of
 from raftkv.system.threads import FORKED, Wakeup, start_real_thread, threads_are_greenlets
 
 # The garbage collector may close a client in a thread that holds a lock, such as a logging lock. Without a

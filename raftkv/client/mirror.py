@@ -1,6 +1,6 @@
 """Live configuration: a local copy of a prefix, which a watch keeps up to date.
 
-Each revision replaces one immutable `Snapshot` with the next. So a reader on any thread needs no lock, and
+Each revision replaces one immutable `Snapshot` with the next. So any thread may read a mirror, and
 never sees part of a transaction.
 """
 
@@ -15,8 +15,8 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
 from typing import Any, Final, Self
 
-from raftkv.client.requests import Mixin, Requests
 from raftkv.client.responses import ClientError, Item, Unavailable, transient
+from raftkv.client.transport.requests import Mixin, Requests
 from raftkv.client.watching import OpenWatch, Update, follow
 from raftkv.system.clock import now_s
 from raftkv.system.threads import FORKED, STALE_AFTER_FORK
@@ -24,8 +24,8 @@ from raftkv.system.threads import FORKED, STALE_AFTER_FORK
 log = logging.getLogger("raftkv.client")
 
 RETRY_S: Final = 1.0  # after a rejection, such as of a token that may be replaced soon
-PATIENCE_S: Final = 2.5  # how long `wait` stays with a silent node; doubled each time it runs out
-PATIENCE_S_MIN: Final = 0.5  # or a loop of short waits would keep reconnecting
+SILENCE_S: Final = 2.5  # how long `wait` stays with a silent node; doubled each time it runs out
+SILENCE_S_MIN: Final = 0.5  # or a loop of short waits would keep reconnecting
 
 _REQUIRED: Final[Any] = object()
 
@@ -173,14 +173,14 @@ class Mirror:
         self._check_not_forked()
         deadline = self._requests.deadline(timeout_s)
         half_s = (deadline - asyncio.get_running_loop().time()) / 2  # leaves time for another node
-        patience_s = min(PATIENCE_S, max(half_s, PATIENCE_S_MIN))
+        silence_s = min(SILENCE_S, max(half_s, SILENCE_S_MIN))
         try:
             async with asyncio.timeout_at(deadline):
                 while self._current is None or self._current.revision < revision:
-                    if not await self._expect_update(patience_s):
-                        patience_s *= 2
+                    if not await self._expect_update(silence_s):
+                        silence_s *= 2
         except TimeoutError:
-            self._watch.leave_if_stalled(now_s(), PATIENCE_S)
+            self._watch.leave_if_stalled(now_s(), SILENCE_S)
             late = f"has not reached revision {revision}" if self.ready else "has not been loaded"
             raise self._unavailable(f"{late} in time") from self.error
         return self._current
@@ -232,12 +232,12 @@ class Mirror:
             raise RuntimeError("this Mirror is not running; use it inside its block") from self.error
         await self._updated.wait()
 
-    async def _expect_update(self, patience_s: float) -> bool:
+    async def _expect_update(self, silence_s: float) -> bool:
         """Returns False if no update comes in time. If the node has sent nothing at all, it may be frozen, so
         the watch moves to another one."""
         progress = self._watch.progress
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(silence_s):
                 await self._wait_for_update()
         except TimeoutError:
             self._watch.leave_if_still_at(progress)

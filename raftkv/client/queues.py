@@ -1,7 +1,6 @@
 """A job queue with retries and dead letters, made of keys, leases and transactions.
 
-The cluster knows nothing about queues. `jobs.py` describes the keys, `job_claims.py` how a worker claims a
-job, and `job_outcomes.py` how its attempt ends. A job moves through these states:
+The cluster knows nothing about queues. A job moves through these states:
 
     from      when                                       to
     ready     a worker claims it                         running
@@ -14,30 +13,46 @@ job, and `job_outcomes.py` how its attempt ends. A job moves through these state
 An attempt is counted when the job is claimed, not when it fails. So a job that kills its workers also becomes
 a dead letter: the next worker finds that it has no attempts left.
 
-`Job` and `JobStatus` must stay in this module: their pickles name it, and other releases must load those.
+These are the keys of a queue. The *number* in a key is the job's id, padded with zeros so that the keys sort
+oldest first.
+
+    NAME/last                     the number of the newest job
+    NAME/jobs/000000000057        the job
+    NAME/taken/000000000057       the claim: no worker takes the job while this key exists
+    NAME/fence/000000000057/ID    a lock on the same lease, which fences the worker's writes
+    NAME/attempts/000000000057    how often the job has been handed out
+    NAME/errors/000000000057      why its last attempt failed
+    NAME/dead/000000000057        the job, once it has used up its attempts
+
+A worker's claim is attached to its lease. After a failure the claim stays, with the backoff as its TTL. So
+the cluster measures the delay, and no worker's clock matters. Workers of older releases know fewer of
+the keys, but respect all claims.
 """
 
 from __future__ import annotations
 
 import asyncio
+import base64
+import logging
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from random import Random
+from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client.compat import Compat
 from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination, release_lease
-from raftkv.client.encoding import bytes_of, fields_of_key
-from raftkv.client.job_claims import Claim, Claimer, list_folder
-from raftkv.client.job_outcomes import Outcomes, RetryPolicy
-from raftkv.client.jobs import JobKeys, JobState, folders_of, number_of, put_job, state_of
+from raftkv.client.encoding import Json, bytes_of, fields_of_key
 from raftkv.client.reads import Reads
-from raftkv.client.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, requests_of
 from raftkv.client.responses import (
+    NO_STATUS,
+    BadRequest,
     ClientError,
     Compacted,
+    Item,
+    LockLost,
     NotFound,
     OutcomeUnknown,
     Problem,
@@ -46,9 +61,12 @@ from raftkv.client.responses import (
     deadline_exceeded,
     transient,
 )
-from raftkv.client.transactions import Compare, Delete, Transactions
+from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, Transactions, nested
+from raftkv.client.transport.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, requests_of
 from raftkv.client.watching import Watching
 from raftkv.client.writes import Writes
+
+log = logging.getLogger("raftkv.client")
 
 # After its timeout, `take` may still be claiming a job. It gives up once the cluster is silent for this long.
 CLAIM_S: Final = 2 * ANSWER_SECONDS
@@ -56,12 +74,24 @@ PROBES_PER_CLAIM: Final = 4  # how many reads test for that silence within CLAIM
 ATTEMPTS_MAX: Final = 10
 BACKOFF_S: Final = 1.0
 BACKOFF_S_MAX: Final = 300.0
+ERROR_CHARACTERS_MAX: Final = 1000  # of the stored reason for a failed attempt
+
+# How many free jobs a worker lists. If others claim all of them first, it lists the queue again.
+LISTED_JOBS_MIN: Final = 8
+LISTED_JOBS_PER_RIVAL: Final = 2
+LISTED_JOBS_MAX: Final = 32
+TRIED_JOBS_MAX: Final = 8  # in one transaction, which a node lets nest this deep
 
 _DEFAULT: Final[Any] = ...  # stands for `default_attempts_max()`, since None means no limit
+_BACKING_OFF: Final = b"backoff"  # the value of a claim that no worker holds
+_NO_LEASE: Final = "0"  # the lease of a key that has none, or that doesn't exist
+_TTL_S_MIN: Final = 0.1  # the shortest that a node accepts
+_TTL_S_MAX: Final = 365 * 86_400
+_DOUBLINGS_MAX: Final = 64  # of the backoff; with endless attempts, it would overflow a float
+_JITTER_MIN: Final = 0.8  # A delay is shortened at random, so that jobs that failed together drift apart.
+_ABANDONED: Final = "the worker stopped before it had finished the job"
 
-
-def default_attempts_max() -> int | None:
-    return None if Compat.ENDLESS_ATTEMPTS.enabled() else ATTEMPTS_MAX
+JobState = Literal["ready", "running", "delayed", "dead"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,13 +179,13 @@ class Queue:
     ) -> None:
         if attempts_max is _DEFAULT:
             attempts_max = default_attempts_max()
-        policy = RetryPolicy(attempts_max, backoff_s, backoff_s_max)
+        policy = _RetryPolicy(attempts_max, backoff_s, backoff_s_max)
         self._client = client
         self._requests = requests_of(client)
         self._name = name
         self._ttl_s = ttl_s
-        self._outcomes = Outcomes(name, policy, transactions=client)
-        self._claimer = Claimer(name, reads=client, transactions=client)
+        self._outcomes = _Outcomes(client, name, policy)
+        self._claimer = _Claimer(client, name)
 
     @property
     def races_lost(self) -> int:
@@ -173,7 +203,7 @@ class Queue:
         number = (await self._client.incr(f"{self._name}/last")).value
         # Unlike a put, a transaction never stores a large value, which `take` could not return.
         timeout_s = max(TIMEOUT_SECONDS_MIN, deadline - asyncio.get_running_loop().time())
-        await self._client.txn(success=[put_job(self._keys(number).job, data)], timeout_s=timeout_s)
+        await self._client.txn(success=[_put_job(self._keys(number).job, data)], timeout_s=timeout_s)
         return number
 
     @asynccontextmanager
@@ -201,13 +231,13 @@ class Queue:
     async def jobs(self, state: JobState | None = None) -> AsyncIterator[JobStatus]:
         """Yields the jobs in order and then the dead letters, or only those in `state`. The listing is not a
         snapshot of one revision."""
-        list_of = partial(list_folder, self._client, self._name)
+        list_of = partial(_list_folder, self._client, self._name)
         claims = {number: item async for number, item in list_of("taken")}
         attempts = {number: int(item.value or 0) async for number, item in list_of("attempts")}
         errors = {number: item.value async for number, item in list_of("errors")}
-        for folder in folders_of(state):
+        for folder in _folders_of(state):
             async for number, item in list_of(folder):
-                job_state = "dead" if folder == "dead" else state_of(claims.get(number))
+                job_state = "dead" if folder == "dead" else _state_of(claims.get(number))
                 if state in (None, job_state) and number.isdecimal():
                     error = (errors.get(number) or b"").decode(errors="replace")
                     yield JobStatus(int(number), job_state, attempts.get(number, 0), error, item.value or b"")
@@ -219,7 +249,7 @@ class Queue:
         if dead is not None:
             unchanged = Compare(keys.dead, "mod_revision", "==", dead.revision)
             forget = map(Delete, (keys.dead, keys.attempts, keys.error))
-            if (await self._client.txn([unchanged], [put_job(keys.job, dead.value), *forget])).succeeded:
+            if (await self._client.txn([unchanged], [_put_job(keys.job, dead.value), *forget])).succeeded:
                 return
         raise self._not_found(f"dead letter {id}")
 
@@ -232,7 +262,7 @@ class Queue:
         if not job["deleted"] and not dead["deleted"]:
             raise self._not_found(f"job {id}")
 
-    async def _claim(self, until: float) -> tuple[Claim, _RenewedLease]:
+    async def _claim(self, until: float) -> tuple[_Claim, _RenewedLease]:
         """Claims a job under a new lease, which the caller must release. Raises like `take`."""
         while True:
             async with self._silence_timeout(until):
@@ -268,7 +298,7 @@ class Queue:
             while True:
                 await asyncio.sleep(max(0.0, until - clock()) + CLAIM_S / PROBES_PER_CLAIM)
                 with suppress(ClientError):
-                    async for _ in list_folder(self._client, self._name, "taken", keys_only=True, limit=1):
+                    async for _ in _list_folder(self._client, self._name, "taken", keys_only=True, limit=1):
                         pass
                     if not timeout.expired():
                         timeout.reschedule(deadline())
@@ -285,7 +315,7 @@ class Queue:
         finally:
             probe_task.cancel()
 
-    async def _wait_for_job(self, lease: str, until: float) -> Claim:
+    async def _wait_for_job(self, lease: str, until: float) -> _Claim:
         """Claims the next job that has an attempt left. Raises QueueEmpty if there is none by `until`."""
         # A wait must start from a revision before the listing, or it could miss a job. A busy queue never
         # waits, so that revision is read only after an empty listing, which is then repeated.
@@ -312,12 +342,16 @@ class Queue:
         with suppress(Compacted, Unavailable):  # If the cluster is down, the next request fails too.
             await self._client.changed(f"{self._name}/", after=revision, timeout_s=timeout_s)
 
-    def _keys(self, id: int) -> JobKeys:
-        return JobKeys(self._name, number_of(id))
+    def _keys(self, id: int | str) -> _JobKeys:
+        return _JobKeys(self._name, id if isinstance(id, str) else f"{id:012}")
 
     def _not_found(self, subject: str) -> NotFound:
         detail = f"the queue {self._name} has no {subject}"
         return NotFound(Problem(404, "key_not_found", detail, "not_applied", retryable=False))
+
+
+def default_attempts_max() -> int | None:
+    return None if Compat.ENDLESS_ATTEMPTS.enabled() else ATTEMPTS_MAX
 
 
 class _RenewedLease:
@@ -344,3 +378,263 @@ class _RenewedLease:
             sent_at = clock()
             with suppress(ClientError):
                 await self._client.keep_lease(self._id)
+
+
+class _JobKeys:
+    """The keys of the job with this number. They need not exist."""
+
+    def __init__(self, queue: str, number: str) -> None:
+        self.number = number
+        self.job = f"{queue}/jobs/{number}"
+        self.claim = f"{queue}/taken/{number}"
+        self.fence_prefix = f"{queue}/fence/{number}/"
+        self.attempts = f"{queue}/attempts/{number}"
+        self.error = f"{queue}/errors/{number}"
+        self.dead = f"{queue}/dead/{number}"
+
+
+async def _list_folder(
+    client: Reads, queue: str, folder: str, *, keys_only: bool = False, limit: int | None = None
+) -> AsyncIterator[tuple[str, Item]]:
+    """Yields the items in one of a queue's folders, oldest job first, each with its job's number."""
+    prefix = f"{queue}/{folder}/"
+    async for item in client.list(prefix, keys_only=keys_only, limit=limit):
+        yield item.key.removeprefix(prefix), item
+
+
+def _folders_of(state: JobState | None) -> tuple[str, ...]:
+    """Returns the folders that hold the jobs in this state. None stands for every state."""
+    if state is None:
+        return ("jobs", "dead")
+    return ("dead",) if state == "dead" else ("jobs",)
+
+
+def _state_of(claim: Item | None) -> JobState:
+    """Returns the state of a job that is not dead. A claim without a lease, which an import leaves behind,
+    would never expire, so it does not count."""
+    if claim is None or not claim.lease:
+        return "ready"
+    return "delayed" if claim.value == _BACKING_OFF else "running"
+
+
+def _put_job(key: str, value: bytes) -> Json:
+    """Returns the operation that stores a job. It uses base64, because JSON escapes could make a job six
+    times as large and exceed the request limit."""
+    return {"put": {"key": key, "base64": base64.b64encode(value).decode()}}
+
+
+class _Claim(NamedTuple):
+    """A job that belongs to a worker for as long as its `lease` lives."""
+
+    keys: _JobKeys
+    value: bytes
+    attempt: int  # counts from 1, and includes this one
+    token: int  # fences the writes of this attempt
+    lease: str
+    previous_error: bytes | None  # why the attempt before this one failed, if its worker reported that
+
+
+class _Claimer:
+    """Claims the oldest free jobs, for all workers that share one `Queue` object.
+
+    Every worker wants the oldest job. If each tried only that one, all but one would lose, and would then
+    compete for the next. So one transaction tries several jobs in order, and claims the first that is free:
+
+        if job 57 is free: claim it
+        else: if job 58 is free: claim it
+              else: ...
+
+    A longer transaction costs more, so its length follows the number of *rivals*: the other workers.
+    """
+
+    def __init__(self, client: Queues, queue: str) -> None:
+        self._client = client
+        self._queue = queue
+        # How many jobs the next transaction tries at least. It follows the recent races, because the number
+        # of claims misses the rivals that are between two jobs.
+        self._tried_jobs = 1
+        self._tried_jobs_max = TRIED_JOBS_MAX  # lowered for good if the cluster rejects a transaction's size
+        self.races_lost = 0  # the transactions that found none of their jobs free
+
+    async def free_jobs(self) -> tuple[list[str], int]:
+        """Returns the numbers of the oldest jobs without a claim, and how many claims there are."""
+        claims = _list_folder(self._client, self._queue, "taken", keys_only=True)
+        taken = {number async for number, claim in claims if _state_of(claim) != "ready"}
+        wanted = min(LISTED_JOBS_MAX, LISTED_JOBS_MIN + LISTED_JOBS_PER_RIVAL * len(taken))
+        oldest = _list_folder(self._client, self._queue, "jobs", keys_only=True, limit=len(taken) + wanted)
+        return [number async for number, _ in oldest if number not in taken], len(taken)
+
+    async def claim_oldest(self, free: list[str], rivals: int, lease: str) -> _Claim | None:
+        """Claims the first of these jobs that is still free, and counts the attempt. Returns None if other
+        workers have claimed all of them. Raises NotFound if the lease has expired."""
+        count = max(rivals + 1, self._tried_jobs)
+        while free:
+            count = min(count, self._tried_jobs_max)
+            tried = [_JobKeys(self._queue, number) for number in free[:count]]
+            try:
+                result = await self._client.txn(*_claim_first_of(tried, lease))
+            except BadRequest as error:
+                if count == 1 or error.problem.code != "body_too_large":
+                    raise
+                self._tried_jobs_max = count // 2  # the cluster has a low --transaction-operations-max
+                continue
+            branch = _successful_branch(result.succeeded, result.responses)
+            if branch is not None:
+                position, responses = branch
+                self._adapt(tried=count, needed=position + 1)
+                return _claim_of(tried[position], lease, responses, result.revision)
+            self.races_lost += 1
+            free, count = free[count:], TRIED_JOBS_MAX
+        return None
+
+    def _adapt(self, *, tried: int, needed: int) -> None:
+        """After a race, the next transaction tries one job more than this one needed. Otherwise the number
+        shrinks by one, so a single win doesn't make a worker forget its rivals."""
+        had_rivals = needed > 1
+        self._tried_jobs = max(tried - 1, needed + 1 if had_rivals else 1)
+
+
+class _Transaction(NamedTuple):
+    compare: list[Compare]
+    success: list[Operation]
+    failure: list[Json]
+
+
+def _claim_first_of(jobs: list[_JobKeys], lease: str) -> _Transaction:
+    keys, *others = jobs
+    return _Transaction(
+        compare=[Compare(keys.claim, "lease", "==", _NO_LEASE), Compare(keys.job, "exists", "==", True)],
+        success=[
+            Get(keys.job),
+            Increment(keys.attempts),
+            Delete(keys.error, previous=True),
+            Put(keys.claim, "", lease=lease),
+            Put(keys.fence_prefix + lease, "", lease=lease),
+        ],
+        failure=[nested(*_claim_first_of(others, lease))] if others else [],
+    )
+
+
+def _claim_of(keys: _JobKeys, lease: str, responses: Sequence[Json], revision: int) -> _Claim:
+    """Parses the responses to the `success` operations above. The revision has created the fence's key, so it
+    is the fencing token."""
+    stored, counted, deleted_error, *_ = responses
+    error = deleted_error.get("prev")
+    return _Claim(
+        keys=keys,
+        value=stored["value"],
+        attempt=counted["value"],
+        token=revision,
+        lease=lease,
+        previous_error=error["value"] if error else None,
+    )
+
+
+def _successful_branch(succeeded: bool, responses: Sequence[Json]) -> tuple[int, Sequence[Json]] | None:
+    """Descends into the result of `_claim_first_of`. Returns the position of the job that was claimed and the
+    responses of its branch, or None if no job was free."""
+    position = 0
+    while not succeeded and responses:
+        inner = responses[0]
+        succeeded, responses = inner["succeeded"], inner["responses"]
+        position += 1
+    return (position, responses) if succeeded else None
+
+
+@dataclass(frozen=True, slots=True)
+class _RetryPolicy:
+    """How often and how soon a job is retried. Attempts count from 1. Raises ValueError."""
+
+    attempts_max: int | None  # None means no limit
+    backoff_s: float
+    backoff_s_max: float
+
+    def __post_init__(self) -> None:
+        if self.attempts_max is not None and self.attempts_max < 1:
+            raise ValueError(f"attempts_max must be at least 1, or None, not {self.attempts_max}")
+        for parameter, seconds in (("backoff_s", self.backoff_s), ("backoff_s_max", self.backoff_s_max)):
+            if not 0 <= seconds <= _TTL_S_MAX:
+                raise ValueError(f"{parameter} must be between 0 and {_TTL_S_MAX}, not {seconds}")
+
+    def is_last(self, attempt: int) -> bool:
+        return self.attempts_max is not None and attempt >= self.attempts_max
+
+    def delay_s(self, attempt: int) -> float:
+        """Returns the delay after this attempt has failed, without jitter."""
+        return min(self.backoff_s * 2.0 ** min(attempt - 1, _DOUBLINGS_MAX), self.backoff_s_max)
+
+
+class _Outcomes:
+    """Ends the attempts at the jobs of the queue `name`: deletes a job, delays it, or makes it a dead letter.
+
+    Each of these is one transaction, which applies only while the job's claim key has the worker's lease. So
+    a worker whose lease has expired can't change a job that another worker has taken since.
+    """
+
+    def __init__(self, client: Queues, name: str, policy: _RetryPolicy) -> None:
+        self._client = client
+        self._name = name
+        self._policy = policy
+        self._random = Random()
+
+    @asynccontextmanager
+    async def attempt(self, claim: _Claim) -> AsyncIterator[None]:
+        """Records whether the block has succeeded. If the block is cancelled, this writes nothing, and the
+        claim ends with its lease. Raises LockLost if the block succeeds after the claim has ended."""
+        try:
+            yield
+        except Exception as error:
+            with suppress(ClientError):  # The block's own error matters more.
+                await self._fail(claim, f"{type(error).__name__}: {error}")
+            raise
+        await self._finish(claim)
+
+    def may_run(self, claim: _Claim) -> bool:
+        """Whether the job had an attempt left. It has none if a worker has died during the last one."""
+        return not self._policy.is_last(claim.attempt - 1)
+
+    async def give_up(self, claim: _Claim) -> None:
+        """Makes a dead letter of a job that may not run. This claim does not count as an attempt."""
+        reason = _ABANDONED if claim.previous_error is None else claim.previous_error
+        await self._make_dead_letter(claim, claim.attempt - 1, reason)
+
+    async def _finish(self, claim: _Claim) -> None:
+        """Deletes a job that is done. Raises LockLost."""
+        keys = claim.keys
+        if not await self._end_attempt(claim, [Delete(keys.job), Delete(keys.claim), Delete(keys.attempts)]):
+            detail = f"the job {keys.job} was given to another worker, or deleted"
+            raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "not_applied", retryable=False))
+
+    async def _fail(self, claim: _Claim, error: str) -> None:
+        """Delays a job whose attempt has failed, or makes it a dead letter."""
+        keys, attempt = claim.keys, claim.attempt
+        reason = error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace")
+        if self._policy.is_last(attempt):
+            await self._make_dead_letter(claim, attempt, reason)
+            return
+        # A delayed job keeps its claim key, so that no worker takes it until that key expires.
+        delay_s = self._policy.delay_s(attempt) * self._random.uniform(_JITTER_MIN, 1.0)
+        release = (
+            Put(keys.claim, _BACKING_OFF, ttl_s=max(_TTL_S_MIN, delay_s)) if delay_s else Delete(keys.claim)
+        )
+        await self._end_attempt(claim, [Put(keys.error, reason), release])
+
+    async def _make_dead_letter(self, claim: _Claim, attempts: int, reason: bytes | str) -> None:
+        keys = claim.keys
+        operations: list[Operation | Json] = [
+            _put_job(keys.dead, claim.value),
+            Put(keys.attempts, str(attempts)),
+            Put(keys.error, reason),
+            Delete(keys.job),
+            Delete(keys.claim),
+        ]
+        if await self._end_attempt(claim, operations):
+            # The reason is not logged, because it may quote the job.
+            log.warning("dead_letter queue=%r id=%d attempts=%d", self._name, int(keys.number), attempts)
+
+    async def _end_attempt(self, claim: _Claim, operations: list[Operation | Json]) -> bool:
+        """Runs the operations and removes the fence. Returns False, and changes nothing, if the job is no
+        longer this worker's."""
+        is_ours = Compare(claim.keys.claim, "lease", "==", claim.lease)
+        remove_fence = Delete(claim.keys.fence_prefix + claim.lease)
+        return (await self._client.txn([is_ours], [*operations, remove_fence])).succeeded

@@ -1,38 +1,46 @@
-"""Reads keys: `get`, `open`, `list` and their relatives.
+"""Reads keys: `get`, `open`, `list`, `export` and their relatives.
 
-A read changes nothing, so it goes to any node and can always be retried (`requests.py`). Its options say how
-fresh the result must be. By default it is linearizable, and only such reads use the cache (`cache.py`).
+A read changes nothing, so it goes to any node and can always be retried. Its options say how fresh the result
+must be. By default it is linearizable, and only such reads use the cache (`transport/cache.py`).
 
-A small value arrives in the body of the response. A large one arrives as a stream, which `downloads.py`
-verifies and, after a failure, continues on another node.
+A small value arrives in the body of the response. A large one arrives as a stream, which
+`transport/downloads.py` verifies and, after a failure, continues on another node.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from http import HTTPStatus
 from typing import Any, Final, TypeVar
 
-from raftkv.client.cache import Cache
-from raftkv.client.downloads import ValueReader
-from raftkv.client.encoding import fields_of_keys, item_of
-from raftkv.client.requests import Mixin, Query, Request, at_key
+import aiohttp
+import msgspec
+
+from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of
 from raftkv.client.responses import (
     Item,
     NotFound,
     Response,
+    StreamCut,
     Value,
     not_a_raftkv,
     revision_of,
     store_revision_of,
+    transient,
 )
+from raftkv.client.transport.cache import Cache
+from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_lines
+from raftkv.client.transport.downloads import ValueReader
+from raftkv.client.transport.requests import Mixin, Query, Request, at_key
 
 Default = TypeVar("Default")
 RAISE: Final[Any] = NotFound  # the sentinel for "no default", since None is a useful default
 
 PAGE_ITEMS: Final = 1000  # in one request of `list`
+SILENCE_S: Final = 25.0  # the read timeout during an export
 
 
 class Reads(Mixin):
@@ -193,6 +201,34 @@ class Reads(Mixin):
             if remaining is not None:
                 remaining -= len(items)
 
+    async def export(self, prefix: str = "") -> AsyncIterator[Item]:
+        """Yields all items with the prefix in the order of their keys, as they were at one revision. Raises
+        StreamCut at the end if items are missing.
+
+        >>> written = await client.put("app/colour", "red")
+        >>> [item.key async for item in client.export("app/")]
+        ['app/colour']
+        """
+        async for line in self.export_lines(prefix):
+            document = msgspec.json.decode(line)
+            if "_end" not in document:
+                yield item_of(document)
+
+    async def export_lines(self, prefix: str = "") -> AsyncIterator[bytes]:
+        """Yields the lines of `GET /v1/export`. The last line has the count and the checksum, which are
+        verified. Raises StreamCut if they are wrong or missing.
+
+        >>> written = await client.put("app/colour", "red")
+        >>> len([line async for line in client.export_lines("app/")])
+        2
+        """
+        requests = self._requests
+        query = fields_of_key(prefix, "prefix")
+        response, _ = await requests.open("/v1/export", query, deadline=requests.deadline())
+        async with response:
+            async for line in _export_lines(response):
+                yield line
+
     async def _get_latest(
         self, key: str, min_revision: int | None, max_staleness_ms: int | None, timeout_s: float | None
     ) -> Value:
@@ -262,3 +298,39 @@ def _inline_value(response: Response) -> Value:
     if revision is None or response.status != HTTPStatus.OK:
         raise not_a_raftkv(f"a value was requested, but the response has status {response.status} or no ETag")
     return Value(response.body, response.headers.get("content-type", ""), revision)
+
+
+async def _export_lines(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
+    """Yields the lines of an export with their newlines, ending with the verified `_end` line. Raises
+    StreamCut."""
+    checksum = hashlib.sha256()
+    count = 0
+    try:
+        async for line in read_lines(response, SILENCE_S):
+            if line.startswith(b'{"_end"'):
+                _check_end(line, count, checksum.hexdigest())
+                yield line + b"\n"
+                return
+            checksum.update(line + b"\n")
+            count += 1
+            yield line + b"\n"
+    except TRANSPORT_ERRORS as error:
+        raise _cut(f"after {count} items: {str(error) or 'the node stopped sending'}") from error
+    raise _cut(f"after {count} items, before its last line")
+
+
+def _check_end(line: bytes, count: int, checksum: str) -> None:
+    try:
+        end = msgspec.json.decode(line)
+        expected_count, expected_checksum = end["count"], end["sha256"]
+    except (msgspec.MsgspecError, KeyError, TypeError):
+        raise _cut(f"its last line is unreadable: {line[:200]!r}") from None
+    if count != expected_count or checksum != expected_checksum:
+        raise _cut(
+            f"{count} items of sha256 {checksum} arrived; "
+            f"its last line says {expected_count} of {expected_checksum}"
+        )
+
+
+def _cut(detail: str) -> StreamCut:
+    return StreamCut(transient("stream_cut", detail))

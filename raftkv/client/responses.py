@@ -7,8 +7,6 @@ node has error codes. `error_of` chooses the class.
 A response need not come from a node: the address may be wrong, or a proxy may respond in the node's place. So
 a success that lacks a required field raises NotARaftkv, and a failure in another format is judged by its
 status alone.
-
-The public classes must stay in this module: their pickles name it, and other releases must load those.
 """
 
 from __future__ import annotations

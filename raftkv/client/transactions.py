@@ -8,8 +8,8 @@ from typing import Final, Literal
 
 from raftkv.client.coordination import Fence, fence
 from raftkv.client.encoding import Json, from_json, to_json
-from raftkv.client.requests import Mixin, json_request
 from raftkv.client.responses import TransactionResult, integer_of
+from raftkv.client.transport.requests import Mixin, json_request
 
 
 @dataclass(frozen=True, slots=True)

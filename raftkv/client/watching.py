@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -25,11 +25,11 @@ from typing import Any, Final, Literal, Self
 import aiohttp
 import msgspec
 
-from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.coordination import WAIT_S
 from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of, key_of
-from raftkv.client.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, Mixin, Query, Requests
 from raftkv.client.responses import Compacted, Item, Problem, deadline_exceeded, integer_of
+from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_lines
+from raftkv.client.transport.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, Mixin, Query, Requests
 
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
 _NDJSON: Final = "application/x-ndjson"
@@ -76,31 +76,28 @@ class OpenWatch:
     that expects an update can make the watch move on sooner."""
 
     def __init__(self) -> None:
-        self._response: aiohttp.ClientResponse | None = None  # None until the first stream is open
+        self.response: aiohttp.ClientResponse | None = None  # None until the first stream is open
         self._stalled_at: Progress | None = None  # the `progress` at the latest timeout
         self._stalled_since = 0.0  # the time of the first timeout with that progress
 
     @property
     def progress(self) -> Progress | None:
         """Changes with every byte that arrives, so a long update on a slow link is not silence."""
-        if self._response is None:
+        if self.response is None:
             return None
-        return Progress(self._response, self._response.content.total_bytes)
-
-    def note_opened(self, response: aiohttp.ClientResponse) -> None:
-        self._response = response
+        return Progress(self.response, self.response.content.total_bytes)
 
     def leave_if_still_at(self, progress: Progress | None) -> None:
         """Closes the stream if nothing has arrived since `progress`. `follow` then tries the next node."""
-        if self._response is not None and self.progress == progress:
-            self._response.close()
+        if self.response is not None and self.progress == progress:
+            self.response.close()
 
-    def leave_if_stalled(self, now: float, patience_s: float) -> None:
+    def leave_if_stalled(self, now: float, silence_s: float) -> None:
         """Call this when a wait for an update has timed out. One wait may be too short to judge the node, so
-        the stream is closed once successive calls have seen no progress for `patience_s`."""
+        the stream is closed once successive calls have seen no progress for `silence_s`."""
         if self.progress != self._stalled_at:
             self._stalled_at, self._stalled_since = self.progress, now
-        elif now - self._stalled_since >= patience_s:
+        elif now - self._stalled_since >= silence_s:
             self.leave_if_still_at(self._stalled_at)
 
 
@@ -233,9 +230,6 @@ class _Position:
     listed: set[str] = field(default_factory=set)  # the keys of the listing that is in progress
     listed_before: set[str] = field(default_factory=set)  # the keys of listings that were interrupted
 
-    def note_listed(self, keys: Iterable[str]) -> None:
-        self.listed.update(keys)
-
     def restart_listing(self) -> None:
         self.listed_before |= self.listed
         self.listed.clear()
@@ -274,7 +268,7 @@ async def _watch(
                 for change in _changes_in(message):
                     yield change
                 if "items" in message:  # there may be more pages
-                    position.note_listed(map(key_of, message["items"]))
+                    position.listed.update(map(key_of, message["items"]))
                 else:
                     for change in position.advance(message["revision"]):
                         yield change
@@ -297,7 +291,7 @@ async def follow(
             "/v1/watch", query, accept=_NDJSON, deadline=requests.deadline()
         )
         if watch is not None:
-            watch.note_opened(response)
+            watch.response = response
         changes: list[Change] = []
         async with response:
             if after is not None:

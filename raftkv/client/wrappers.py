@@ -14,15 +14,16 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import io
+import os
 import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from functools import wraps
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
 
-from raftkv.client.downloads import ValueReader
 from raftkv.client.loop_thread import LoopThread
-from raftkv.client.value_file import ValueFile
+from raftkv.client.transport.downloads import BLOCK_BYTES, ValueReader
 
 BATCH_WINDOW_S: Final = 0.005  # the batching window for listings and exports; bounds latency and memory
 
@@ -247,3 +248,46 @@ def with_signature_of(
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
     """Like `wraps`, but type checkers also see the parameters of `method`."""
     return wraps(method)
+
+
+class ValueFile(io.BufferedReader):
+    """A `ValueReader` as an ordinary binary file, for `shutil`, `zipfile` and the like. `SyncClient.open`
+    gives it to its block."""
+
+    def __init__(self, reader: ValueReader, thread: LoopThread) -> None:
+        super().__init__(_RawValue(reader, thread), min(reader.size + 1, BLOCK_BYTES))
+        self.size = reader.size
+        self.content_type = reader.content_type
+        self.revision = reader.revision
+        self.sha256 = reader.sha256
+
+
+class _RawValue(io.RawIOBase):
+    """The unbuffered file below a `ValueFile`. Each read is one call on the client's thread."""
+
+    def __init__(self, reader: ValueReader, thread: LoopThread) -> None:
+        self._reader = reader
+        self._thread = thread
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = self._read(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+    def readall(self) -> bytes:
+        return self._read(-1)
+
+    def _read(self, size: int) -> bytes:
+        return self._thread.run_within(self._reader.read(size), self._reader.timeout_s)
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        reader = self._reader
+        origins = {os.SEEK_SET: 0, os.SEEK_CUR: reader.tell(), os.SEEK_END: reader.size}
+        reader.seek(origins[whence] + offset)
+        return reader.tell()

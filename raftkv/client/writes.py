@@ -1,8 +1,8 @@
 """Writes keys: `put`, `delete` and their relatives.
 
-Each method builds one request and parses its response. `requests.py` adds an idempotency key, so that the
-write is applied once however often it must be sent. A value that is too long for one request is streamed by
-`uploads.py` instead.
+Each method builds one request and parses its response. `transport/requests.py` adds an idempotency key, so
+that the write is applied once however often it must be sent. A value that is too long for one request is
+streamed by `transport/uploads.py` instead.
 
 The client never checks a condition itself. The cluster does, atomically with the write.
 """
@@ -15,7 +15,6 @@ from typing import IO, Any, Final, NamedTuple, cast
 
 from raftkv.client.coordination import Fence, fence
 from raftkv.client.encoding import Json, bytes_of, fields_of_key, item_of, json_bytes
-from raftkv.client.requests import Mixin, Query, Request, at_key
 from raftkv.client.responses import (
     Appended,
     Deleted,
@@ -25,7 +24,8 @@ from raftkv.client.responses import (
     Written,
     integer_of,
 )
-from raftkv.client.uploads import STREAMED_BYTES_MIN, Source, upload
+from raftkv.client.transport.requests import Mixin, Query, Request, at_key
+from raftkv.client.transport.uploads import STREAMED_BYTES_MIN, Source, upload
 from raftkv.system.threads import in_thread
 
 _BINARY: Final = "application/octet-stream"

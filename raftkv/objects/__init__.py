@@ -12,26 +12,22 @@ application code, and their access control, encryption and backups apply as to a
 forever, and whoever can write the prefix must not be able to run code in its readers, as with pickle. The
 methods are the application's code, so copies can diverge; that must never go unnoticed.
 
-    replica.py         `Replica`: the block during which the objects are replicated
-    replicator.py      starts and stops the next three, which share `monitor.py` and `sizes.py`
-    appender.py        appends this process's calls to the log
-    follower.py        watches the log, which `player.py` applies
-    checkpointer.py    writes checkpoints, and disputes those that differ from this process's state
-    log.py             the stored keys, and why a repeated append does no harm; `log_parser.py` reads them
-    consumers.py       the objects of a replica; only `pysyncobj_adapter.py` imports PySyncObj
-    interceptor.py     catches each call to a `@replicated` method, and sends it or runs it on the spot
-    applier.py         runs the calls of the log, and decides which exceptions stop the replica
-    calls.py           a call in the log, and the future that its caller gets; also `lock_manager.py`
-    hooks.py           what a change hook is, and whether this process's entries have any
-    nesting.py         tells a method's own code from a hook
-    origins.py         names a hook's call, so that it takes effect once, however many processes make it
-    outbox.py          this process's calls, until they have their results
-    results.py         futures that raise where waiting could only hang
-    attributes.py      an object's state; `candidates.py` decides doubtful cases, through `descriptors.py`
-    checkpoints.py     saves and loads objects; also `checkpoint_format.py`, `round_trip.py`, `collector.py`
-    comparisons.py     holds the state until a checkpoint has arrived; `differences.py` compares the two
-    fingerprints.py    a hash of a value that is the same in every process
-    codec.py           arguments and state as JSON, restricted to plain data and registered types
+**Threads.** Any thread may make a call or wait for its result, so the interceptor, `Outbox.add` and the
+futures are thread-safe. Everything else runs on the client's event loop, and so needs no locks. No call is
+applied while the state is being captured.
+
+    replica.py              `Replica`: the block during which the objects are replicated
+    consumers.py            the objects of a replica
+    interceptor.py          catches each call to a `@replicated` method, and sends it or runs it on the spot
+    calls.py                a call in the log, and the future that its caller gets
+    results.py              futures that raise where waiting could only hang
+    log.py                  the stored keys, and why a repeated append does no harm
+    replication/            appends calls to the log, follows it, and writes its checkpoints
+    applier.py              runs the calls of the log, and decides which exceptions stop the replica
+    hooks.py                what a change hook is, and how its calls take effect once
+    state/                  what an object's state is, and how it is saved, loaded and compared
+    older/                  guesses from stack frames and bytecode which calls come from hooks
+    pysyncobj_adapter.py    what this package knows about PySyncObj
 """
 
 from raftkv.objects.log import ReplicaError

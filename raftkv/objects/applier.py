@@ -6,7 +6,7 @@ on would make it diverge, so these become a ReplicaError, which stops it.
 
 A method may call other replicated methods. Such a *nested* call runs at once, in every replica. But a call
 that comes from a *hook*, which is a callback that only some processes may have, goes through the log.
-`origins.py` names those calls, so that each takes effect once.
+`hooks.py` names those calls, so that each takes effect once.
 """
 
 from __future__ import annotations
@@ -19,9 +19,8 @@ from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from raftkv.objects.calls import LoggedCall, decode_call, fits
-from raftkv.objects.codec import Codec
+from raftkv.objects.hooks import Origins
 from raftkv.objects.log import ReplicaError
-from raftkv.objects.origins import Origins
 from raftkv.objects.pysyncobj_adapter import (
     Consumer,
     ReplicatedMethod,
@@ -31,6 +30,7 @@ from raftkv.objects.pysyncobj_adapter import (
     is_replicated,
 )
 from raftkv.objects.results import is_program_exit
+from raftkv.objects.state.codec import Codec
 
 log = logging.getLogger("raftkv.objects")
 

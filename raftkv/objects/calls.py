@@ -13,10 +13,9 @@ import logging
 import types
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, wraps
 from typing import Any, NamedTuple
 
-from raftkv.objects.codec import Codec
 from raftkv.objects.log import ReplicaError
 from raftkv.objects.pysyncobj_adapter import (
     DISCARDED,
@@ -28,6 +27,7 @@ from raftkv.objects.pysyncobj_adapter import (
     versioned_name,
 )
 from raftkv.objects.results import Home, Result
+from raftkv.objects.state.codec import Codec
 from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.objects")
@@ -149,3 +149,29 @@ class Call(Result[Any]):
     def __del__(self) -> None:
         if not self._retrieved and self.done() and (error := self.exception()) is not None:
             log.warning("call_failed method=%s reason=%r", self._name, error)
+
+
+def awaitable_lock_method(manager: Any, method: str, home: Home) -> Callable[..., Any]:
+    """Wraps a method of a ReplLockManager to return a Call, instead of None, unless it blocks.
+
+    The manager wraps a replicated object, and its own methods are not replicated, so `interceptor.py` does
+    not see them. Their outcome is available through a callback, which is turned into a future here.
+    """
+    original = getattr(manager, method)
+
+    @wraps(original)
+    def awaitable(lockID: Any, callback: Any = None, sync: bool = False, timeout: Any = None) -> Any:
+        if sync or callback is not None:
+            return original(lockID, callback, sync, timeout)
+        call = Call(method, home, timeout)
+
+        def done(result: Any, error: Any) -> None:
+            if error == SUCCESS:
+                call.complete(result)
+            else:
+                call.fail(error if isinstance(error, Exception) else CallFailed(error, f"{method} failed"))
+
+        original(lockID, done)
+        return call
+
+    return awaitable

@@ -15,12 +15,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftkv.objects.applier import Applier, CodeVersion
-from raftkv.objects.attributes import attributes_of
-from raftkv.objects.checkpoints import Checkpoints
-from raftkv.objects.codec import Codec
+from raftkv.objects.calls import awaitable_lock_method
 from raftkv.objects.interceptor import Interceptor, Sender
-from raftkv.objects.lock_manager import awaitable_lock_method
-from raftkv.objects.nesting import OwnCode
+from raftkv.objects.older.nesting import HookGuesser
 from raftkv.objects.pysyncobj_adapter import (
     NOT_STARTED,
     CallFailed,  # noqa: F401 (its pickles name this module)
@@ -29,6 +26,9 @@ from raftkv.objects.pysyncobj_adapter import (
     is_lock_manager,
     replicated_methods,
 )
+from raftkv.objects.state.attributes import attributes_of
+from raftkv.objects.state.checkpoints import Checkpoints
+from raftkv.objects.state.codec import Codec
 from raftkv.system.threads import STALE_AFTER_FORK
 
 log = logging.getLogger("raftkv.objects")
@@ -53,7 +53,7 @@ class Consumers:
         self._attributes = {
             name: attributes_of(name, consumer, codec) for name, consumer in self._consumers.items()
         }
-        self._own_code = OwnCode((*kinds, *codec.types))
+        self._guesser = HookGuesser((*kinds, *codec.types), self._applier)
         self.version = self._applier.version.chosen
         self.apply = self._applier.apply
         self.checkpoints = Checkpoints(self._attributes, codec)
@@ -62,12 +62,12 @@ class Consumers:
 
     @property
     def has_candidates(self) -> bool:
-        """Whether any object has an attribute that PySyncObj would not save (`candidates.py`)."""
+        """Whether any object has an attribute that PySyncObj would not save (`state/candidates.py`)."""
         return any(attributes.candidates for attributes in self._attributes.values())
 
     def attach(self, sender: Sender) -> None:
         """Routes the replicated calls of all objects to `sender`, from now on."""
-        interceptor = Interceptor(sender, self._applier, self._own_code, self._codec)
+        interceptor = Interceptor(sender, self._applier, self._guesser, self._codec)
         classes = {}  # All are built first, so that an error leaves no object attached.
         for name, attributes in self._attributes.items():
             attributes.note_start()

@@ -1,4 +1,4 @@
-"""Decides whether the calls that hooks make go through the log. No I/O.
+"""Decides whether the calls that hooks make go through the log, and names those that do. No I/O.
 
 A *hook* is a function that a replicated method finds in a variable, and that only some processes may have:
 
@@ -6,8 +6,8 @@ A *hook* is a function that a replicated method finds in a variable, and that on
 
 A method's own code runs in every process, so the replicated calls that it makes are applied on the spot, as
 *nested* calls. If `jobs.put` were applied like that, only the processes with the hook would have the job. So
-a hook's call goes through the log, which takes it once, however many processes make it. `nesting.py` tells
-hooks from a method's own code, and `origins.py` says when two calls are the same.
+a hook's call goes through the log, which takes it once, however many processes make it. `older/` tells hooks
+from a method's own code, and `Origins` says when two calls are the same.
 
 All processes must treat an entry alike, so its id says whether it *has hooks* (`Entry.has_hooks`). In an
 entry without hooks, all calls are nested. Release 0.2.0 wrote only such entries.
@@ -19,6 +19,7 @@ import logging
 
 from raftkv.client.compat import Compat
 from raftkv.objects.log import Entry
+from raftkv.objects.state.fingerprints import fingerprint
 
 log = logging.getLogger("raftkv.objects")
 
@@ -72,3 +73,31 @@ class HookRule:
                 "hooks=False to run it as part of the method"
             )
             log.warning("call_deferred prefix=%r advice=%s", self._prefix, advice)
+
+
+class Origins:
+    """Names the calls that hooks make during call `number` of an entry. `given` has the names so far.
+
+    Such a name is the call's *origin*, and the log takes each origin once. Calls of two processes have the
+    same origin if all of these are the same:
+
+        the cause        the entry, and the call in it, that ran the hook
+        the hook         its identity
+        the call         its object, method and arguments
+        the repetition   how many such calls the process has made before
+    """
+
+    def __init__(self, entry_id: str, number: int) -> None:
+        self.given: list[str] = []
+        self._cause = entry_id, number
+        self._counts: dict[str, int] = {}  # how often each call was made, by its digest
+
+    def next_for(self, hook: object, call: object) -> str:
+        """Returns the origin of a call. `hook` is plain data that identifies the hook in every process.
+
+        Only equal calls are numbered, because others may come from hooks that some processes lack.
+        """
+        digest = fingerprint((*self._cause, hook, call)).removeprefix("#")
+        self._counts[digest] = self._counts.get(digest, 0) + 1
+        self.given.append(f"{digest}-{self._counts[digest]}")
+        return self.given[-1]

@@ -6,8 +6,8 @@ overrides each replicated method. The original classes are not modified, and sti
 
     who calls                            what happens
     the application                      the call goes to the log
-    a replicated method's own code       it runs on the spot, as a nested call (`nesting.py`)
-    a hook                               it goes to the log, with an origin (`origins.py`)
+    a replicated method's own code       it runs on the spot, as a nested call (`hooks.py`)
+    a hook                               it goes to the log, with an origin
     a hook, for an entry from before     it is dropped, or every restart would repeat it
       the replica started
     anyone, with `_doApply=True`         it runs on the spot
@@ -16,16 +16,14 @@ overrides each replicated method. The original classes are not modified, and sti
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Callable, Mapping
 from functools import wraps
-from types import FrameType
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from raftkv.objects.applier import Applier, Applying
 from raftkv.objects.calls import Call, Callback, encode_call
-from raftkv.objects.codec import Codec
-from raftkv.objects.nesting import Method, OwnCode
+from raftkv.objects.older.definitions import GuessedHook
+from raftkv.objects.older.nesting import HookGuesser
 from raftkv.objects.pysyncobj_adapter import (
     Consumer,
     ReplicatedMethod,
@@ -36,6 +34,7 @@ from raftkv.objects.pysyncobj_adapter import (
     versioned_name,
 )
 from raftkv.objects.results import Home
+from raftkv.objects.state.codec import Codec
 
 log = logging.getLogger("raftkv.objects")
 
@@ -87,11 +86,11 @@ class Interceptor:
     `Sender.submit` is thread-safe.
     """
 
-    def __init__(self, sender: Sender, applier: Applier, own_code: OwnCode, codec: Codec) -> None:
+    def __init__(self, sender: Sender, applier: Applier, guesser: HookGuesser, codec: Codec) -> None:
         self.codec = codec
         self._sender = sender
         self._applier = applier
-        self._own_code = own_code
+        self._guesser = guesser
 
     def subclass_for(self, name: str, kind: type, descriptors: Mapping[str, object]) -> type:
         """Returns the class for the object `name`. Its MRO has overrides in front of each class with
@@ -110,14 +109,10 @@ class Interceptor:
             if is_replicated(member) and attribute != versioned_name(member):
                 inside = self._override(name, kind, member)
                 outside = self._override(name, kind, member, is_hook=True)
-                overrides[attribute] = Method(inside, outside, self._is_inside)
+                overrides[attribute] = self._guesser.descriptor(inside=inside, outside=outside)
             elif isinstance(member, property) and is_replicated(member.fset):
                 overrides[attribute] = member.setter(self._override(name, kind, member.fset))
         return overrides
-
-    def _is_inside(self, frame: FrameType) -> bool:
-        """Whether a method is looked up during a replicated call, or by the code of the objects' classes."""
-        return self._applier.is_applying() or self._own_code.is_in_class(frame)
 
     def _override(
         self, name: str, kind: type, method: ReplicatedMethod, *, is_hook: bool = False
@@ -137,11 +132,9 @@ class Interceptor:
                 return self._send(_Request(name, chosen, args, kwargs, options))
             # An entry without hooks has no `origins`, and all of its calls are nested.
             if applying.origins is not None and not options.runs_on_the_spot:
-                hook_frames = self._own_code.running_hook(Applier.apply.__code__)
-                if hook_frames or is_hook:
-                    request = _Request(name, chosen, args, kwargs, options)
-                    # If the override is itself the hook, its caller's frame identifies the call.
-                    return self._send_for_hook(request, applying, hook_frames or [sys._getframe(1)])
+                hook = self._guesser.running_hook(is_hook=is_hook)
+                if hook is not None:
+                    return self._send_for_hook(_Request(name, chosen, args, kwargs, options), applying, hook)
             return body_of(self._applier.nested_method(applying, name, versions))(consumer, *args, **kwargs)
 
         return override
@@ -154,7 +147,7 @@ class Interceptor:
         self._sender.submit(encoded, call, None)
         return call.result() if request.options.waits else call
 
-    def _send_for_hook(self, request: _Request, applying: Applying, callers: list[FrameType]) -> Call:
+    def _send_for_hook(self, request: _Request, applying: Applying, hook: GuessedHook) -> Call:
         """Ignores `sync=True`. A hook can't wait, and an error would cut the method short here only."""
         assert applying.origins is not None
         encoded, call = self._prepare(request)
@@ -163,7 +156,7 @@ class Interceptor:
         else:
             # This leaves out the method's version, which each process chooses for itself.
             content = (request.name, request.method.origName, request.args, request.kwargs)
-            self._sender.submit(encoded, call, applying.origins.next_for(callers, content))
+            self._sender.submit(encoded, call, applying.origins.next_for(hook.identity(), content))
         return call
 
     def _prepare(self, request: _Request) -> tuple[bytes, Call]:

@@ -1,4 +1,4 @@
-"""The log of calls and its checkpoints, as keys under a prefix. `log_parser.py` reads them back.
+"""The log of calls and its checkpoints, as keys under a prefix. `Log` writes them, and `LogParser` reads.
 
 The log is a sequence of *segments*, and each segment a sequence of *entries*. Only the last segment is *open*
 for appends. A checkpoint replaces whole segments.
@@ -22,7 +22,7 @@ that the writer saw. Entries are deleted only from closed segments. So an append
 length of time, and a writer that sees the segment close without its entry knows that it will never appear.
 
 Several processes may try to append the same call of a hook, which has the same *origin* in all of them
-(`origins.py`). Each has seen the log since the entry that ran the hook, apart from the end of the open
+(`hooks.py`). Each has seen the log since the entry that ran the hook, apart from the end of the open
 segment. So an append also requires that the open segment has none of the entry's origins.
 
 **Checkpoints.** The writer that opens a segment saves the state before it. A checkpoint counts once all of
@@ -32,18 +32,21 @@ Until then, any process can dispute the checkpoint. It then replaces nothing, an
 
 from __future__ import annotations
 
+import re
 import secrets
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
-from raftkv.client import Append, Client, Compare, Put
+from raftkv.client import Append, Change, Client, Compare, Put
 from raftkv.client.encoding import fields_of_key
 
 NO_SEGMENT: Final = 0  # comes before every segment, and is the open one of an empty log
 FIRST_SEGMENT: Final = 1
 SEGMENT_KEY: Final = "segment"
 
+VALUE_BYTES: Final = 256 << 10  # of a checkpoint's chunk, and of an entry with several calls
 DISPUTED_SEGMENTS_MAX: Final = 32  # in one transaction
 APPEND_OPERATIONS: Final = 5  # the comparisons and writes of an append
 ORIGIN_OPERATIONS: Final = 2  # Each origin adds a comparison and a write.
@@ -55,6 +58,12 @@ QUIET_CHECKPOINT: Final = "~checkpoint"
 # The first line of an entry. The second form announces that its writer is taking a checkpoint.
 HEADER: Final = b"calls/1"
 CHECKPOINT_HEADER: Final = b"calls/1 checkpoint"
+
+_ENTRY: Final = re.compile(r"log/(?P<segment>\d{12})/(?P<id>.+)")
+_IN_SEGMENT: Final = re.compile(r"log/(?P<segment>\d{12})([/+].+)?")  # its ids, an entry or an origin
+_ORIGIN: Final = re.compile(r"log/\d{12}\+(?P<origin>.+)")
+_CHUNK: Final = re.compile(r"checkpoints/(?P<segment>\d{12})/(?P<number>\d+)-of-(?P<count>\d+)")
+_DISPUTE: Final = re.compile(r"checkpoints/(?P<segment>\d{12})/disputed")
 
 
 class ReplicaError(Exception):
@@ -105,21 +114,60 @@ def new_token() -> str:
     return secrets.token_urlsafe(9)
 
 
-def order_key(segment: int) -> str:
-    """Returns the key that lists a segment's entries. Like the next two, it is relative to the prefix."""
-    return f"log/{segment:012}"
+@dataclass(frozen=True, slots=True)
+class Chunk:
+    """Part `number` of the `count` parts of the checkpoint before `segment`."""
+
+    segment: int
+    number: int
+    count: int
+    data: bytes
 
 
-def checkpoint_key(segment: int) -> str:
-    return f"checkpoints/{segment:012}"
+def join_chunks(chunks: Iterable[Chunk]) -> bytes:
+    return b"".join(chunk.data for chunk in sorted(chunks, key=lambda chunk: chunk.number))
 
 
-def dispute_key(segment: int) -> str:
-    return f"{checkpoint_key(segment)}/disputed"
+@dataclass(frozen=True, slots=True)
+class Contents:
+    """The checkpoint to start from, if there is one, and all entries since."""
+
+    checkpoint: bytes | None
+    first_segment: int
+    entries: Sequence[Entry]
 
 
-def damaged(prefix: str, reason: str) -> ReplicaError:
-    return ReplicaError(f"the log under {prefix!r} is damaged: {reason}")
+class Dispute(NamedTuple):
+    """How a process's state differs from the checkpoint before `segment`."""
+
+    segment: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sizes:
+    """How large a replica lets segments, entries and chunks become."""
+
+    segment_entries_max: int
+    segment_bytes_max: int
+    entry_overhead_bytes: int
+    queued_calls_max: int
+    cluster_limits: Mapping[str, int]  # by name; no request may exceed them
+
+    @property
+    def value_bytes(self) -> int:
+        """VALUE_BYTES, if the cluster allows that. Escapes in a transaction's JSON can double an entry."""
+        limits = self.cluster_limits
+        return min(VALUE_BYTES, limits["value_bytes_max"] // 2, limits["body_bytes_max"] // 4)
+
+    @property
+    def origins_max(self) -> int:
+        """How many calls of hooks one entry can hold."""
+        spare_operations = self.cluster_limits.get("transaction_operations_max", 0) - APPEND_OPERATIONS
+        return max(1, spare_operations // ORIGIN_OPERATIONS)
+
+    def stored_bytes(self, entry: Entry) -> int:
+        return sum(map(len, entry.calls)) + self.entry_overhead_bytes
 
 
 class Log:
@@ -134,39 +182,39 @@ class Log:
     async def append(self, entry: Entry, open_segment: int) -> None:
         """Appends the entry if `open_segment` is still open. An entry for the following segment opens that
         one. Only the watch tells whether the entry was appended."""
-        order = self.prefix + order_key(entry.segment)
+        order = self.prefix + _order_key(entry.segment)
         key = f"{order}/{entry.id}"
         conditions = [self._is_open(open_segment), _is_missing(key)]
         writes: list[Put | Append] = [Put(key, entry.encode(), "text/plain"), Append(order, entry.id + " ")]
         if entry.segment != open_segment:
             writes.append(Put(self._segment_key, str(entry.segment), "text/plain"))
         for number, origin in entry.origins.items():
-            conditions.append(_is_missing(f"{self.prefix}{order_key(open_segment)}+{origin}"))
+            conditions.append(_is_missing(f"{self.prefix}{_order_key(open_segment)}+{origin}"))
             writes.append(Put(f"{order}+{origin}", f"{entry.id} {number}", "text/plain"))
         await self._client.txn(conditions, writes)
 
     async def newest_revision(self) -> int:
         """Returns a revision that includes every entry appended before the call, or 0 for an empty log."""
         while (segment := await self._client.get(self._segment_key, None)) is not None:
-            order = await self._client.get(self.prefix + order_key(int(segment.value)), None)
+            order = await self._client.get(self.prefix + _order_key(int(segment.value)), None)
             if order is not None:
                 return max(order.revision, segment.revision)  # a revert may have changed only the latter
             if await self._client.get(self._segment_key, None) == segment:  # otherwise it was just compacted
-                raise damaged(self.prefix, f"segment {int(segment.value)} is missing")
+                raise _damaged(self.prefix, f"segment {int(segment.value)} is missing")
         return 0
 
     async def save_checkpoint(self, segment: int, state: bytes, chunk_bytes: int) -> None:
         """Stores the state before `segment`."""
         starts = range(0, len(state), chunk_bytes)
         for number, start in enumerate(starts, 1):
-            key = f"{self.prefix}{checkpoint_key(segment)}/{number}-of-{len(starts)}"
+            key = f"{self.prefix}{_checkpoint_key(segment)}/{number}-of-{len(starts)}"
             await self._client.put(key, state[start : start + chunk_bytes], content_type="text/plain")
 
     async def truncate(self, segment: int) -> None:
         """Deletes what the checkpoint before `segment` replaces, unless that is disputed or reverted."""
-        undisputed = _is_missing(self.prefix + dispute_key(segment))
+        undisputed = _is_missing(self.prefix + _dispute_key(segment))
         unreverted = self._has_segment(segment)
-        for key_of in (order_key, checkpoint_key):
+        for key_of in (_order_key, _checkpoint_key):
             first, end = self.prefix + key_of(NO_SEGMENT), self.prefix + key_of(segment)
             older = {"delete": fields_of_key(first, "start") | fields_of_key(end, "end")}
             more = True
@@ -181,7 +229,7 @@ class Log:
         segments = range(segment, last + 1)[:DISPUTED_SEGMENTS_MAX]
         await self._client.txn(
             [self._has_segment(segment - 1)],
-            [Put(self.prefix + dispute_key(each), reason, "text/plain") for each in segments],
+            [Put(self.prefix + _dispute_key(each), reason, "text/plain") for each in segments],
         )
 
     def _is_open(self, segment: int) -> Compare:
@@ -190,8 +238,150 @@ class Log:
         return Compare(self._segment_key, "value", "==", str(segment))
 
     def _has_segment(self, segment: int) -> Compare:
-        return Compare(self.prefix + order_key(segment), "exists", "==", True)
+        return Compare(self.prefix + _order_key(segment), "exists", "==", True)
+
+
+class LogParser:
+    """Parses the keys that a watch reports under a prefix, which ends with a slash. It keeps no state.
+
+    Anyone with access to the prefix can change them, and a replica that passed over a missing entry would
+    diverge unnoticed. So a log that replicas can't have written raises ReplicaError.
+    """
+
+    def __init__(self, prefix: str) -> None:
+        self._prefix = prefix
+
+    def appended_by(self, changes: Sequence[Change], segment: int, length: int) -> Entry | None:
+        """Returns the entry that one revision has appended, if any. Before it, `segment` was open and had
+        `length` entries.
+
+        Replicas only append, and delete closed segments. Any other change to the log raises ReplicaError.
+        Loading the log again would not be safe, because a revert or an import can take several revisions.
+        """
+        values = self._values_of(change for change in changes if change.type == "put")
+        deleted = self._values_of(change for change in changes if change.type == "delete")
+        if SEGMENT_KEY in deleted:
+            raise ReplicaError(f"the objects under {self._prefix!r} were deleted")
+        if any(int(match["segment"]) >= segment for match in _matching(_IN_SEGMENT, deleted)):
+            raise self._rewritten()
+        if SEGMENT_KEY not in values and not _matching(_IN_SEGMENT, values):
+            return None
+        if SEGMENT_KEY in values or segment == NO_SEGMENT:  # The entry opens the next segment.
+            segment, length = segment + 1, 0
+        # An append writes exactly one entry, in the open segment, and adds one id to that segment's list.
+        entries = _matching(_ENTRY, values)
+        if [int(match["segment"]) for match in entries] != [segment]:
+            raise self._rewritten()
+        order = values.get(_order_key(segment))
+        if order and len(order.split()) != length + 1:
+            raise self._rewritten()
+        (key,) = entries
+        return self._entry(segment, key["id"], values[key.string], self._origins_in(values))
+
+    def chunks_in(self, changes: Iterable[Change]) -> Iterator[Chunk]:
+        for change in changes:
+            if change.value and (match := _CHUNK.fullmatch(change.key, len(self._prefix))):
+                yield _chunk_of(match, change.value)
+
+    def disputes_in(self, changes: Iterable[Change]) -> Iterator[Dispute]:
+        for change in changes:
+            if change.value and (match := _DISPUTE.fullmatch(change.key, len(self._prefix))):
+                yield Dispute(int(match["segment"]), change.value.decode(errors="replace"))
+
+    def contents_of(self, listing: Iterable[Change]) -> Contents:
+        """Parses all keys of the prefix at one revision. Raises ReplicaError if any are missing."""
+        values = self._values_of(listing)
+        last = values.get(SEGMENT_KEY, b"0")
+        if not last.isdigit():
+            raise _damaged(self._prefix, f"{self._prefix}{SEGMENT_KEY} is not a number")
+        first, checkpoint = _newest_checkpoint(values)
+        if int(last) < first and _matching(_ENTRY, values):
+            raise _damaged(self._prefix, f"{self._prefix}{SEGMENT_KEY} is missing or wrong")
+        entries, origins = [], self._origins_in(values)
+        for segment in range(first, int(last) + 1):
+            order = _order_key(segment)
+            if order not in values:
+                raise _damaged(self._prefix, f"segment {segment} is missing")
+            for id in values[order].decode(errors="replace").split():
+                if f"{order}/{id}" not in values:
+                    raise _damaged(self._prefix, f"entry {id} of segment {segment} is missing")
+                entries.append(self._entry(segment, id, values[f"{order}/{id}"], origins))
+        return Contents(checkpoint, first, entries)
+
+    def _values_of(self, changes: Iterable[Change]) -> dict[str, bytes]:
+        return {change.key[len(self._prefix) :]: change.value or b"" for change in changes}
+
+    def _origins_in(self, values: Mapping[str, bytes]) -> dict[str, dict[int, str]]:
+        """Returns the `origins` of entries, by their ids."""
+        origins: dict[str, dict[int, str]] = {}
+        for match in _matching(_ORIGIN, values):
+            id, _, number = values[match.string].decode(errors="replace").partition(" ")
+            if not number.isdecimal():
+                raise _damaged(self._prefix, f"{self._prefix}{match.string} names no call")
+            origins.setdefault(id, {})[int(number)] = match["origin"]
+        return origins
+
+    def _entry(self, segment: int, id: str, value: bytes, origins: Mapping[str, Mapping[int, str]]) -> Entry:
+        header, *calls = value.split(b"\n")
+        if header not in (HEADER, CHECKPOINT_HEADER):
+            raise _damaged(self._prefix, f"entry {id} of segment {segment} has an unknown format")
+        starts_checkpoint = header == CHECKPOINT_HEADER or QUIET_CHECKPOINT in id
+        return Entry(segment, id, calls, starts_checkpoint, origins.get(id, {}))
+
+    def _rewritten(self) -> ReplicaError:
+        return ReplicaError(
+            f"the log under {self._prefix!r} was changed from outside, for example by "
+            "`raftkv backup revert`. Start this process again when that has finished"
+        )
+
+
+def _order_key(segment: int) -> str:
+    """Returns the key that lists a segment's entries. Like the next two, it is relative to the prefix."""
+    return f"log/{segment:012}"
+
+
+def _checkpoint_key(segment: int) -> str:
+    return f"checkpoints/{segment:012}"
+
+
+def _dispute_key(segment: int) -> str:
+    return f"{_checkpoint_key(segment)}/disputed"
+
+
+def _damaged(prefix: str, reason: str) -> ReplicaError:
+    return ReplicaError(f"the log under {prefix!r} is damaged: {reason}")
 
 
 def _is_missing(key: str) -> Compare:
     return Compare(key, "exists", "==", False)
+
+
+def _matching(pattern: re.Pattern[str], keys: Iterable[str]) -> list[re.Match[str]]:
+    return [match for match in map(pattern.fullmatch, keys) if match is not None]
+
+
+def _chunk_of(key: re.Match[str], data: bytes) -> Chunk:
+    return Chunk(int(key["segment"]), int(key["number"]), int(key["count"]), data)
+
+
+def _complete_checkpoints(values: Mapping[str, bytes]) -> dict[int, list[Chunk]]:
+    """Returns the chunks of each checkpoint that has all of them, by segment."""
+    found: defaultdict[tuple[int, int], list[Chunk]] = defaultdict(list)
+    for key in _matching(_CHUNK, values):
+        chunk = _chunk_of(key, values[key.string])
+        found[chunk.segment, chunk.count].append(chunk)
+    return {segment: chunks for (segment, count), chunks in found.items() if len(chunks) == count}
+
+
+def _newest_checkpoint(values: Mapping[str, bytes]) -> tuple[int, bytes | None]:
+    """Returns the segment to start from, and the state before it, which is None for the initial one. Passes
+    over a disputed checkpoint as long as the log before it exists."""
+    complete = _complete_checkpoints(values)
+    newest, *older = sorted({FIRST_SEGMENT, *complete}, reverse=True)
+    for segment in older:
+        # A deletion begins with a segment's list of ids, so the segment is whole if that exists.
+        if _dispute_key(newest) in values and _order_key(segment) in values:
+            newest = segment
+    if newest not in complete:
+        return FIRST_SEGMENT, None
+    return newest, join_chunks(complete[newest])

@@ -13,17 +13,16 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from raftkv.client import Client, SyncClient
-from raftkv.client.requests import requests_of
+from raftkv.client.transport.requests import requests_of
 from raftkv.client.watching import follow
 from raftkv.client.wrappers import thread_of
 from raftkv.objects.calls import Call
-from raftkv.objects.codec import Codec
 from raftkv.objects.consumers import Consumers
 from raftkv.objects.hooks import HookRule
-from raftkv.objects.log import Log
-from raftkv.objects.replicator import Replicator, Timing
+from raftkv.objects.log import Log, Sizes
+from raftkv.objects.replication.replicator import Replicator, Timing
 from raftkv.objects.results import Home, Result
-from raftkv.objects.sizes import Sizes
+from raftkv.objects.state.codec import Codec
 from raftkv.system.futures import Completion, raising_in_block
 
 # Each append sends the ids of the whole segment to every watcher, so segments are short.

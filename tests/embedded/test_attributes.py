@@ -9,9 +9,9 @@ import pytest
 from pysyncobj import SyncObjConsumer, replicated
 
 from raftkv.objects import ReplicaError
-from raftkv.objects.codec import Codec
 from raftkv.objects.consumers import Consumers
 from raftkv.objects.results import Home
+from raftkv.objects.state.codec import Codec
 
 
 class Account(SyncObjConsumer):

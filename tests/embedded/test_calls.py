@@ -13,9 +13,9 @@ from pysyncobj.batteries import ReplCounter
 
 from raftkv.objects import CallFailed, ReplicaError
 from raftkv.objects.calls import Call
-from raftkv.objects.codec import Codec
 from raftkv.objects.consumers import Consumers
 from raftkv.objects.results import Home, Result
+from raftkv.objects.state.codec import Codec
 
 
 def test_a_result_cannot_be_waited_for_in_a_forked_process() -> None:

@@ -15,8 +15,8 @@ from pysyncobj.batteries import ReplDict
 
 from raftkv.client import Client
 from raftkv.objects import Replica
-from raftkv.objects.checkpointer import Checkpointer
-from raftkv.objects.checkpoints import Checkpoints
+from raftkv.objects.replication.checkpointer import Checkpointer
+from raftkv.objects.state.checkpoints import Checkpoints
 
 ENTRIES = 640  # five segments, and so at least two checkpoints
 

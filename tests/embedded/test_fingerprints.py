@@ -11,11 +11,11 @@ from functools import cached_property
 
 from hypothesis import given, settings
 
-from raftkv.objects.fingerprints import fingerprint
+from raftkv.objects.state.fingerprints import fingerprint
 from tests.embedded.test_codec import PLAIN
 
 PROGRAM = """
-from raftkv.objects.fingerprints import fingerprint
+from raftkv.objects.state.fingerprints import fingerprint
 
 class Person:
     pass

@@ -6,8 +6,7 @@ import pytest
 
 from raftkv.client import Change, Item
 from raftkv.objects import ReplicaError
-from raftkv.objects.log import Entry
-from raftkv.objects.log_parser import Chunk, Contents, LogParser
+from raftkv.objects.log import Chunk, Contents, Entry, LogParser
 
 LOG = LogParser("app/")
 

@@ -24,7 +24,7 @@ from pysyncobj.batteries import (
 
 from raftkv.access.secret import new_token
 from raftkv.client import Client, OutcomeUnknown, Problem, Unavailable
-from raftkv.client.requests import Request
+from raftkv.client.transport.requests import Request
 from raftkv.objects import CallFailed, Replica, ReplicaError, replica
 from raftkv.objects.log import Log
 from tests.waiting import HANG_S, until

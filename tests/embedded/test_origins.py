@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.objects.origins import Origins
+from raftkv.objects.hooks import Origins
+from raftkv.objects.older.definitions import GuessedHook
 
 HOOK = "def hook(): return call('mail')"
 TWINS = "hook = [lambda: call(), lambda: call()][{}]"
@@ -22,7 +23,7 @@ def origin_of(source: str, file: Path | str, imported_as: str | None = None) -> 
         file.write_text(source)
     module = {
         "__spec__": imported_as and ModuleSpec(imported_as, None),
-        "call": lambda *_: Origins("entry", 0).next_for([sys._getframe(1)], "an equal call"),
+        "call": lambda *_: Origins("entry", 0).next_for(GuessedHook([sys._getframe(1)]).identity(), "a call"),
     }
     exec(compile(source, file, "exec", dont_inherit=True), module)
     return module["hook"]()

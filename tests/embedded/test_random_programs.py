@@ -192,17 +192,17 @@ class Process:
 
     @property
     def is_paused(self) -> bool:
-        return self.replica._replicator._follower._task.done()
+        return self.replica._replicator._watch._task.done()
 
     async def pause(self) -> None:
-        self.replica._replicator._follower._task.cancel()
-        await asyncio.wait([self.replica._replicator._follower._task])
+        self.replica._replicator._watch._task.cancel()
+        await asyncio.wait([self.replica._replicator._watch._task])
 
     def resume(self, *, missed_history: bool) -> None:
         """Without a revision to continue from, the watch begins with a listing."""
         if missed_history:
             self.replica._replicator._player.revision = None
-        self.replica._replicator._follower.start()
+        self.replica._replicator._watch.start()
 
 
 class Case:

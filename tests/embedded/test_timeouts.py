@@ -16,16 +16,8 @@ from contextlib import aclosing, closing, contextmanager, suppress
 import pytest
 from pysyncobj.batteries import ReplCounter
 
-from raftkv.client import (
-    Client,
-    OutcomeUnknown,
-    SyncClient,
-    Unavailable,
-    loop_thread,
-    queues,
-    requests,
-    watching,
-)
+from raftkv.client import Client, OutcomeUnknown, SyncClient, Unavailable, loop_thread, queues, watching
+from raftkv.client.transport import requests
 from raftkv.objects import CallFailed, Replica, replica
 from raftkv.objects.log import Log
 from tests.waiting import HANG_S, wait_until
@@ -171,7 +163,7 @@ def test_a_watch_fails_over_within_the_timeout(raftkv_node, frozen_url: str, mon
 async def test_a_watch_that_is_polled_leaves_a_frozen_node(
     client: Client, frozen_url: str, monkeypatch
 ) -> None:
-    monkeypatch.setattr("raftkv.client.failover.SUSPECT_SECONDS", 0)
+    monkeypatch.setattr("raftkv.client.transport.failover.SUSPECT_SECONDS", 0)
     await client.put("app/colour", "blue")
     async with (
         Client([frozen_url, *client.endpoints]) as reading,
@@ -194,7 +186,7 @@ async def test_a_mirror_that_is_waited_for_leaves_a_frozen_node(
             await reader.read()
 
     monkeypatch.setattr(watching, "SILENCE_S", 3600)
-    monkeypatch.setattr("raftkv.client.mirror.PATIENCE_S", 0.01)
+    monkeypatch.setattr("raftkv.client.mirror.SILENCE_S", 0.01)
     async with await asyncio.start_server(list_and_freeze, "127.0.0.1", 0) as frozen:
         urls = [f"http://127.0.0.1:{frozen.sockets[0].getsockname()[1]}", *client.endpoints]
         async with Client(urls, timeout_s=100) as reading, reading.mirror("app/") as mirror:

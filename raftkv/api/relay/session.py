@@ -13,7 +13,7 @@ from aiohttp.abc import AbstractResolver
 from yarl import URL
 
 from raftkv.api.relay.exchange import CONNECT_S, Exchange, Reply, Way
-from raftkv.client.sessions import send_once
+from raftkv.client.transport.sessions import send_once
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Credentials
 

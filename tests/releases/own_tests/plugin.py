@@ -14,6 +14,7 @@ import threading
 import tomllib
 import traceback
 from collections.abc import Generator, Iterator
+from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,7 +23,9 @@ from typing import Any, NoReturn
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
+import raftkv.client
 from cluster.commands import connection, failures
+from raftkv.client import mirror
 from raftkv.client.loop_thread import LoopThread
 from raftkv.objects import Replica
 
@@ -91,6 +94,11 @@ def _find(module: str, name: str) -> object:
 
 
 _original_import, builtins.__import__ = builtins.__import__, _import
+
+# Tests of public behaviour reach these modules as attributes of their package, to shorten a timeout.
+for _name in ("bulk", "failover", "requests"):
+    setattr(raftkv.client, _name, import_module(EXCEPTIONS["moved"][f"raftkv.client.{_name}"]))
+mirror.PATIENCE_S = mirror.SILENCE_S  # Patching its old name has no effect, so that one test takes longer.
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

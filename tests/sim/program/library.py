@@ -8,7 +8,8 @@ from contextvars import ContextVar
 from itertools import pairwise
 from typing import Any
 
-from raftkv.client import Client, ClientError, LineResult, NotFound, uploads
+from raftkv.client import Client, ClientError, LineResult, NotFound
+from raftkv.client.transport import uploads
 from tests.model.client import SLACK_S
 from tests.model.history import Call, Failure, Response, Violation
 from tests.model.rest import failure, step_result, transaction_json

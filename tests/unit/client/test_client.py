@@ -38,7 +38,8 @@ from raftkv.client import (
     parse_endpoints,
 )
 from raftkv.client.deprecated import DeprecatedCalls
-from raftkv.client.sessions import _Connector
+from raftkv.client.transport import requests
+from raftkv.client.transport.sessions import _Connector
 from raftkv.system.clock import now_s
 from tests.certificates import Certificates
 from tests.unit.fake_node import (
@@ -212,7 +213,7 @@ async def test_session_level_retry_is_disabled(method: str) -> None:
 
 
 async def test_unresponsive_node_causes_failover(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.client.requests.ATTEMPT_SECONDS_FIRST", 0.1)
+    monkeypatch.setattr(requests, "ATTEMPT_SECONDS_FIRST", 0.1)
     async with (
         FakeNode(Silence()) as paused,
         FakeNode(written(3)) as node,
@@ -332,7 +333,7 @@ async def test_idempotency_keys_increase_and_at_most_256_writes_are_in_flight(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The 257th write waits for a response to an earlier one."""
-    monkeypatch.setattr("raftkv.client.requests.ATTEMPT_SECONDS_FIRST", HANG_S)  # none is sent twice
+    monkeypatch.setattr(requests, "ATTEMPT_SECONDS_FIRST", HANG_S)  # none is sent twice
     gate = asyncio.Event()
     connected = 0
     waiting = 0

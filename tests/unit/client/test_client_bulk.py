@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 
 from raftkv.client import BadRequest, Client, LineResult, OutcomeUnknown, StreamCut, Unavailable
-from raftkv.client.connections import read_lines
+from raftkv.client.transport.connections import read_lines
 from tests.unit.fake_node import FakeNode, Raw, Reply, problem, refused_port, written
 from tests.waiting import HANG_S
 
@@ -361,7 +361,7 @@ async def test_incomplete_export_is_reported_as_truncated(body: bytes) -> None:
 
 
 async def test_export_does_not_wait_for_a_dead_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.client.bulk.SILENCE_S", 0.05)
+    monkeypatch.setattr("raftkv.client.reads.SILENCE_S", 0.05)
     partial = b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n" + exported(10)[:500]
     async with FakeNode(Raw(partial, silent=True)) as node, Client(node.url) as client:
         with pytest.raises(StreamCut, match=r"after . items: the node stopped sending"):

@@ -14,8 +14,8 @@ import pytest
 
 from cluster.diagnosis.survey import Node, query_node
 from raftkv.client import Client, LockLost, QueueEmpty, Unavailable, coordination
-from raftkv.client.connections import Connections
 from raftkv.client.responses import Response
+from raftkv.client.transport.connections import Connections
 from raftkv.net.resolver import Resolver
 
 URL = "http://127.0.0.1:1"  # Nothing connects to it.

@@ -8,9 +8,9 @@ from typing import Any, Self, cast
 import msgspec
 import pytest
 
-from raftkv.client.nodes import Nodes
-from raftkv.client.requests import Requests
 from raftkv.client.responses import Response
+from raftkv.client.transport.failover import Nodes
+from raftkv.client.transport.requests import Requests
 from raftkv.client.watching import Change, Watching
 from raftkv.model import Item
 from raftkv.wire.responses import envelope

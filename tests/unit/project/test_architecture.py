@@ -68,7 +68,8 @@ PARTS = {
     "access": FOUNDATION | {"budget", "kv", "net.tls.contexts"},
     "wire": FOUNDATION | {"access", "budget", "config.limits", "kv", "service"},
     # A node that forwards a write is a client of the leader.
-    "api": SERVING | {"backup", "client.responses", "client.retry", "client.sessions", "disk.stages"},
+    "api": SERVING
+    | {"backup", "client.responses", "client.retry", "client.transport.sessions", "disk.stages"},
     "rest": SERVING | {"api", "backup", "snapshot"},
     "etcd": SERVING | {"api"},
     "http": SERVING | {"api", "rest"},

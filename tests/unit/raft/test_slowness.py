@@ -12,7 +12,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from raftkv.client import Client, requests
+from raftkv.client import Client
+from raftkv.client.transport import requests
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.node import store_duties

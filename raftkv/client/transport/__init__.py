@@ -1,0 +1,13 @@
+"""Takes a request to a node that responds, whatever the request is for.
+
+Nodes fail, pause and are slow, and a client can't tell which. So a request consists of *attempts*, each at
+one node. An attempt reports whether the node may have received it, which decides whether another may follow.
+
+    requests.py       sends each kind of request until its deadline, and gives writes their idempotency keys
+    failover.py       the loop over the attempts: which node is next, and how long it gets
+    connections.py    makes one attempt, and keeps an overdue one open beside the next
+    sessions.py       sets up aiohttp, so that it never resends a request by itself
+    uploads.py        streams a large value to a node
+    downloads.py      reads a large value like a file, and resumes on another node
+    cache.py          caches values and tracks their age                       PURE
+"""

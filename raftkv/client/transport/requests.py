@@ -1,0 +1,360 @@
+"""Sends a request to a node, and retries it until there is a final response or its deadline passes.
+
+The path of `client.put("hello", "world")`:
+
+    1. `client/writes.py` builds the request: PUT /v1/kv/hello.
+    2. `write` adds an idempotency key, `client/n`, so that it is applied once however often it is sent.
+    3. `failover.py` makes one attempt after another. The first goes to the leader if it is known.
+    4. `connections.py` sends each. On failure it reports whether a node may have received the request.
+    5. `client/retry.py` decides whether to return the response, retry after a backoff, or raise an error.
+    6. If the node is silent, another one is asked too, and the first response counts (`Race`).
+
+The methods of `Requests` differ in what is safe for their kind of request:
+
+    method        is sent again                          while a silent attempt is still open
+    read, renew   after any transient failure            yes
+    write         likewise, with its idempotency key     yes
+    send, open    after any transient failure            no
+    write_once    only if it was certainly not applied   no
+
+With `patient=False`, `read` is not sent again. With `idempotent=False`, `write` acts like `write_once`,
+unless its caller passes an idempotency key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import re
+import secrets
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AbstractContextManager, asynccontextmanager, closing, nullcontext
+from dataclasses import dataclass, field, replace
+from functools import partial
+from random import Random
+from typing import Final, NamedTuple
+from urllib.parse import quote, urlencode
+
+import aiohttp
+import msgspec
+from yarl import URL
+
+from raftkv.client.encoding import Json, fields_of_key
+from raftkv.client.responses import Response, deadline_exceeded
+from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, origin_of
+from raftkv.client.transport.cache import Cache
+from raftkv.client.transport.connections import Connections, NoResponse, Race
+from raftkv.client.transport.failover import Nodes, Pace, Timeouts, fail_over, note_no_response
+
+TIMEOUT_SECONDS_MIN: Final = 0.001  # for a request whose time has run out, since a timeout must be positive
+TIMEOUT_SECONDS_MAX: Final = 100.0  # the cluster retains an idempotency key's outcome for 2 minutes
+ATTEMPT_SECONDS_FIRST: Final = 2.5  # the timeout of a first attempt; `failover.py` derives the later ones
+SLOW_LINK_BYTES_PER_S: Final = 125_000  # 1 Mbit/s; a second copy of a body would only slow down the first
+ANSWER_SECONDS: Final = 1.0  # for the response to a request that waits on the node until the caller's timeout
+
+# A key that no proxy, and no URL library, would rewrite in a path. Every other key goes in the query.
+_PLAIN_KEY = re.compile(r"[A-Za-z0-9_~-][A-Za-z0-9._~-]*(?:/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*")
+
+Query = Mapping[str, str | int]
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A request that can be sent to any node. `path` is already percent-encoded."""
+
+    method: str
+    path: str
+    query: Query = field(default_factory=dict)
+    body: bytes = b""
+    headers: Mapping[str, str] = field(default_factory=dict)
+    wait_s: float = 0.0  # how long it asks the node to wait for something
+
+    def url(self, origin: str) -> URL:
+        tail = "?" + urlencode(self.query, quote_via=quote) if self.query else ""
+        return URL(origin + self.path + tail, encoded=True)
+
+
+class Stream(NamedTuple):
+    """A successful response whose body is still arriving. The caller must close it."""
+
+    response: aiohttp.ClientResponse
+    origin: str  # the URL of its node
+
+
+def json_request(method: str, path: str, document: Json, query: Query | None = None) -> Request:
+    headers = {"Content-Type": "application/json"}
+    return Request(method, path, query or {}, msgspec.json.encode(document), headers)
+
+
+def at_key(key: str, query: Query) -> tuple[str, Query]:
+    """Returns the path and the query that address the key."""
+    if _PLAIN_KEY.fullmatch(key):
+        return f"/v1/kv/{key}", query
+    return "/v1/kv", {**fields_of_key(key), **query}
+
+
+class Requests:
+    """Sends the requests of one client. A `timeout_s` covers all attempts, and defaults to the client's. A
+    `deadline` is on the event loop's clock. For a stream, it limits only the opening."""
+
+    def __init__(
+        self,
+        nodes: Nodes,
+        connections: Connections,
+        *,
+        timeout_s: float,
+        idempotent: bool,
+        patient: bool,
+        random: Random | None,
+        cache: Cache | None,
+    ) -> None:
+        self.nodes = nodes
+        self.connections = connections
+        self.cache = cache  # None unless the client was given `cache_bytes_max`
+        self.random = random or Random()
+        self.timeout_s = _checked_timeout(timeout_s)
+        self.idempotent = idempotent  # whether writes get an idempotency key automatically
+        self._patient = patient  # whether `read` retries
+        self.has_reached_a_node = False  # Until then, silence may mean that the endpoints are wrong.
+        self.idempotency_keys = IdempotencyKeys(connections)
+
+    async def read(
+        self,
+        path: str,
+        query: Query | None = None,
+        *,
+        headers: Mapping[str, str] | None = None,
+        only: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Response:
+        """Sends a GET to any node, or to the node with the URL `only`."""
+        attempts = Attempts(write=False, keyed=False, random=self.random, patient=self._patient)
+        request = Request("GET", path, query or {}, headers=headers or {})
+        waits_on_node = "timeout" in request.query  # a long poll, during which a healthy node is silent
+        pace = Pace.PROMPT if self._patient and not waits_on_node else Pace.RELAXED
+        return await self._race(attempts, request, self.deadline(timeout_s), only=only, pace=pace)
+
+    async def send(
+        self, request: Request, deadline: float, *, to_leader: bool = False, only: str | None = None
+    ) -> Response:
+        """Sends a request that is safe to retry without an idempotency key."""
+        attempts = Attempts(write=False, keyed=False, random=self.random)
+        return await self._run(attempts, request, deadline, to_leader=to_leader, only=only)
+
+    async def send_to_leader(self, request: Request, timeout_s: float | None) -> Response:
+        """Like `send`, but prefers the leader."""
+        return await self.send(request, self.deadline(timeout_s), to_leader=True)
+
+    async def renew(self, request: Request, timeout_s: float | None) -> Response:
+        """Like `send_to_leader`, for a request that is harmless even if two attempts run at once."""
+        attempts = Attempts(write=False, keyed=False, random=self.random)
+        return await self._race(attempts, request, self.deadline(timeout_s), to_leader=True, pace=Pace.URGENT)
+
+    async def write(
+        self,
+        request: Request,
+        *,
+        key: str | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Response:
+        """Sends a write. Meanwhile the cache does not serve `key`, or any key if none is given."""
+        deadline = self.deadline(timeout_s)
+        with self.writing(key):
+            if idempotency_key is not None:
+                return await self._write_with_key(idempotency_key, request, deadline)
+            if not self.idempotent:
+                return await self.write_once(request, deadline)
+            keys = self.idempotency_keys
+            async with keys.reserve_number(deadline) as number:
+                return await self._write_with_key(f"{keys.client_id}/{number}", request, deadline)
+
+    async def write_once(self, request: Request, deadline: float) -> Response:
+        """Sends a write without an idempotency key. Retries only if it was certainly not applied."""
+        attempts = Attempts(write=True, keyed=False, random=self.random)
+        return await self._run(attempts, request, deadline, to_leader=True)
+
+    async def _write_with_key(self, idempotency_key: str, request: Request, deadline: float) -> Response:
+        attempts = Attempts(write=True, keyed=True, random=self.random)
+        headers = {**request.headers, "Idempotency-Key": idempotency_key}
+        keyed = replace(request, headers=headers)
+        return await self._race(attempts, keyed, deadline, to_leader=True, pace=Pace.PROMPT)
+
+    async def open(
+        self, path: str, query: Query, *, accept: str | None = None, deadline: float | None = None
+    ) -> Stream:
+        """Starts a streaming GET on any node. Without a `deadline`, it retries for ever."""
+        attempts = Attempts(write=False, keyed=False, random=self.random)
+        request = Request("GET", path, query, headers={} if accept is None else {"Accept": accept})
+        deadline = math.inf if deadline is None else deadline
+        timeouts = Timeouts(deadline=deadline, pace=Pace.PROMPT, attempt_s=ATTEMPT_SECONDS_FIRST)
+        return await fail_over(partial(self._open_at, attempts, request), attempts, timeouts, self.nodes)
+
+    async def open_once(
+        self,
+        attempts: Attempts,
+        request: Request,
+        body: AsyncIterator[bytes] | None,
+        origin: str,
+        *,
+        timeout_s: float = math.inf,
+    ) -> Stream | Again | Fail:
+        """Makes one attempt at a streaming request. Only the caller can retry, with a new body."""
+        try:
+            return await self._open_at(attempts, request, origin, timeout_s, body=body)
+        except NoResponse as failure:
+            return note_no_response(failure, origin, attempts, self.nodes)
+
+    def writing(self, key: str | None) -> AbstractContextManager[None]:
+        """Keeps the cache from serving the key while the block writes it. None stands for any key."""
+        return nullcontext() if self.cache is None else self.cache.writing(key)
+
+    def deadline(self, timeout_s: float | None = None) -> float:
+        """Returns the deadline on the event loop's clock. `timeout_s` defaults to the client's."""
+        allowed_s = self.timeout_s if timeout_s is None else _checked_timeout(timeout_s)
+        return asyncio.get_running_loop().time() + allowed_s
+
+    async def _race(
+        self,
+        attempts: Attempts,
+        request: Request,
+        deadline: float,
+        *,
+        pace: Pace,
+        to_leader: bool = False,
+        only: str | None = None,
+    ) -> Response:
+        """Like `_run`, but an attempt that is overdue stays open beside the next."""
+        with closing(Race(self.connections, deadline)) as race:
+            return await self._run(
+                attempts, request, deadline, pace=pace, to_leader=to_leader, only=only, race=race
+            )
+
+    async def _run(
+        self,
+        attempts: Attempts,
+        request: Request,
+        deadline: float,
+        *,
+        to_leader: bool = False,
+        only: str | None = None,
+        pace: Pace = Pace.RELAXED,
+        race: Race | None = None,
+    ) -> Response:
+        """Returns the complete, successful response, or raises ClientError. With `to_leader`, the first
+        attempt goes to the leader if it is known. With `only`, all go to the node with that URL."""
+        send = race.request if race else partial(self.connections.request, fresh=not attempts.repeatable)
+
+        async def attempt(origin: str, timeout_s: float) -> Response | Again | Fail:
+            url = request.url(origin)
+            response = await send(request.method, url, request.body, request.headers, timeout_s=timeout_s)
+            self._note_response(response)
+            step = attempts.responded(response)
+            return response if isinstance(step, Accept) else step
+
+        has_other_node = only is None and len(self.nodes.endpoints) > 1
+        timeouts = _timeouts(attempts, request, deadline, pace, has_other_node=has_other_node)
+        return await fail_over(attempt, attempts, timeouts, self.nodes, to_leader=to_leader, only=only)
+
+    async def _open_at(
+        self,
+        attempts: Attempts,
+        request: Request,
+        origin: str,
+        timeout_s: float,
+        *,
+        body: AsyncIterator[bytes] | None = None,
+    ) -> Stream | Again | Fail:
+        """Like `open_once`, but raises NoResponse."""
+        url = request.url(origin)
+        response = await self.connections.open(
+            request.method, url, body, request.headers, timeout_s=timeout_s
+        )
+        if isinstance(response, aiohttp.ClientResponse):
+            self.has_reached_a_node = True
+            return Stream(response, origin)
+        self._note_response(response)
+        return attempts.unsuccessful(response)
+
+    def _note_response(self, response: Response) -> None:
+        self.has_reached_a_node = True
+        leader = origin_of(response.headers.get("raftkv-leader", ""))
+        if leader is not None:
+            self.nodes.note_leader(leader, asyncio.get_running_loop().time())
+
+
+class IdempotencyKeys:
+    """The two parts of a client's automatic idempotency keys, `<client id>/<number>`."""
+
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
+        self._client_id = secrets.token_hex(8)
+        self._pid = os.getpid()  # of the process that has chosen the id
+        self._numbers = KeyNumbers()
+        self._number_freed = asyncio.Condition()
+        self._loop: asyncio.AbstractEventLoop | None = None  # to which that condition belongs
+
+    @property
+    def client_id(self) -> str:
+        """The prefix of the idempotency keys. A forked process gets a new one, or the cluster would mistake
+        its writes for retries of its parent's, and drop them."""
+        if self._pid != os.getpid():
+            self._pid, self._client_id = os.getpid(), secrets.token_hex(8)
+        return self._client_id
+
+    @asynccontextmanager
+    async def reserve_number(self, deadline: float) -> AsyncIterator[int]:
+        """Reserves a number until the block ends. Raises Unavailable if none is free by the deadline."""
+        if (loop := self._connections.adopt_loop()) is not self._loop:
+            self._loop, self._number_freed = loop, asyncio.Condition()
+        try:
+            async with asyncio.timeout_at(deadline), self._number_freed:
+                await self._number_freed.wait_for(self._numbers.free)
+                number = self._numbers.take()
+        except TimeoutError:
+            raise deadline_exceeded() from None
+        try:
+            yield number
+        finally:
+            self._numbers.done(number)
+            async with self._number_freed:
+                self._number_freed.notify_all()
+
+
+class Mixin:
+    """The base of the classes from which `Client` inherits its methods."""
+
+    _requests: Requests
+
+
+def requests_of(client: Mixin) -> Requests:
+    """Returns a client's `Requests`, for what is built on a client, such as locks, queues and replicas.
+    As an attribute, it would be part of the client's public API."""
+    return client._requests
+
+
+def _timeouts(
+    attempts: Attempts, request: Request, deadline: float, pace: Pace, *, has_other_node: bool
+) -> Timeouts:
+    """Chooses the timeout of a request's first attempt, and how much time its last one needs."""
+    total_s = deadline - asyncio.get_running_loop().time()
+    if attempts.repeatable and attempts.patient:
+        first_s = ATTEMPT_SECONDS_FIRST + request.wait_s + len(request.body) / SLOW_LINK_BYTES_PER_S
+    else:
+        first_s = TIMEOUT_SECONDS_MAX  # No attempt can follow one that times out, so it gets all the time.
+    if pace is Pace.PROMPT and has_other_node:
+        first_s = min(first_s, total_s / 2)  # A paused node must not use up a short timeout.
+    needed_s = min(ANSWER_SECONDS, total_s / 4)  # Most of a short timeout stays available for retries.
+    return Timeouts(deadline=deadline, pace=pace, attempt_s=first_s, needed_s=needed_s)
+
+
+def _checked_timeout(timeout_s: float) -> float:
+    if timeout_s <= 0 or math.isnan(timeout_s):
+        raise ValueError(f"timeout_s must be positive and at most {TIMEOUT_SECONDS_MAX:g}, not {timeout_s}")
+    if timeout_s > TIMEOUT_SECONDS_MAX:
+        raise ValueError(
+            f"timeout_s must be at most {TIMEOUT_SECONDS_MAX:g}, not {timeout_s}, so that retries end "
+            "before the idempotency key expires"
+        )
+    return timeout_s

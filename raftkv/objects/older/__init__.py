@@ -1,0 +1,12 @@
+"""Guesses from stack frames and bytecode which calls come from hooks, for programs that don't say so.
+
+The guesses are part of the log's format since release 0.3.0, whose entries record the calls of hooks but not
+the nested ones. With a wider rule, a replay would apply a call twice, and with a narrower one not at all. So
+their results must never change, even where they are wrong.
+
+The rest of the package uses only `HookGuesser`, and the `GuessedHook` that it returns. It inspects no frame
+of the application itself.
+
+    nesting.py        `HookGuesser`: tells a replicated method's own code from a hook
+    definitions.py    `GuessedHook`: identifies a hook by its code, in the same way in every process
+"""

@@ -1,0 +1,316 @@
+"""Keeps a replica's objects in step with the log: appends this process's calls, and watches for all calls.
+
+One entry is in flight at a time, which keeps the calls in order. Calls that arrive meanwhile share the next
+entry. The response to an append settles nothing, unless it is a rejection: the append is repeated until the
+player has applied the entry, or has seen that it can no longer appear. `objects/log.py` says why repeating is
+safe.
+
+All tasks are in one task group, so an error in any of them stops them all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
+from typing import NamedTuple
+
+from raftkv.client import BadRequest, ClientError
+from raftkv.client.responses import Unavailable, transient
+from raftkv.client.transport.requests import Requests
+from raftkv.client.watching import Update
+from raftkv.objects.calls import Call
+from raftkv.objects.consumers import Consumers
+from raftkv.objects.hooks import HookRule
+from raftkv.objects.log import NO_SEGMENT, Entry, Log, LogParser, ReplicaError, Sizes, entry_id
+from raftkv.objects.pysyncobj_adapter import DISCARDED, REQUEST_DENIED, UNKNOWN_OUTCOME, CallFailed
+from raftkv.objects.replication.checkpointer import Checkpointer
+from raftkv.objects.replication.monitor import Monitor
+from raftkv.objects.replication.outbox import CallBatch, Outbox, Outgoing
+from raftkv.objects.replication.player import Player
+from raftkv.objects.results import Home, Refresh
+from raftkv.system.futures import Completion
+
+log = logging.getLogger("raftkv.objects")
+
+# Opens a watch for the updates after a revision. For None, it begins with a listing.
+OpenUpdates = Callable[[int | None], AsyncGenerator[Update, None]]
+
+
+class Timing(NamedTuple):
+    retry_s: float  # the pause after a request has failed
+    watch_timeout_s: float  # how long the watch may at first take to deliver an entry that exists
+    dispute_s: float  # how long other processes have to dispute a checkpoint
+
+
+class Replicator:
+    """Takes over the objects' calls, and runs on the current event loop from its creation until `stop` or an
+    error. It then completes `stopped`, with that error. Any thread may call `submit` and `refresh`."""
+
+    def __init__(
+        self,
+        *,
+        requests: Requests,
+        call_log: Log,
+        open_updates: OpenUpdates,
+        consumers: Consumers,
+        hook_rule: HookRule,
+        sizes: Sizes,
+        timing: Timing,
+        home: Home,
+        stopped: Completion[None],
+    ) -> None:
+        self.home = home
+        self._requests = requests  # for the client's timeout
+        self._log = call_log
+        self._consumers = consumers
+        self._hook_rule = hook_rule
+        self._sizes = sizes
+        self._timing = timing
+        self._stopped = stopped
+        self._loop = asyncio.get_running_loop()
+        self._tasks = asyncio.TaskGroup()
+        self._monitor = Monitor(stopped)
+        self._outbox = Outbox(sizes.queued_calls_max, self._wake_appender)
+        self._checkpointer = Checkpointer(
+            call_log=call_log,
+            checkpoints=consumers.checkpoints,
+            hook_rule=hook_rule,
+            sizes=sizes,
+            tasks=self._tasks,
+            monitor=self._monitor,
+            dispute_s=timing.dispute_s,
+        )
+        self._player = Player(
+            parser=LogParser(call_log.prefix),
+            consumers=consumers,
+            hook_rule=hook_rule,
+            outbox=self._outbox,
+            checkpointer=self._checkpointer,
+            sizes=sizes,
+        )
+        self._watch = _LogWatch(
+            prefix=call_log.prefix,
+            open_updates=open_updates,
+            player=self._player,
+            tasks=self._tasks,
+            monitor=self._monitor,
+            timing=timing,
+        )
+
+        home.note_started()
+        consumers.attach(self)
+        self._main_task = asyncio.create_task(self._run())
+
+    @property
+    def connected(self) -> bool:
+        return self._watch.connected and not self.home.is_forked
+
+    async def wait_until_loaded(self) -> None:
+        """Returns once the stored log has been applied. If this fails or is cancelled, all parts stop."""
+        try:
+            await self._monitor.until(lambda: self._player.is_loaded)
+        except BaseException:
+            await self._abort()
+            raise
+
+    async def stop(self) -> None:
+        """Gives outstanding calls and checkpoints the client's timeout, and then stops all parts."""
+        try:
+            with suppress(Exception):  # The calls that are left fail, and say why.
+                async with asyncio.timeout_at(self._requests.deadline()):
+                    await self._monitor.until(self._has_written_everything)
+        finally:
+            await self._abort()
+
+    def submit(self, encoded: bytes, call: Call, origin: str | None) -> None:
+        """Queues a call for the log. Only the call of a hook has an `origin`."""
+        self.home.check_not_forked()
+        self._outbox.add(Outgoing(encoded, call, origin))
+
+    def refresh(self) -> Refresh:
+        """Returns a future that completes when every entry that is in the log by now has been applied."""
+        self.home.check_not_forked()
+        refreshed = Refresh(self.home, self._requests.timeout_s)
+        if self._stopped.done():  # The event loop may be closed.
+            refreshed.fail(self._monitor.error_after_stop())
+        else:
+            asyncio.run_coroutine_threadsafe(self._catch_up(refreshed), self._loop)
+        return refreshed
+
+    async def _catch_up(self, refreshed: Refresh) -> None:
+        try:
+            async with asyncio.timeout_at(self._requests.deadline()):
+                await self._watch.catch_up(await self._log.newest_revision())
+        except TimeoutError:
+            detail = f"the objects under {self._log.prefix!r} did not catch up in time"
+            refreshed.fail(Unavailable(transient("deadline", detail)))
+        except Exception as error:  # noqa: BLE001 (the caller gets it)
+            refreshed.fail(error)
+        except BaseException:
+            refreshed.fail(CallFailed(DISCARDED, "the replica has stopped"))
+            raise
+        else:
+            refreshed.complete(None)
+
+    def _wake_appender(self) -> None:
+        self._loop.call_soon_threadsafe(self._monitor.notify)
+
+    async def _abort(self) -> None:
+        self._main_task.cancel()
+        await asyncio.wait([self._main_task])
+
+    def _has_written_everything(self) -> bool:
+        return self._outbox.is_empty and not self._checkpointer.has_writes_left
+
+    async def _run(self) -> None:
+        try:
+            async with self._tasks:
+                self._watch.start()
+                self._tasks.create_task(self._append_forever())
+        except* Exception as errors:  # noqa: BLE001 (the application gets the error from `stopped`)
+            await self._fail(errors.exceptions[0])
+        finally:
+            self._watch.connected = False
+            self.home.note_stopped()
+            self._consumers.detach()
+            self._stopped.complete(None)
+            self._outbox.close(self._monitor.why_stopped())
+            self._monitor.notify()
+
+    async def _fail(self, error: Exception) -> None:
+        """Writes any dispute before the application gets the error, upon which it may exit."""
+        self._watch.connected = False
+        try:
+            await self._checkpointer.write_dispute()
+        finally:
+            if isinstance(error, ReplicaError):
+                log.error("replica_stopped prefix=%r reason=%s", self._log.prefix, error)
+            self._stopped.fail(error)
+
+    async def _append_forever(self) -> None:
+        """Turns the batches of the outbox into entries. The player removes the calls that it has applied, so
+        a batch can shrink at any `await`."""
+        while True:
+            await self._monitor.until(lambda: not self._outbox.is_empty and self._player.is_loaded)
+            batch = self._outbox.next_batch(self._sizes.value_bytes, self._sizes.origins_max)
+            while batch.calls:
+                await self._append(batch)
+            self._monitor.notify()
+
+    async def _append(self, batch: CallBatch) -> None:
+        """Returns when the batch is finished, or when its entry can no longer appear: the open segment has
+        closed without it, or another process has appended one of its calls."""
+        open_segment = self._player.segment.number
+        opens_next = self._player.is_segment_full or open_segment == NO_SEGMENT
+        batch.segment = open_segment + 1 if opens_next else open_segment
+        entry = self._entry_for(batch)
+
+        def is_settled() -> bool:
+            return len(batch.calls) < len(entry.calls) or self._player.segment.number != open_segment
+
+        in_doubt = False  # whether an attempt may have appended the entry
+        timeout_s = self._timing.watch_timeout_s
+        while not is_settled():
+            try:
+                await self._log.append(entry, open_segment)
+                in_doubt = True
+                timeout_s = await self._watch.expect(is_settled, timeout_s)
+            except BadRequest as error:
+                self._outbox.fail_batch(UNKNOWN_OUTCOME if in_doubt else REQUEST_DENIED, str(error))
+            except ClientError as error:
+                in_doubt |= error.outcome == "unknown"
+                log.warning("append_retried prefix=%r reason=%s", self._log.prefix, error)
+                await asyncio.sleep(self._timing.retry_s)
+
+    def _entry_for(self, batch: CallBatch) -> Entry:
+        starts_checkpoint = self._player.is_checkpoint_due
+        # Release 0.3.0 takes some local attributes for state, and would dispute a checkpoint without them.
+        is_quiet = starts_checkpoint and self._consumers.has_candidates
+        return Entry(
+            segment=batch.segment,
+            id=entry_id(
+                batch.token,
+                self._consumers.version,
+                has_hooks=self._hook_rule.has_hooks,
+                is_quiet_checkpoint=is_quiet,
+            ),
+            calls=[each.encoded for each in batch.calls],
+            starts_checkpoint=starts_checkpoint,
+            origins={
+                number: each.origin for number, each in enumerate(batch.calls) if each.origin is not None
+            },
+        )
+
+
+class _LogWatch:
+    """Keeps a watch on the log open, and passes what it delivers to the player.
+
+    A watch can fail in two ways. If it ends with an error, it is opened again after a pause. If its node is
+    paused, it only falls silent, and would notice that much later. So a task that knows of an entry waits for
+    it with `expect`, which replaces a silent watch. A new watch continues from the player's revision.
+    """
+
+    def __init__(
+        self,
+        *,
+        prefix: str,
+        open_updates: OpenUpdates,
+        player: Player,
+        tasks: asyncio.TaskGroup,
+        monitor: Monitor,
+        timing: Timing,
+    ) -> None:
+        self._prefix = prefix
+        self._open_updates = open_updates
+        self._player = player
+        self._tasks = tasks
+        self._monitor = monitor
+        self._timing = timing
+        self.connected = False  # whether an update has arrived since the last outage, until the stop
+        self._task: asyncio.Task[None] | None = None  # None before the start
+
+    def start(self) -> None:
+        self._task = self._tasks.create_task(self._follow())
+
+    async def catch_up(self, revision: int) -> None:
+        """Waits until the player has applied that revision of the log. The caller sets the deadline."""
+        timeout_s = self._timing.watch_timeout_s
+        while not self._player.has_applied(revision):
+            timeout_s = await self.expect(lambda: self._player.has_applied(revision), timeout_s)
+
+    async def expect(self, condition: Callable[[], object], timeout_s: float) -> float:
+        """Waits up to `timeout_s` for the condition, and replaces the watch if it delivers nothing meanwhile.
+
+        Returns the timeout for the next attempt. Silence doubles it, since the watch may only be slow.
+        """
+        assert self._task is not None
+        revision, task = self._player.revision, self._task
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._monitor.until(condition)
+        if condition() or self._player.revision != revision:
+            return timeout_s
+        # Another waiter may have replaced the watch already.
+        if task is self._task and task.cancel():
+            self.start()
+        return 2 * timeout_s
+
+    async def _follow(self) -> None:
+        """Applies the log for ever. An outage is an error only until the objects have been loaded."""
+        while True:
+            try:
+                updates = self._open_updates(self._player.revision)
+                async with aclosing(updates):
+                    async for update in updates:
+                        self._player.play(update)
+                        self.connected = True
+                        self._monitor.notify()
+            except ClientError as error:
+                if not self._player.is_loaded:
+                    raise
+                if self.connected:
+                    log.warning("replica_interrupted prefix=%r reason=%s", self._prefix, error)
+                self.connected = False
+                await asyncio.sleep(self._timing.retry_s)
