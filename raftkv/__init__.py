@@ -20,6 +20,7 @@ Each package's `__init__.py` explains its purpose, its design, and where to star
     snapshot/             all data at one moment, on this node's disk
     backup/               snapshots and the log in a store outside the cluster, and restores from it
     values/               large and cold values in that store, and their cache in memory
+    replicas/             keeps that store and its mirror complete: the scrub, repairs, and moves
     kv/                   the state machine: the data, and the commands that change it. No I/O
     net/                  addresses, name resolution and TLS
     system/               the clock, control groups, threads, and files that people edit

@@ -19,7 +19,7 @@ WITH_SPACED_FRAMES: Final = 2  # the journal's second frame format (`journal.fra
 WITH_OWNED_KEYS: Final = 3  # idempotency keys that belong to a token (`kv.idempotency`)
 
 WITH_ROLES: Final = 4  # roles, and tokens for identities (`kv.tokens`)
-WITH_SHARED_CHUNKS: Final = 4  # snapshots share chunks in the store (`backup.store`)
+WITH_SHARED_CHUNKS: Final = 4  # snapshots share chunks in the store (`backup.layout.store`)
 
 WITH_ANNOUNCEMENTS: Final = 5  # the log announces the level to the state machine (`Machine.level`)
 WITH_FORWARDING: Final = 5  # followers forward operations to the leader (`raft.forwarding`)

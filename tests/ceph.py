@@ -19,8 +19,7 @@ import pytest
 
 from cluster.certificate_authority import Authority
 from cluster.local import find_base_port
-from raftkv.backup.rados import RadosBucket, load_binding
-from raftkv.backup.rados_location import Location
+from raftkv.backup.buckets.rados import Location, RadosBucket, load_binding
 from raftkv.errors import StoreUnavailable
 from tests.waiting import wait_until
 

@@ -26,8 +26,8 @@ from cluster.backups.values import Destination, has_values
 from cluster.local import LocalCluster, NodeFailed, find_base_port
 from cluster.local.data_directory import own_store
 from cluster.local.layout import Layout
-from raftkv.backup.recovery import Recovered, Target
-from raftkv.backup.replay import apply_entry
+from raftkv.backup.restore.recovery import Recovered, Target
+from raftkv.backup.restore.replay import apply_entry
 from raftkv.client import SyncClient
 from raftkv.config.settings import SETTINGS
 from raftkv.encryption import DiskKeys

@@ -8,7 +8,7 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from cluster.backups.survivors import count_survivors
-from raftkv.backup.recovery import Recovered, Target
+from raftkv.backup.restore.recovery import Recovered, Target
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
 from raftkv.kv import record

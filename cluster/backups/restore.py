@@ -9,8 +9,9 @@
 The directories come last, so that no node can start before its values are there.
 
 With `--new-cluster-id`, each machine restores its own member. The machines then agree through records in a
-store (`raftkv/backup/restore_plan.py`): the plan fixes the state that all of them read, and a claim on each
-member keeps it from being restored twice. A restore from an etcd snapshot has neither (`_id_for_state`).
+store (`raftkv/backup/restore/restore_plan.py`): the plan fixes the state that all of them read, and a claim
+on each member keeps it from being restored twice. A restore from an etcd snapshot has neither
+(`_id_for_state`).
 """
 
 from __future__ import annotations
@@ -28,14 +29,13 @@ from cluster.backups.etcd_snapshot import read_snapshot, snapshot_path
 from cluster.backups.progress import ProgressBar
 from cluster.backups.survivors import count_survivors
 from cluster.backups.values import Destination, copy_to_cluster, has_values
-from raftkv.backup import restore_plan
-from raftkv.backup.bucket import Bucket
-from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.markers import has_copied_values
-from raftkv.backup.moments import text_of
-from raftkv.backup.recovery import Recovered, Target, recover
-from raftkv.backup.store import BackupStore
-from raftkv.backup.wrappers import LazyBucket
+from raftkv.backup.buckets.bucket import Bucket, LazyBucket
+from raftkv.backup.buckets.urls import open_bucket
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.markers import has_copied_values
+from raftkv.backup.restore import restore_plan
+from raftkv.backup.restore.moments import text_of
+from raftkv.backup.restore.recovery import Recovered, Target, recover
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, Fatal, StoreUnavailable
 from raftkv.model import Member

@@ -11,9 +11,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from cluster.backups.progress import ProgressBar
-from raftkv.backup.markers import has_copied_values, mark_copied_values
-from raftkv.backup.recovery import Recovered
-from raftkv.backup.store import BackupStore
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.markers import has_copied_values, mark_copied_values
+from raftkv.backup.restore.recovery import Recovered
 from raftkv.errors import RaftkvError, SnapshotDamaged
 from raftkv.kv.image import Section
 from raftkv.kv.machine import Machine

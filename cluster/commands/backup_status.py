@@ -16,11 +16,10 @@ from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.failures import exit_on_error
 from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.store import opened_store, store_option
-from raftkv.backup.markers import successor_of
-from raftkv.backup.moments import Moment, text_of
-from raftkv.backup.move_record import load_move
-from raftkv.backup.recovery import History, clusters_in
-from raftkv.backup.store import BackupStore
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.markers import load_move, successor_of
+from raftkv.backup.restore.moments import Moment, text_of
+from raftkv.backup.restore.recovery import History, clusters_in
 from raftkv.client import SyncClient
 from raftkv.errors import StoreUnavailable
 

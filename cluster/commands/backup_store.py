@@ -19,13 +19,13 @@ from cluster.commands.confirmation import confirm, is_unattended, yes_option
 from cluster.commands.exit_codes import EXIT_OTHER
 from cluster.commands.output import escaped
 from cluster.commands.store import cluster_option, opened_snapshots, opened_store, store_option
-from raftkv.backup.bucket import RECORD
-from raftkv.backup.encrypted import EncryptedBucket
-from raftkv.backup.moments import NotRestorable, text_of
-from raftkv.backup.move_record import load_move, save_move
-from raftkv.backup.ranges import object_name
-from raftkv.backup.recovery import History, Target, choose_cluster, clusters_in
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.bucket import RECORD
+from raftkv.backup.buckets.encrypted import EncryptedBucket
+from raftkv.backup.layout.ranges import object_name
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.markers import load_move, save_move
+from raftkv.backup.restore.moments import NotRestorable, text_of
+from raftkv.backup.restore.recovery import History, Target, choose_cluster, clusters_in
 from raftkv.client.encoding import key_text
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.values.objects import Objects
@@ -258,7 +258,7 @@ def _backup_object_names(history: History) -> set[str]:
     names = {f"{cluster}.{register}" for register in registers}
     for upload in history.catalogue.snapshots:
         names.update(upload.objects())
-    for stretch in history.catalogue.log:
-        heads = history.log.heads(replace(stretch, sections=()), history.newest)
+    for chain in history.catalogue.log:
+        heads = history.log.heads(replace(chain, sections=()), history.newest)
         names.update(object_name(cluster, head.first) for head in heads)
     return names

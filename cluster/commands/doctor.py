@@ -24,7 +24,7 @@ from cluster.diagnosis.checks import node_checks
 from cluster.diagnosis.machine_checks import machine_checks
 from cluster.diagnosis.store import check_bucket_settings, check_store
 from cluster.diagnosis.survey import LOOKUP_SECONDS, Node, survey
-from raftkv.backup.bucket_url import open_bucket
+from raftkv.backup.buckets.urls import open_bucket
 from raftkv.client import DEFAULT_ENDPOINTS, Client, ClientError
 
 NODE_SECONDS = 5.0  # the timeout for each node

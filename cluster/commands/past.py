@@ -31,10 +31,10 @@ from cluster.commands.store import (
     store_option,
     target_options,
 )
-from raftkv.backup.changes import Changed, Changes
-from raftkv.backup.moments import NotRestorable, text_of
-from raftkv.backup.recovery import History, Recovered, Target, read_history
-from raftkv.backup.replayer import Reporter
+from raftkv.backup.restore.changes import Changed, Changes
+from raftkv.backup.restore.moments import NotRestorable, text_of
+from raftkv.backup.restore.recovery import History, Recovered, Target, read_history
+from raftkv.backup.restore.replay import Reporter
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key

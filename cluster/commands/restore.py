@@ -29,7 +29,7 @@ from cluster.commands.store import (
     target_options,
 )
 from cluster.local.data_directory import NODES_MAX, locked, own_store, settle_shape
-from raftkv.backup.recovery import Target
+from raftkv.backup.restore.recovery import Target
 from raftkv.config.load import load
 from raftkv.kv.machine import Machine
 from raftkv.model import Member

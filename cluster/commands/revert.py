@@ -26,7 +26,7 @@ from cluster.commands.output import escaped, output_option, print_done
 from cluster.commands.past import Keys, keys_options, past_state
 from cluster.commands.progress import Progress
 from cluster.commands.store import is_newest, store_option, target_options
-from raftkv.backup.recovery import Target
+from raftkv.backup.restore.recovery import Target
 from raftkv.client import BadRequest, Client, ClientError, LineResult, PreconditionFailed
 from raftkv.client.encoding import key_text
 from raftkv.errors import RaftkvError, ValueLost

@@ -175,7 +175,7 @@ def _report(message: str, level: int) -> None:
 def _check(config: Config, *, storage: bool) -> int:
     """Prints what the check found, and returns the exit code. Raises ConfigError."""
     from cluster.diagnosis.store import check_store
-    from raftkv.backup.bucket_url import open_bucket
+    from raftkv.backup.buckets.urls import open_bucket
     from raftkv.server.preflight import check, tries_this_machine
     from raftkv.server.wiring import store_environment
 

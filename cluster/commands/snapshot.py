@@ -29,11 +29,11 @@ from cluster.commands.snapshot_sources import Snapshots, with_snapshots
 from cluster.commands.store import backup_keys, exit_on_refusal, opened_store, store_option, target_options
 from cluster.local import NodeFailed
 from cluster.local.data_directory import NODES_MAX
-from raftkv.backup.download import save_download
-from raftkv.backup.moments import text_of
-from raftkv.backup.recovery import Target
-from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import BackupStore
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.moments import text_of
+from raftkv.backup.restore.recovery import Target
+from raftkv.backup.restore.tokens import save_download
 from raftkv.client import SyncClient
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.image import Section

@@ -17,12 +17,12 @@ from cluster.commands.connection import with_client
 from cluster.commands.long_work import showing_progress
 from cluster.commands.output import escaped
 from cluster.commands.store import backup_key_option, cluster_option, opened_store
-from raftkv.backup.download import Download, records_of
-from raftkv.backup.pruning import prune
-from raftkv.backup.recovery import History, choose_cluster
-from raftkv.backup.retention import Newest
-from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import BackupStore
+from raftkv.backup.expiry.pruning import prune
+from raftkv.backup.expiry.retention import Newest
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.recovery import History, choose_cluster
+from raftkv.backup.restore.tokens import Download, records_of
 from raftkv.client import BadRequest, ClientError, NotFound, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable

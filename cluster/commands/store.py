@@ -28,10 +28,10 @@ from cluster.commands.exit_codes import (
     EXIT_UNAVAILABLE,
     EXIT_USAGE,
 )
-from raftkv.backup.moments import NotRestorable
-from raftkv.backup.recovery import LATEST, Target, choose_cluster
-from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import BackupStore
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.moments import NotRestorable
+from raftkv.backup.restore.recovery import LATEST, Target, choose_cluster
 from raftkv.config.secrets import read_backup_keys
 from raftkv.encryption import DiskKeys
 from raftkv.errors import (

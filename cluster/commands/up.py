@@ -160,7 +160,7 @@ def _restore(layout: Layout, url: str, *, old_cluster: str, key_file: Path | Non
     from cluster.backups.restore import NewCluster, restore_from
     from cluster.backups.values import Destination
     from cluster.commands.store import exit_on_refusal
-    from raftkv.backup.recovery import Target
+    from raftkv.backup.restore.recovery import Target
     from raftkv.config.secrets import read_backup_keys
     from raftkv.encryption import DiskKeys
 

@@ -15,8 +15,8 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from cluster.diagnosis.check import Check
-from raftkv.backup.bucket import Bucket
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.bucket import Bucket
+from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import RaftkvError, StoreUnavailable
 
 PROBE_OBJECTS = 4
@@ -62,7 +62,7 @@ def _attempt(title: str, step: Callable[[], str]) -> Check:
 
 def check_bucket_settings(url: str) -> Iterator[Check]:
     """Checks what S3 does to the objects later, which no probe can see."""
-    from raftkv.backup.s3 import S3Bucket
+    from raftkv.backup.buckets.s3 import S3Bucket
 
     name = "store: lifecycle"
     with closing(S3Bucket.at(url)) as bucket:

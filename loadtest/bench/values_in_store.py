@@ -30,7 +30,7 @@ from loadtest.bench.load import wrk
 from loadtest.bench.processes import cpu_seconds, with_children
 from loadtest.bench.requests import Case
 from loadtest.bench.results import markdown
-from raftkv.backup.rados import load_binding
+from raftkv.backup.buckets.rados import load_binding
 from raftkv.client import LineResult, SyncClient
 from raftkv.values.objects import BLOCK_BYTES
 

@@ -7,22 +7,20 @@ requested point, or it fails and names the points that it can restore.** Absence
 
 **Where to start.**
 
-    bucket.py        the storage interface, implemented by `directory.py`, `rados.py` and `s3.py`
-    encrypted.py     encryption for an untrusted store; `wrappers.py` has the other wrappers of a bucket
-    stores.py        the stores that a node can reach, and which is the cluster's; also `enrolment.py`
-    store.py         the store's identity, and each cluster's catalogue; also `rebuild.py`, `markers.py`
-    catalogue.py     what a store has of a cluster; `publishing.py`, `retention.py` and `stretches.py` decide
-    snapshots.py     writes `uploads.py`, which `snapshot_reader.py` reads; `pruning.py`, `sweeper.py` remove
-    stored_log.py    the log between snapshots, made of `ranges.py`; also `log_reader.py`, `log_pruning.py`
-    older/           the first release's format, which clusters at level 1 still write
-    backup.py        runs this on the leader: `snapshot_shipper.py`, `snapshot_schedule.py`, `snapshot_job.py`
-    log_shipper.py   sends the log: `position.py`, `log_additions.py`, `leader_clocks.py`, `history_check.py`
-    timeline.py      which moments a store has; `moments.py` finds the log entry of a time
-    recovery.py      restores one, through `replayer.py`, `replay.py`, `stored_tokens.py` and `download.py`
-    restorable.py    decides which objects of values the backups still need
-    mirror.py        copies the backups into a second store; also `mirror_identity.py`, `any_copy.py`
-    repair.py        finds damage and repairs it from any other copy; `schedule.py` says when to look
-    changes.py       finds the revisions that changed given keys
+    buckets/    directories, Ceph and S3 behind one interface, and encryption
+    layout/     what a store holds: its identity, catalogues, snapshots and log
+    shipping/   the leader's uploads
+    expiry/     retention and pruning
+    restore/    from a store to a state machine
+    older/      the formats and registers of older releases
+    stores.py   the stores that a node can reach, and which of them is the cluster's
+    mirror.py   copies the backups into a second store
+    status.py   what a node reports about all this
+
+`raftkv/replicas` finds and repairs damage.
+
+**Threads.** A call to a store blocks, perhaps for ever, so it runs on a daemon thread. The objects that
+decide belong to the event loop, and their jobs' results arrive there, so only the exceptions mention locks.
 
 **Concepts.**
 
@@ -33,7 +31,7 @@ requested point, or it fails and names the points that it can restore.** Absence
 - **Log time** advances only with the leaders' monotonic clocks, and decides what is old enough to delete, so
   a wrong wall clock can't delete a backup. If a wall clock was set back, some times are ambiguous, and a
   restore asks which one you mean.
-- Snapshots **share** unchanged chunks, but never with their immediate predecessor (`publishing.py`).
+- Snapshots **share** unchanged chunks, but never with their immediate predecessor (`layout/publishing.py`).
 - Large snapshots are **rare**, because the log after the last one has the same changes and costs less.
 - A snapshot is deleted only after its replacement has been read back completely.
 

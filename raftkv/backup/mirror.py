@@ -4,7 +4,7 @@ The mirror is an ordinary store with a catalogue and a log of its own, so every 
 works on it. One round is:
 
     1  `read`     notes where the store's log ends, and which snapshots it has
-    2             the caller copies the values that those may refer to (`values/replica.py`)
+    2             the caller copies the values that those may refer to (`replicas/replica.py`)
     3  `copy`     appends the new log entries, and publishes the snapshots that the mirror lacks
     4  `prune`    removes what the mirror's own retention and pins no longer need
 
@@ -15,26 +15,24 @@ store has lost, or what somebody has deleted there, stays in the mirror until it
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
-from raftkv.backup.any_copy import AnyCopy
-from raftkv.backup.bucket import Step
-from raftkv.backup.catalogue import Catalogue, Extent, names_of
-from raftkv.backup.failures import unless_full
-from raftkv.backup.log_reader import LogReader, Newest
-from raftkv.backup.pruning import prune, release_values
-from raftkv.backup.ranges import Range, clocks_from
-from raftkv.backup.restorable import raise_floor
-from raftkv.backup.retention import Retention, horizon_ms
-from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import OTHER_HISTORY, Addition, StoredLog
-from raftkv.backup.stretches import with_lost
-from raftkv.backup.uploads import Pin, Upload
+from raftkv.backup.buckets.bucket import Step, unless_full
+from raftkv.backup.expiry.pruning import prune, release_values
+from raftkv.backup.expiry.restorable import raise_floor
+from raftkv.backup.expiry.retention import Retention, horizon_ms
+from raftkv.backup.layout.catalogue import Catalogue, Extent, names_of, with_lost
+from raftkv.backup.layout.ranges import Range, clocks_from
+from raftkv.backup.layout.snapshots import PublishedSnapshots, SnapshotReader
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.stored_log import OTHER_HISTORY, Addition, LogReader, NewestRange, StoredLog
+from raftkv.backup.layout.uploads import Pin, Upload
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.snapshot.codec import Manifest
 
 STATEMENT_MS_MAX: Final = 300_000  # the longest that an idle mirror's log may claim to end before the store's
 
@@ -44,9 +42,9 @@ class Point:
     """The store's backups at one moment, and what the mirror had just before."""
 
     catalogue: Catalogue  # the store's
-    newest: Newest | None  # the end of the store's log; None if it has none
+    newest: NewestRange | None  # the end of the store's log; None if it has none
     mirrored: Catalogue  # the mirror's
-    mirrored_newest: Newest | None  # the end of the mirror's log
+    mirrored_newest: NewestRange | None  # the end of the mirror's log
 
     @property
     def mirrored_index(self) -> int:
@@ -89,7 +87,7 @@ class BackupMirror:
         """Makes the checks of `read` for a caller that copies nothing, and raises like it."""
         self.read(applied_index)
 
-    def _check_continues(self, point: Point, mirrored: Newest) -> None:
+    def _check_continues(self, point: Point, mirrored: NewestRange) -> None:
         """Compares the mirror's last entry with the same entry in the store, if the store has that."""
         if point.newest is None:
             return
@@ -129,7 +127,7 @@ class BackupMirror:
         present = {upload.snapshot for upload in copied.intact}
         return names_of(
             (upload for upload in listed.snapshots if upload.snapshot not in present),
-            (extent for extent in copied.lost if any(stretch.covers(extent.last) for stretch in listed.log)),
+            (extent for extent in copied.lost if any(chain.covers(extent.last) for chain in listed.log)),
         )
 
     def _copy_snapshot(self, upload: Upload, copies: AnyCopy) -> Upload | None:
@@ -174,7 +172,7 @@ class BackupMirror:
         if end is not None and point.newest is not None:
             self._confirm_end(point.newest, end, snapshot)
 
-    def _confirm_end(self, newest: Newest, end: Newest, snapshot: Upload | None) -> None:
+    def _confirm_end(self, newest: NewestRange, end: NewestRange, snapshot: Upload | None) -> None:
         """If the mirror has every entry, an empty addition seals its range or updates its `as_of_ms`."""
         if newest.last == end.last and (end.is_sealed_by(snapshot) or _is_worth_stating(newest, end)):
             self._mirror_log.add(end, _addition(newest.range, end.last + 1, snapshot))
@@ -209,7 +207,7 @@ def has_expired(point: Point, keep: Retention, now_log_ms: int) -> bool:
     return max(times_ms, default=0) < horizon_ms(keep, now_log_ms)
 
 
-def _is_worth_stating(newest: Newest, end: Newest) -> bool:
+def _is_worth_stating(newest: NewestRange, end: NewestRange) -> bool:
     """Whether to tell the mirror that its log is complete up to a later time. Every write to a store may cost
     money, so an idle cluster does that each time the pause has doubled."""
     source, mirrored = newest.range.head, end.range.head
@@ -231,3 +229,40 @@ def _addition(source: Range, first: int, snapshot: Upload | None) -> Addition:
         as_of_ms=head.as_of_ms,
         snapshot=snapshot,
     )
+
+
+class AnyCopy:
+    """A `Reader` that tries the stores in order. It remembers their catalogues, so use it for only one round.
+    Its methods block, and raise StoreUnavailable."""
+
+    advice = SnapshotReader.advice
+
+    def __init__(self, stores: Sequence[BackupStore], cluster: str) -> None:
+        self._readers = [SnapshotReader(each.with_object_errors(), cluster) for each in stores]
+        self._catalogue_of = cache(SnapshotReader.catalogue)
+        self._manifest_in = cache(SnapshotReader.manifest)
+
+    def location(self, name: str) -> str:
+        return self._readers[0].location(name)
+
+    def manifest(self, snapshot: str) -> Manifest:
+        for _, _, manifest in self._candidates(snapshot):
+            if manifest.id == snapshot:
+                return manifest
+        raise SnapshotMissing(f"no store has the manifest of {snapshot}")
+
+    def read_chunk(self, snapshot: str, number: int, offset: int = 0, size: int | None = None) -> bytes:
+        wanted = self.manifest(snapshot).chunks[number]
+        for reader, upload, manifest in self._candidates(snapshot):
+            for position, chunk in enumerate(manifest.chunks):
+                if chunk.sha256 == wanted.sha256 and (data := reader.sound_chunk(upload, position, wanted)):
+                    return data[offset:][:size]
+        raise SnapshotMissing(f"no store has chunk {number} of {snapshot}")
+
+    def _candidates(self, snapshot: str) -> Iterator[tuple[SnapshotReader, Upload, Manifest]]:
+        """The snapshot itself comes first, so that no other manifest is read while it is intact."""
+        for reader in self._readers:
+            uploads = self._catalogue_of(reader).snapshots
+            for upload in sorted(uploads, key=lambda each: each.snapshot != snapshot):
+                with suppress(SnapshotDamaged, SnapshotMissing):
+                    yield reader, upload, self._manifest_in(reader, upload.snapshot)

@@ -1,8 +1,9 @@
 """The stores that one node can reach, and which of them is the cluster's.
 
 The replicated membership lists the cluster's stores by id (`StoreList`). A node's flags say how to reach
-stores, and which one its operator wants. The two differ during a move (`values/move.py`), and on a node with
-outdated flags. Such a node still uses the recorded store, for its backups and for its clients' values.
+stores, and which one its operator wants. The two differ during a move (`replicas/migration.py`), and on a
+node with outdated flags. Such a node still uses the recorded store, for its backups and for its clients'
+values.
 
 A recorded URL is only a hint where to look, because it leaves out which Ceph cluster is meant. A node tries
 each *route* that it has to that URL, and reads the id there.
@@ -16,9 +17,8 @@ from functools import partial
 from itertools import chain
 from typing import Protocol
 
-from raftkv.backup.bucket import Bucket
-from raftkv.backup.store import BackupStore
-from raftkv.backup.wrappers import LazyBucket
+from raftkv.backup.buckets.bucket import Bucket, LazyBucket
+from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import ConfigError, StoreUnavailable
 from raftkv.model import Membership, StoreIdentity, StoreList
 

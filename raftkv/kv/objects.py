@@ -12,7 +12,8 @@ table, and no listing of the store decides what is garbage.
 
 The table also has what each member has announced about itself. Its *hold* keeps the objects of a past log
 index from being deleted while it reads them. Its *nominee* is the store that it was started with, to which
-the cluster may move (`values/move.py`). Its *marks* are the sizes of data at which its memory gets tight.
+the cluster may move (`replicas/migration.py`). Its *marks* are the sizes of data at which its memory gets
+tight.
 
     table   "found" member               -> the id of the store that the member has found at its nominee
             "hold" member                -> msgpack [index, until_ms]

@@ -23,12 +23,12 @@ from typing import Final
 
 import msgspec
 
-from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.recovery import Target, recover
-from raftkv.backup.repair import Repair
-from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import StoredLog
+from raftkv.backup.buckets.urls import open_bucket
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.stored_log import StoredLog
+from raftkv.backup.restore.recovery import Target, recover
 from raftkv.errors import RaftkvError
+from raftkv.replicas.repair import Repair
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.store import manifest_like
 from raftkv.values.copying import affects_keys, describe_lost, verify_values

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from enum import IntEnum, auto
 
-from raftkv.backup.store import BackupStore
+from raftkv.backup.layout.store import BackupStore
 from raftkv.disk.space import DiskSpace
 from raftkv.errors import Draining, Fatal, NotReady, RaftkvError
 from raftkv.journal.kernel_sync import KernelSync

@@ -1,6 +1,6 @@
 """Writes a recovered state to the data directories of a new cluster. Blocks.
 
-    Recovered (`backup/recovery.py`, `salvage.py`)      disk, one directory per member
+    Recovered (`backup/restore/recovery.py`, `salvage.py`)      disk, one directory per member
       the state, and its old log position       ──►        snapshots/  that state, with the new membership
                                                            journal/    reset to the snapshot's (index, term)
                                                            identity.json
@@ -8,7 +8,7 @@
 The cluster id and every member's instance id are new, so a returning member of the old cluster is rejected.
 The members are already formed: their directories look like those of a cluster that has compacted its log at
 the snapshot's index. Instance ids derive from the cluster id and the member's name, so each machine can write
-its own directory. `backup/restore_plan.py` coordinates such restores.
+its own directory. `backup/restore/restore_plan.py` coordinates such restores.
 
 - A directory that is not empty is rejected.
 - While a restore is under way each directory has a file `restore-unfinished`, and a node refuses to start on
@@ -25,8 +25,8 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from raftkv.backup.recovery import Recovered
-from raftkv.backup.replayer import Progress
+from raftkv.backup.restore.recovery import Recovered
+from raftkv.backup.restore.replay import Progress
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, Fatal
 from raftkv.journal.disk import OsDisk

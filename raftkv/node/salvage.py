@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from raftkv.backup.recovery import Recovered, Target
-from raftkv.backup.replay import apply_entry
+from raftkv.backup.restore.recovery import Recovered, Target
+from raftkv.backup.restore.replay import apply_entry
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, JournalDamaged, SnapshotDamaged
 from raftkv.journal.disk import OsDisk

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.backup.snapshot_schedule import ArchivePolicy
+from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.kv.history.bounds import Window
 from raftkv.model import Member
@@ -14,7 +14,7 @@ from raftkv.peers.transport import Limits
 from raftkv.raft.election_timer import Timing
 from raftkv.raft.engine_setup import HISTORY
 from raftkv.raft.log_trimming import CompactionLimits
-from raftkv.values.maintenance import MaintenanceSettings
+from raftkv.replicas.maintenance import MaintenanceSettings
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raftkv.backup.backup import Backup
-from raftkv.backup.snapshot_reader import Listed
-from raftkv.backup.snapshots import PublishedSnapshots
+from raftkv.backup.layout.snapshots import Listed, PublishedSnapshots
+from raftkv.backup.shipping.backup import Backup
 from raftkv.errors import BadRequest, SnapshotDamaged
 from raftkv.kv.image import Layout
 from raftkv.node.store_duties import StoreDuties

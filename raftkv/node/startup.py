@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Literal
 
-from raftkv.backup.replay import apply_entry
+from raftkv.backup.restore.replay import apply_entry
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import READMIT, JournalDamaged
 from raftkv.journal.disk import Volume

@@ -15,10 +15,10 @@ from typing import Final
 
 from msgspec import structs
 
-from raftkv.backup.backup import Backup
-from raftkv.backup.log_shipper import WAITING_BYTES_MAX
-from raftkv.backup.position import Position
-from raftkv.backup.store import BackupStore
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.shipping.backup import Backup
+from raftkv.backup.shipping.log_shipper import WAITING_BYTES_MAX
+from raftkv.backup.shipping.position import Position
 from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL
@@ -28,10 +28,10 @@ from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
 from raftkv.raft.fitness import Condition
 from raftkv.raft.status import NodeStatus
+from raftkv.replicas.maintenance import Maintenance
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.system.clock import now_s
 from raftkv.system.supervisor import Supervisor
-from raftkv.values.maintenance import Maintenance
 from raftkv.values.store import ValueStore
 
 PROBE_INTERVAL_S: Final = 2.0  # shorter than the time after which an unfit leader hands over
@@ -259,7 +259,7 @@ def _position_of(engine: Engine) -> Position:
 
 
 class _EngineView:
-    """Implements `values.jobs.Member`. The jobs report their status even before there is an engine."""
+    """Implements `replicas.jobs.Member`. The jobs report their status even before there is an engine."""
 
     def __init__(self, engine: Callable[[], Engine | None]) -> None:
         self._engine = engine

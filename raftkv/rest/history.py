@@ -7,7 +7,7 @@ from typing import Any
 from raftkv.api.reads import read_barrier
 from raftkv.api.request import Request, bounded, no_body
 from raftkv.api.writes import write
-from raftkv.backup.moments import text_of
+from raftkv.backup.restore.moments import text_of
 from raftkv.errors import BadRequest
 from raftkv.kv import record
 from raftkv.kv.history.changes import is_gone

@@ -39,9 +39,8 @@ from raftkv.service.reservations import Reservation, across_elections, reserve
 from raftkv.system.clock import deadline_in, seconds_until
 from raftkv.values.cache import store_timed_out
 from raftkv.values.objects import PART_BYTES
-from raftkv.values.second_copy import SecondCopy
 from raftkv.values.store import ValueStore
-from raftkv.values.transfer import DOWNLOAD_BYTES, UPLOAD_BYTES, Parts, read_range, write_object
+from raftkv.values.transfer import DOWNLOAD_BYTES, UPLOAD_BYTES, Parts, SecondCopy, read_range, write_object
 from raftkv.wire.conditions import WriteConditions
 from raftkv.wire.headers import parse_idempotency_key
 from raftkv.wire.parsing import over_limit, value_too_large

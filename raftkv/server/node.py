@@ -26,7 +26,7 @@ from functools import partial
 from raftkv.access.audit import Audit
 from raftkv.access.bootstrap import make_first_token
 from raftkv.access.sign_ins import SignIns
-from raftkv.backup.restorable import Restorable
+from raftkv.backup.expiry.restorable import Restorable
 from raftkv.config.load import Config
 from raftkv.errors import Fatal
 from raftkv.etcd.api import etcd_api

@@ -16,11 +16,11 @@ from urllib.parse import urlsplit
 
 from raftkv.access.certificates import Notes
 from raftkv.api.telemetry.request_log import RequestLog
-from raftkv.backup.bucket import Bucket
-from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.retention import Newest, Window
-from raftkv.backup.snapshot_schedule import ArchivePolicy
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.bucket import Bucket
+from raftkv.backup.buckets.urls import open_bucket
+from raftkv.backup.expiry.retention import Newest, Window
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.client.compat import Compat
 from raftkv.config.limits import Limits, with_lasting_history, within_memory
 from raftkv.config.load import Config
@@ -37,13 +37,13 @@ from raftkv.node.settings import NodeSettings
 from raftkv.peers.transport import Limits as TransportLimits
 from raftkv.raft.election_timer import Timing
 from raftkv.raft.log_trimming import CompactionLimits
+from raftkv.replicas.maintenance import MaintenanceSettings
 from raftkv.rest.node import VERSION
 from raftkv.service import resources
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from raftkv.system.watched_files import Keys
-from raftkv.values.maintenance import MaintenanceSettings
-from raftkv.values.mover import Marks
+from raftkv.values.offload import Marks
 
 if TYPE_CHECKING:
     from raftkv.access.issuers import Issuers

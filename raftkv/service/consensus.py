@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from raftkv.backup.snapshot_reader import Listed
+from raftkv.backup.layout.snapshots import Listed
 from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command

@@ -39,7 +39,7 @@ from raftkv.service.writes.dispatch import GroupDone, Outcome, Writes
 from raftkv.service.writes.idempotency import IdempotencyKeys, OutcomeExpiry
 from raftkv.system.clock import Deadline, deadline_in
 from raftkv.system.futures import callback_for
-from raftkv.values.mover import NO_MARKS, Marks
+from raftkv.values.offload import NO_MARKS, Marks
 from raftkv.values.resolver import Resolver, has_cold_value
 from raftkv.values.store import ValueStore
 

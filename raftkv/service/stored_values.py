@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftkv.backup.restorable import Restorable
+from raftkv.backup.expiry.restorable import Restorable
 from raftkv.errors import BadRequest, MemoryLow, NotReady, QuotaExceeded, RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
@@ -28,7 +28,7 @@ from raftkv.system.clock import Deadline, deadline_in, seconds_until
 from raftkv.system.futures import callback_for
 from raftkv.system.supervisor import Supervisor
 from raftkv.values.garbage import Collector, Holds
-from raftkv.values.mover import Marks, Mover
+from raftkv.values.offload import Marks, Mover
 from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.values")

@@ -1,6 +1,6 @@
 """This node's cache of cold values, and the reads that fill it.
 
-A *cold* value is one that was moved from memory into the store (`mover.py`).
+A *cold* value is one that was moved from memory into the store (`offload.py`).
 
 Values are cached by their digest. So an entry can never be stale, nothing has to be invalidated, and a value
 stays cached when it moves to another object. Concurrent misses of one value share one read, and values that
@@ -36,11 +36,7 @@ PENDING_MAX: Final = 50_000  # values; reached only while the store hangs
 
 
 class Cache:
-    """A least-recently-used cache. `submit` runs a job in a thread. `hits` and `misses` count values.
-
-    It belongs to the event loop, and needs no lock: threads only read the store, and their results are added
-    on the loop.
-    """
+    """A least-recently-used cache. `submit` runs a job in a thread. `hits` and `misses` count values."""
 
     def __init__(self, submit: Submit, bytes_max: int) -> None:
         self.bytes_max = bytes_max

@@ -10,7 +10,7 @@ deleted from the store.
     a stored outcome      a search of the outcomes, before the object is retired
     a short read          `GRACE_MS`, which outlasts the deadline of a request
     a long read           a hold in the log, which the reader's node renews (`Holds`)
-    a restorable moment   `backup/restorable.py`
+    a restorable moment   `backup/expiry/restorable.py`
 
 The leader finds the candidates. The state machine checks them again, and only an object that a committed
 entry has condemned is deleted. So a deposed leader that goes on collecting does no harm.
@@ -18,7 +18,7 @@ entry has condemned is deleted. So a deposed leader that goes on collecting does
 A writer that was paused can write a part after its object was deleted, and die before it reports that. So the
 leader also lists the store every hour, and deletes the parts of objects that the table has forgotten. Such an
 object was condemned before, and its number is never reused, so the cluster can't need it. Only a store that
-was a mirror may still need it for its own backups (`backed_up.py`).
+was a mirror may still need it for its own backups (`inventory.py`).
 
 All of this trusts the table. So nothing is collected until the store is known to have this node's history.
 """
@@ -34,18 +34,17 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from raftkv.backup.move_record import load_move
-from raftkv.backup.restorable import Restorable
-from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import BackupStore
+from raftkv.backup.expiry.restorable import Restorable
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.markers import load_move
 from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.objects import StoredObject
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.values import CondemnObjects, ForgetObjects, HoldObjects, RetireObjects, TrimHistory
 from raftkv.model import Result
-from raftkv.values.backed_up import BackedUp
-from raftkv.values.inventory import FIRST_NUMBER
+from raftkv.values.inventory import FIRST_NUMBER, BackedUp
 from raftkv.values.objects import PART_BYTES, Objects
 from raftkv.values.pool import CALL_S
 from raftkv.values.resolver import cold_items
@@ -114,9 +113,6 @@ class Collector:
     """Takes each unneeded object from live to retired to condemned, and then deletes it. Runs on the leader.
 
     `log_time_ms` returns the current log time, not the last entry's.
-
-    It runs on the event loop. Only the listing, `_remove` and `_remove_orphans` run in a pool's thread, and
-    they change no field, so there is no lock.
     """
 
     def __init__(

@@ -3,8 +3,8 @@
 A value reaches the mirror in one of three ways:
 
 - The mover writes each pack there before its values leave memory (`write_pack`).
-- An upload writes each part there, on whichever node receives it (`write_part`, `second_copy.py`).
-- The leader's rounds copy whatever the first two have skipped (`mirroring.py`).
+- An upload writes each part there, on whichever node receives it (`write_part`, `transfer.py`).
+- The leader's rounds copy whatever the first two have skipped (`replicas/mirroring.py`).
 
 Neither of the first two should keep waiting for a mirror that is down. So the mover leaves it alone from a
 failure until a round succeeds, and uploads skip it while an earlier write still hangs.
@@ -15,9 +15,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.mirror import BackupMirror
-from raftkv.backup.mirror_identity import identify_mirror
-from raftkv.backup.store import BackupStore
+from raftkv.backup.older.markers import identify_mirror
 from raftkv.backup.stores import Stores
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.objects import ObjectTable

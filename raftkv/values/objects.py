@@ -24,12 +24,12 @@ import math
 import re
 import struct
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple, NoReturn, TypeVar
 
-from raftkv.backup.bucket import Bucket
-from raftkv.backup.wrappers import ObjectErrors, ObjectUnreadable
-from raftkv.errors import SnapshotDamaged, SnapshotMissing, ValueLost
+from raftkv.backup.buckets.bucket import Bucket, ObjectErrors, ObjectUnreadable
+from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable, ValueLost
 from raftkv.model import Reference
 
 BLOCK_BYTES: Final = 64 << 10
@@ -41,6 +41,8 @@ _CRC: Final = struct.Struct("<I")
 _POSITION: Final = struct.Struct("<QQ")
 _STORED_BLOCK_BYTES: Final = BLOCK_BYTES + _CRC.size
 _PART_NAME: Final = re.compile(r"values\.([0-9a-f]{32})\.([0-9a-f]{16})\.([0-9]{1,10})", re.ASCII)
+
+T = TypeVar("T")
 
 
 class PartName(NamedTuple):
@@ -218,3 +220,50 @@ def _spans(offset: int, length: int) -> Iterator[_Span]:
         taken = min(end - offset, PART_BYTES - start)
         yield _Span(part, start, start + taken)
         offset += taken
+
+
+class Copies(Objects):
+    """Writes to one store, and reads from the `others` whatever that one can't deliver.
+
+    `on_lost` is told about each part that is missing or damaged in the first store. If no store has a good
+    copy, the first one's error is raised."""
+
+    def __init__(
+        self,
+        bucket: Bucket,
+        cluster: str,
+        others: Callable[[], Iterable[Bucket]],
+        on_lost: Callable[[ValueLost], None],
+    ) -> None:
+        super().__init__(bucket, cluster)
+        self._first = Objects(bucket, cluster)
+        self._others = others
+        self._on_lost = on_lost
+
+    def read(self, number: int, offset: int, length: int) -> bytes:
+        return self._from_any(lambda objects: objects.read(number, offset, length))
+
+    def read_values(self, references: Sequence[Reference]) -> list[bytes]:
+        return self._from_any(lambda objects: objects.read_values(references))
+
+    def reject(self, number: int) -> NoReturn:
+        """Reports and raises `mismatch`, for a caller that has verified the digest itself."""
+        error = self.mismatch(number)
+        self._on_lost(error)
+        raise error
+
+    def _from_any(self, read: Callable[[Objects], T]) -> T:
+        try:
+            return self._from_first(read)
+        except (ValueLost, StoreUnavailable):
+            for bucket in self._others():
+                with suppress(ValueLost, StoreUnavailable):
+                    return read(Objects(bucket, self.cluster))
+            raise
+
+    def _from_first(self, read: Callable[[Objects], T]) -> T:
+        try:
+            return read(self._first)
+        except ValueLost as error:
+            self._on_lost(error)
+            raise

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 
 from raftkv.errors import StoreUnavailable
 from raftkv.system.futures import callback_for
-from raftkv.values.copies import Copies
+from raftkv.values.objects import Copies
 
 T = TypeVar("T")
 
@@ -29,8 +29,6 @@ CALL_S: Final = 20.0  # longer than one request to a store may take, though S3's
 class Pool:
     """A fixed number of threads, which start on demand. Jobs start in the order of their submission. Callers
     bound the queue, since each of them waits for its jobs.
-
-    Call `submit` on the event loop. Results arrive there too, so the queue needs no lock.
     """
 
     def __init__(self, name: str, threads: int, run: Run, bind: Bind) -> None:

@@ -70,8 +70,6 @@ class Resolver:
 
     `cache` is None on a node without a store. The coroutines raise StoreUnavailable at their deadline, and
     ValueLost. With `keep=False`, the values that are read are not added to the cache.
-
-    Like the cache, it belongs to the event loop.
     """
 
     def __init__(self, cache: Cache | None = None) -> None:

@@ -17,22 +17,21 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from raftkv.backup.backup import Backup
-from raftkv.backup.bucket import Bucket
-from raftkv.backup.move_record import load_move
-from raftkv.backup.retention import DEFAULT_RETENTION, Retention
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.bucket import Bucket
+from raftkv.backup.expiry.agreed_retention import AgreedRetention
+from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Retention
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.markers import load_move
+from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.stores import Addresses, OpenBucket, Stores
 from raftkv.errors import NotReady, StoreUnavailable, ValueLost
 from raftkv.kv.operations.values import NONCE_BITS, ReserveObject, ReserveUniqueObject
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Membership, StoreIdentity
 from raftkv.values.cache import Cache
-from raftkv.values.copies import Copies
 from raftkv.values.mirror_writer import MirrorWriter
-from raftkv.values.objects import Objects
+from raftkv.values.objects import Copies, Objects
 from raftkv.values.pool import Pool, Run
-from raftkv.values.retention import AgreedRetention
 
 T = TypeVar("T")
 
@@ -108,9 +107,9 @@ class ValueStore:
         return self.backup is None or self.backup.is_confirmed
 
     @property
-    def setbacks(self) -> int:
+    def rollbacks(self) -> int:
         """How often the store was found to lack log entries that it once had."""
-        return 0 if self.backup is None else self.backup.setbacks
+        return 0 if self.backup is None else self.backup.rollbacks
 
     @property
     def recorded(self) -> StoreIdentity | None:

@@ -2,12 +2,16 @@
 
 The event loop only copies bytes. Threads hash, checksum, encrypt and transfer them, while the loop receives
 or sends the next piece. A slow store or a slow client stops the other side through backpressure.
+
+An upload is written to the mirror too, so that an acknowledged value survives the loss of either store. If
+the mirror fails or falls behind, the upload goes on without it, and the leader copies the value later.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
 from contextlib import aclosing
@@ -17,7 +21,7 @@ from typing import Any, Final
 from raftkv.model import Reference
 from raftkv.values.objects import PART_BYTES, Objects
 from raftkv.values.pool import Pool
-from raftkv.values.second_copy import SecondCopy
+from raftkv.values.store import ValueStore
 
 WRITES_IN_FLIGHT: Final = 2
 READ_BYTES: Final = 1 << 20  # Less than a part, because a slow client keeps its reads in memory.
@@ -26,6 +30,12 @@ READS_IN_FLIGHT: Final = 3
 # The most that one transfer buffers. The copies that threads make are bounded by the size of the pool.
 UPLOAD_BYTES: Final = (WRITES_IN_FLIGHT + 1) * PART_BYTES
 DOWNLOAD_BYTES: Final = (READS_IN_FLIGHT + 1) * READ_BYTES
+
+log = logging.getLogger("raftkv.values")
+
+WAIT_S_MAX: Final = 2.0
+WAIT_SHARE: Final = 1 / 3  # of the time that the request has left, since its client is counting too
+WAIT_S_PER_PART: Final = 0.1  # Each part renews this much, so a mirror that takes 40 MiB/s always keeps up.
 
 
 class Parts:
@@ -141,3 +151,44 @@ def _discard(jobs: Iterable[asyncio.Future[Any]]) -> None:
     for job in jobs:
         if not job.cancel() and not job.cancelled():
             job.exception()  # Otherwise asyncio logs it as never retrieved.
+
+
+class SecondCopy:
+    """The mirror's side of one upload, whose request has `left_s` until its deadline. Nothing here raises."""
+
+    def __init__(self, values: ValueStore, number: int, left_s: float) -> None:
+        self._mirror = values.mirror
+        self._number = number
+        # How much longer the upload may wait for the mirror. Waiting uses it up, and each part renews a
+        # little.
+        self._wait_s = self._wait_s_max = min(WAIT_S_MAX, left_s * WAIT_SHARE)
+        self._writes: deque[asyncio.Future[None]] = deque()  # in the order of the parts; empty once closed
+        self._is_open = self._mirror.takes_uploads
+
+    def write(self, part: int, data: bytearray) -> None:
+        if self._is_open:
+            self._writes.append(self._mirror.write_part(self._number, part, data))
+
+    async def wait(self) -> None:
+        """Waits for the oldest write. Call this once the store has the same part."""
+        if not self._is_open:
+            return
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + self._wait_s
+        await asyncio.wait([self._writes[0]], timeout=self._wait_s)
+        self._wait_s = min(max(deadline - clock(), 0) + WAIT_S_PER_PART, self._wait_s_max)
+        write = self._writes.popleft()
+        problem: BaseException | str | None
+        if write.done():
+            problem = write.exception()
+        else:
+            problem = "the mirror is too slow"
+            self._mirror.on_overdue(write)
+        if problem is not None:
+            log.warning("upload_not_mirrored object=%016x error=%s", self._number, problem)
+            self.close()
+
+    def close(self) -> None:
+        self._is_open = False
+        while self._writes:
+            self._writes.pop().cancel()

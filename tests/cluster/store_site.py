@@ -17,8 +17,8 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
-from raftkv.backup.bucket import RECORD, Bucket
-from raftkv.backup.bucket_url import open_bucket
+from raftkv.backup.buckets.bucket import RECORD, Bucket
+from raftkv.backup.buckets.urls import open_bucket
 from raftkv.client import SyncClient
 from tests.cluster.manual import quoted
 from tests.cluster.test_values_in_store import command

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup.rados import RadosBucket
-from raftkv.backup.rados_location import Location
+from raftkv.backup.buckets.rados import Location, RadosBucket
 from raftkv.errors import StoreUnavailable
 from tests.ceph import Ceph, running_ceph
 from tests.cluster.manual import follows, quoted

@@ -20,9 +20,9 @@ from pathlib import Path
 import pytest
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
 from raftkv.client import BadRequest, NotFound, PreconditionFailed, SyncClient
 from tests.cluster.commands import run_bytes
 from tests.waiting import wait_settled

@@ -12,10 +12,9 @@ from typing import Any
 import pytest
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.backup.rados import RadosBucket
-from raftkv.backup.rados_location import Location
-from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.rados import Location, RadosBucket
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
 from raftkv.client import ClientError, SyncClient
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.loader import verify

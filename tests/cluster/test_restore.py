@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from cluster.local import LocalCluster, find_base_port, get
-from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.recovery import Target, recover
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.recovery import Target, recover
 from raftkv.client import ClientError, SyncClient
 from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.machine import Machine

@@ -22,9 +22,9 @@ from click.testing import CliRunner
 from cluster.backups.comparison import items_of
 from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
-from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.recovery import History, Target, recover
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.recovery import History, Target, recover
 from raftkv.client import ClientError, SyncClient
 from raftkv.model import Item
 from raftkv.values.copying import read_pieces

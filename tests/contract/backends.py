@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup.bucket import Bucket
-from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.encrypted import EncryptedBucket
-from raftkv.backup.rados import RadosBucket
-from raftkv.backup.rados_location import Location
-from raftkv.backup.s3 import S3Bucket
+from raftkv.backup.buckets.bucket import Bucket
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.buckets.encrypted import EncryptedBucket
+from raftkv.backup.buckets.rados import Location, RadosBucket
+from raftkv.backup.buckets.s3 import S3Bucket
 from tests.ceph import Ceph
 
 

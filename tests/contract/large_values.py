@@ -5,7 +5,7 @@ import random
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
-from raftkv.backup.store import BackupStore
+from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import RaftkvError, StoreUnavailable
 from raftkv.kv.operations.values import SetValueMode
 from raftkv.model import Membership

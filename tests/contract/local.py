@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any
 
-from raftkv.backup.snapshot_reader import Listed
+from raftkv.backup.layout.snapshots import Listed
 from raftkv.errors import (
     CommitTimeout,
     NoLeader,

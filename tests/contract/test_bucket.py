@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.encrypted import EncryptedBucket
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.buckets.encrypted import EncryptedBucket
 from raftkv.errors import SnapshotMissing, StoreUnavailable
 from tests.contract.backends import Backend
 

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftkv.backup.store import BackupStore
+from raftkv.backup.layout.store import BackupStore
 from raftkv.config.limits import Limits
 from raftkv.errors import InFlight, Overloaded, RaftkvError, StoreUnavailable
 from raftkv.etcd import messages_pb2 as etcd

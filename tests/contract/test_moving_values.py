@@ -8,8 +8,8 @@ import random
 
 import pytest
 
-from raftkv.backup.restorable import Restorable
-from raftkv.backup.store import BackupStore
+from raftkv.backup.expiry.restorable import Restorable
+from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import BadRequest, Overloaded, QuotaExceeded, RaftkvError, StoreUnavailable
 from raftkv.kv import idempotency
 from raftkv.kv.operations import Append, Compare, Delete, Get, Idempotency, Put, Transaction
@@ -21,7 +21,7 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.writes import cold_writes
 from raftkv.system.clock import deadline_in
 from raftkv.system.supervisor import Supervisor
-from raftkv.values import garbage, mover
+from raftkv.values import garbage, offload
 from raftkv.values.objects import Objects
 from raftkv.values.store import ValueStore
 from tests.contract.local import LocalConsensus
@@ -48,7 +48,7 @@ class Node:
             name="n1",
             values=values,
             capacity=Capacity(quota_bytes=QUOTA),
-            marks=mover.Marks.of(QUOTA),
+            marks=offload.Marks.of(QUOTA),
         )
 
     def _run(self, thread, job, callback):
@@ -94,8 +94,8 @@ class Node:
 async def node(monkeypatch):
     for module, name in ((stored_values, "COLLECT_S"), (stored_values, "RETRY_S"), (stored_values, "POLL_S")):
         monkeypatch.setattr(module, name, 0.002)
-    monkeypatch.setattr(mover, "REST_S_MIN", 0.002)
-    monkeypatch.setattr(mover, "PACK_BYTES", 20_000)
+    monkeypatch.setattr(offload, "REST_S_MIN", 0.002)
+    monkeypatch.setattr(offload, "PACK_BYTES", 20_000)
     monkeypatch.setattr(cold_writes, "DELAY_S", 30)
     node = Node()
     supervisor = Supervisor()

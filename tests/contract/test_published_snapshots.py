@@ -13,15 +13,15 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from raftkv.backup import snapshots as snapshots_module
-from raftkv.backup.bucket import Bucket, Register
-from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.pruning import prune
-from raftkv.backup.publishing import ABANDONED_MS, GRACE_MS
-from raftkv.backup.retention import Newest, Window
-from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import BackupStore
-from raftkv.backup.uploads import Upload
+from raftkv.backup.buckets.bucket import Bucket, Register
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.expiry.pruning import prune
+from raftkv.backup.expiry.retention import Newest, Window
+from raftkv.backup.layout import snapshots as snapshots_module
+from raftkv.backup.layout.publishing import ABANDONED_MS, GRACE_MS
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.uploads import Upload
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.machine import Machine
 from raftkv.snapshot import store as store_module
@@ -116,7 +116,7 @@ def test_a_chunk_is_read_in_parts_in_any_storage_format(
     remote: PublishedSnapshots, local: DirectoryStore, monkeypatch: pytest.MonkeyPatch, backend: Backend
 ) -> None:
     monkeypatch.setattr(snapshots_module, "OBJECT_BYTES_MAX", 300)
-    monkeypatch.setattr("raftkv.backup.uploads.OBJECT_BYTES_MAX", 300)
+    monkeypatch.setattr("raftkv.backup.layout.uploads.OBJECT_BYTES_MAX", 300)
     machine = random_machine(1)
     manifest = publish(local, machine)
     assert max(chunk.bytes for chunk in manifest.chunks) > 600

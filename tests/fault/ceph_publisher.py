@@ -8,9 +8,9 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.pruning import prune
-from raftkv.backup.retention import Newest
+from raftkv.backup.buckets.urls import open_bucket
+from raftkv.backup.expiry.pruning import prune
+from raftkv.backup.expiry.retention import Newest
 from raftkv.errors import StoreFenced
 from raftkv.snapshot.directory import DirectoryStore
 from tests.unit.backup_samples import open_snapshots

@@ -22,14 +22,13 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from raftkv.backup import rados_connection
-from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.pruning import prune
-from raftkv.backup.rados import INDEX_OBJECT_OF_FORMAT_1, RadosBucket
-from raftkv.backup.rados_location import Location
-from raftkv.backup.retention import Newest
-from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets import rados
+from raftkv.backup.buckets.rados import INDEX_OBJECT_OF_FORMAT_1, Location, RadosBucket
+from raftkv.backup.buckets.urls import open_bucket
+from raftkv.backup.expiry.pruning import prune
+from raftkv.backup.expiry.retention import Newest
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import ConfigError, StoreUnavailable
 from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Manifest
@@ -46,13 +45,13 @@ OSD_TIMEOUT_S = 4
 def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "CHUNK_RAW_BYTES", 1_000)
     options = {
-        **rados_connection.OPTIONS,
+        **rados.OPTIONS,
         "client_mount_timeout": "3",
         "rados_mon_op_timeout": "3",
         "rados_osd_op_timeout": str(OSD_TIMEOUT_S),
     }
-    monkeypatch.setattr(rados_connection, "OPTIONS", options)
-    monkeypatch.setattr(rados_connection, "CONNECT_S", 8.0)
+    monkeypatch.setattr(rados, "OPTIONS", options)
+    monkeypatch.setattr(rados, "CONNECT_S", 8.0)
 
 
 @pytest.fixture
@@ -384,7 +383,7 @@ def test_memory_is_bounded_whatever_the_size(ceph: Ceph, location: Location, tmp
 import os, sys
 from pathlib import Path
 from types import SimpleNamespace
-from raftkv.backup.bucket_url import open_bucket
+from raftkv.backup.buckets.urls import open_bucket
 from raftkv.kv.image import MachineState, Page, Section
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import check

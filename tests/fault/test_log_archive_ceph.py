@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.backup.rados import RadosBucket
-from raftkv.backup.recovery import Target, recover
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.rados import RadosBucket
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.recovery import Target, recover
 from raftkv.client import SyncClient
 from tests.ceph import Ceph
 from tests.cluster.test_values_in_store import check_crash_and_restore

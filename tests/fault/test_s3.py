@@ -18,9 +18,9 @@ from botocore.httpsession import URLLib3Session
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from raftkv.backup import s3 as s3_module
-from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.s3 import S3Bucket
+from raftkv.backup.buckets import s3 as s3_module
+from raftkv.backup.buckets.s3 import S3Bucket
+from raftkv.backup.buckets.urls import open_bucket
 from raftkv.errors import ConfigError, StoreUnavailable
 from tests.cluster.test_values_in_store import check_crash_and_restore
 from tests.s3 import KEY, SECRET, S3Server
@@ -215,7 +215,7 @@ def test_the_log_has_no_session_token(s3: S3Server) -> None:
     """Runs in a new process, because logging is configured per process."""
     program = """
 import sys
-from raftkv.backup.s3 import S3Bucket
+from raftkv.backup.buckets.s3 import S3Bucket
 from raftkv.errors import StoreUnavailable
 from raftkv.server.logs import configure_log
 configure_log("text", "debug", "n1", sys.stdout)
@@ -275,7 +275,7 @@ def test_doctor_fails_a_bucket_whose_lifecycle_rule_deletes_objects(s3: S3Server
 
 
 def test_without_boto3_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, "raftkv.backup.s3")
+    monkeypatch.delitem(sys.modules, "raftkv.backup.buckets.s3")
     monkeypatch.setitem(sys.modules, "boto3", None)
     with pytest.raises(ConfigError, match=r"boto3.*pip install '\.\[s3\]'"):
         open_bucket("s3://raftkv/prod", {})

@@ -21,7 +21,7 @@ from pathlib import Path
 import msgspec
 import zstandard
 
-from raftkv.backup import catalogue, ranges
+from raftkv.backup.layout import catalogue, ranges
 from raftkv.config.limits import Limits
 from raftkv.errors import ConfigError, Fatal, JournalDamaged, RaftkvError, SnapshotDamaged
 from raftkv.journal import record
@@ -389,7 +389,7 @@ def catalogue_samples() -> list[bytes]:
     upload = catalogue.Upload(
         name=name, snapshot=name, term=3, publisher="n1", time_ms=1_000, chunks=1, manifest_sha256="0" * 64
     )
-    log = catalogue.Stretch(7, (catalogue.Section(7, 99, 80, 1_000, 2_000, 300),))
+    log = catalogue.Chain(7, (catalogue.Section(7, 99, 80, 1_000, 2_000, 300),))
     return [msgspec.json.encode(catalogue.Catalogue(cluster=CLUSTER, uploads=(upload,), log=(log,)))]
 
 

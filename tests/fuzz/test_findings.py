@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftkv.backup import catalogue
+from raftkv.backup.layout import catalogue
 from raftkv.backup.older import format_1
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.command import decode_entry, encode, encode_entry

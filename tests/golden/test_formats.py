@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from raftkv.backup.encrypted import EncryptedBucket
-from raftkv.backup.ranges import Clock, Head, Range, decode_range, encode_range
+from raftkv.backup.buckets.encrypted import EncryptedBucket
+from raftkv.backup.layout.ranges import Clock, Head, Range, decode_range, encode_range
 from raftkv.kv.command import encode_entry
 from raftkv.model import Member, Membership
 from raftkv.peers import identity

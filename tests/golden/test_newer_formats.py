@@ -14,11 +14,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftkv.backup import ranges
-from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.documents import encode
-from raftkv.backup.encrypted import EncryptedBucket
-from raftkv.backup.store import BackupStore, StoreRecord
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.buckets.encrypted import EncryptedBucket
+from raftkv.backup.layout import ranges
+from raftkv.backup.layout.documents import encode
+from raftkv.backup.layout.store import BackupStore, StoreRecord
 from raftkv.errors import RaftkvError, ReleaseTooOld
 from raftkv.journal.frame import encode_frame
 from raftkv.journal.recovery import recover

@@ -6,12 +6,12 @@ import json
 import shutil
 from pathlib import Path
 
-from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.pruning import prune
-from raftkv.backup.recovery import Target, recover
-from raftkv.backup.retention import Newest
-from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.expiry.pruning import prune
+from raftkv.backup.expiry.retention import Newest
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.recovery import Target, recover
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine, verify
 from tests.golden.test_state_formats import sample_machine

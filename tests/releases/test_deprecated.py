@@ -12,9 +12,9 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from raftkv.backup.catalogue import Catalogue
-from raftkv.backup.retention import Newest, Window, prunable
-from raftkv.backup.uploads import Upload
+from raftkv.backup.expiry.retention import Newest, Window, prunable
+from raftkv.backup.layout.catalogue import Catalogue
+from raftkv.backup.layout.uploads import Upload
 from raftkv.client import Client, Problem
 from raftkv.client.retry import Accept, Attempts
 from raftkv.config.limits import Limits

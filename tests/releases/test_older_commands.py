@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
 from raftkv.kv.operations import BeginTerm
 from raftkv.levels import WITH_SHARED_CHUNKS, WITH_SHARED_RECORDS
 from raftkv.snapshot.directory import DirectoryStore

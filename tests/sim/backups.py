@@ -20,27 +20,19 @@ from unittest import mock
 
 import msgspec
 
-from raftkv.backup import (
-    leader_clocks,
-    log_additions,
-    log_shipper,
-    publishing,
-    snapshot_schedule,
-    snapshots,
-    store,
-    stored_log,
-)
-from raftkv.backup.backup import Backup
-from raftkv.backup.bucket import Register
-from raftkv.backup.moments import NotRestorable, Span
-from raftkv.backup.position import Position
-from raftkv.backup.ranges import Clock
-from raftkv.backup.recovery import History, Recovered, Target, recover
-from raftkv.backup.replay import apply_entry
-from raftkv.backup.retention import Window
-from raftkv.backup.snapshot_schedule import ArchivePolicy
-from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, StoredLog
+from raftkv.backup.buckets.bucket import Register
+from raftkv.backup.expiry.retention import Window
+from raftkv.backup.layout import publishing, snapshots, store, stored_log
+from raftkv.backup.layout.ranges import Clock
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.stored_log import Addition, StoredLog
+from raftkv.backup.restore.moments import NotRestorable, Span
+from raftkv.backup.restore.recovery import History, Recovered, Target, recover
+from raftkv.backup.restore.replay import apply_entry
+from raftkv.backup.shipping import log_additions, log_shipper, snapshot_shipper
+from raftkv.backup.shipping.backup import Backup
+from raftkv.backup.shipping.position import Position
+from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.errors import RaftkvError, SnapshotMissing, StoreUnavailable
 from raftkv.kv.command import log_time_of
 from raftkv.kv.machine import Machine
@@ -73,7 +65,7 @@ WINDOW_S = 8.0
 DURATION_S = 14.0
 RESTORES = 8  # per run
 # The clock skew from log time that goes unrecorded, plus rounding error.
-TOLERANCE_MS = leader_clocks.CLOCK_STEP_MS + 10
+TOLERANCE_MS = log_additions.CLOCK_STEP_MS + 10
 
 T = TypeVar("T")
 
@@ -285,8 +277,8 @@ class Neighbour:
         newest = self._log.newest()
         stored = [
             entry
-            for stretch in self._store.catalogue(NEIGHBOUR).log
-            for part in self._log.walk(stretch, FOUNDED_INDEX, newest)
+            for chain in self._store.catalogue(NEIGHBOUR).log
+            for part in self._log.walk(chain, FOUNDED_INDEX, newest)
             for entry in part.entries
         ]
         if stored != self._entries:
@@ -579,7 +571,7 @@ def small_backup_limits(rng: random.Random) -> Iterator[None]:
         (publishing, "SMALL_BYTES", rng.choice((0, 1 << 24))),
         (publishing, "LOG_SHARE", rng.choice((0.5, 50.0))),
         (publishing, "OLD_MS", rng.choice((2_000, 86_400_000))),
-        (snapshot_schedule, "HOUSEKEEPING_S", rng.choice((1.0, 3.0))),
+        (snapshot_shipper, "HOUSEKEEPING_S", rng.choice((1.0, 3.0))),
         (store, "WITH_SHARED_CHUNKS", 1),  # These clusters stay at level 1.
         (snapshots, "secrets", draws),
         (store, "secrets", draws),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from raftkv.backup.bucket import Register, version_of
+from raftkv.backup.buckets.bucket import Register, version_of
 from raftkv.errors import SnapshotMissing
 
 

@@ -7,14 +7,14 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from raftkv.backup.bucket import Bucket
-from raftkv.backup.log_reader import Newest
-from raftkv.backup.ranges import Clock, Entry
-from raftkv.backup.recovery import Recovered, Target, recover
-from raftkv.backup.replay import apply_entry
-from raftkv.backup.snapshots import PublishedSnapshots
-from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, StoredLog
+from raftkv.backup.buckets.bucket import Bucket
+from raftkv.backup.expiry.retention import Newest
+from raftkv.backup.layout.ranges import Clock, Entry
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.stored_log import Addition, StoredLog
+from raftkv.backup.restore.recovery import Recovered, Target, recover
+from raftkv.backup.restore.replay import apply_entry
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Increment, Put
@@ -69,7 +69,7 @@ class Source:
         return manifest
 
     def begin(self, index: int, newest: Newest | None = None) -> Newest:
-        """Starts a new stretch of the log after `index`."""
+        """Starts a new chain of the log after `index`."""
         return self.archived.begin(newest, index, TERM if index > 1 else 0)
 
     def add(

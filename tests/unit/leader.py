@@ -7,11 +7,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftkv.backup.backup import Backup
-from raftkv.backup.position import Position
-from raftkv.backup.retention import Window
-from raftkv.backup.snapshot_schedule import ArchivePolicy
-from raftkv.backup.store import BackupStore
+from raftkv.backup.expiry.retention import Window
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.shipping.backup import Backup
+from raftkv.backup.shipping.position import Position
+from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Delete, Put
@@ -26,8 +26,8 @@ from raftkv.kv.operations.values import (
 )
 from raftkv.model import Member, Membership, Reference
 from raftkv.raft.protocol import PROTOCOL
+from raftkv.replicas.maintenance import Maintenance, MaintenanceSettings
 from raftkv.snapshot.directory import DirectoryStore
-from raftkv.values.maintenance import Maintenance, MaintenanceSettings
 from raftkv.values.objects import Objects
 from raftkv.values.store import ValueStore
 from tests.sim.program.store import Store

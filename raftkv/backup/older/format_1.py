@@ -4,7 +4,7 @@
     p/<upload>                  an upload in progress
     s/<snapshot>                a complete upload
     d/<upload>                  an upload whose objects are being removed
-    a/<cluster>/<first index>   a `Chain` of log ranges
+    a/<cluster>/<first index>   a `MarkedChain` of log ranges
     format                      "2" once the store is converted; the first release then refuses it
 
     entry = JSON | "\\n" | first 32 hex digits of sha256(key | "\\n" | JSON)
@@ -22,11 +22,11 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from raftkv.backup.bucket import CHANGES_MAX, Bucket
-from raftkv.backup.catalogue import Catalogue, Stretch
-from raftkv.backup.documents import encode
-from raftkv.backup.rebuild import described
-from raftkv.backup.uploads import Upload
+from raftkv.backup.buckets.bucket import CHANGES_MAX, Bucket
+from raftkv.backup.layout.catalogue import Catalogue, Chain
+from raftkv.backup.layout.documents import encode
+from raftkv.backup.layout.rebuild import described
+from raftkv.backup.layout.uploads import Upload
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
 Index = Mapping[str, bytes]
@@ -36,7 +36,7 @@ _STATES = {"s": "whole", "p": "uploading", "d": "gone"}  # by an entry's kind, t
 _KINDS = {state: kind for kind, state in _STATES.items()}
 
 
-class Chain(msgspec.Struct, frozen=True):
+class MarkedChain(msgspec.Struct, frozen=True):
     """A part of the log without a gap. `marks` holds the first indexes of some of its ranges, ascending."""
 
     cluster: str
@@ -112,7 +112,7 @@ def catalogues(index: Index) -> dict[str, Catalogue]:
     """Returns the catalogue of each cluster. Raises SnapshotDamaged."""
     publishers: dict[str, dict[str, Any]] = {}
     uploads: dict[str, list[Upload]] = {}
-    log: dict[str, list[Stretch]] = {}
+    log: dict[str, list[Chain]] = {}
     for key, data in sorted(index.items()):
         kind, _, rest = key.partition("/")
         if kind == "h":
@@ -124,7 +124,7 @@ def catalogues(index: Index) -> dict[str, Catalogue]:
             )
         elif kind == "a":
             chain = _decoded(key, data)
-            log.setdefault(chain["cluster"], []).append(Stretch(chain["marks"][0]))
+            log.setdefault(chain["cluster"], []).append(Chain(chain["marks"][0]))
     return {
         cluster: Catalogue(
             cluster=cluster,
@@ -158,13 +158,13 @@ def _is_upload_of(cluster: str, key: str, data: bytes) -> bool:
     return kind in _STATES and _decoded(key, data)["cluster"] == cluster
 
 
-def chains(index: Index, cluster: str) -> list[Chain]:
+def chains(index: Index, cluster: str) -> list[MarkedChain]:
     """Returns the cluster's chains in log order. Raises SnapshotDamaged."""
     keys = sorted(key for key in index if key.startswith(f"a/{cluster}/"))
-    return [msgspec.convert(_decoded(key, index[key]), type=Chain) for key in keys]
+    return [msgspec.convert(_decoded(key, index[key]), type=MarkedChain) for key in keys]
 
 
-def with_chain(index: Index, chain: Chain) -> Index:
+def with_chain(index: Index, chain: MarkedChain) -> Index:
     key = f"a/{chain.cluster}/{chain.first:020d}"
     return {**index, key: _encoded(key, chain)}
 

@@ -14,14 +14,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.backup import ranges
-from raftkv.backup.catalogue import Catalogue
-from raftkv.backup.log_reader import Newest
+from raftkv.backup.layout import ranges
+from raftkv.backup.layout.catalogue import Catalogue
+from raftkv.backup.layout.ranges import Entry, Head, Range, head_after
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.stored_log import Addition, NewestRange, StoredLog
 from raftkv.backup.older import format_1
-from raftkv.backup.older.format_1 import Chain, Index
-from raftkv.backup.ranges import Entry, Head, Range, head_after
-from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, StoredLog
+from raftkv.backup.older.format_1 import Index, MarkedChain
 from raftkv.errors import SnapshotMissing, StoreFenced
 
 MARK_RANGES: Final = 64
@@ -35,20 +34,20 @@ class CompatibleLog(StoredLog):
         super().__init__(store, cluster)
         self._unmarked = 0  # the number of ranges since the last mark
 
-    def begin(self, newest: Newest | None, index: int, term: int, log_time_ms: int = 0) -> Newest:
+    def begin(self, newest: NewestRange | None, index: int, term: int, log_time_ms: int = 0) -> NewestRange:
         if not self._store.has_format_1():
             return super().begin(newest, index, term, log_time_ms)
 
         def add_chain(store_index: Index) -> Index:
             known = any(chain.first == index + 1 for chain in format_1.chains(store_index, self.cluster))
-            chain = Chain(self.cluster, index + 1, (index + 1,))
+            chain = MarkedChain(self.cluster, index + 1, (index + 1,))
             return store_index if known else format_1.with_chain(store_index, chain)
 
         self._change_index(add_chain)
-        head = Head.of_new_stretch(self.cluster, index, term, log_time_ms)
+        head = Head.of_new_chain(self.cluster, index, term, log_time_ms)
         return _without_register(_unstored_range(head))
 
-    def add(self, newest: Newest, addition: Addition) -> Newest:
+    def add(self, newest: NewestRange, addition: Addition) -> NewestRange:
         if not self._store.has_format_1():
             added = super().add(newest, addition)
             if newest.version is None:  # From now on, a restore must notice if the register is lost.
@@ -65,7 +64,7 @@ class CompatibleLog(StoredLog):
             self._unmarked = 0
         return _end_at(sealed)
 
-    def newest(self) -> Newest | None:
+    def newest(self) -> NewestRange | None:
         """Finds the end of the log. Also recounts the ranges since the last mark, because an earlier leader
         may have written some of them, and `add` must continue that count."""
         if not self._store.has_format_1():
@@ -111,7 +110,7 @@ class CompatibleLog(StoredLog):
             raise StoreFenced(f"{self.url} was converted to a newer format")
 
 
-def _end_at(sealed: Range) -> Newest:
+def _end_at(sealed: Range) -> NewestRange:
     """Returns the empty range after `sealed`, at which the next addition begins.
 
     That range is never stored. It has the digest and size of `sealed`, which was written in its place: the
@@ -126,6 +125,6 @@ def _unstored_range(head: Head, entries: Sequence[Entry] = ()) -> Range:
     return Range(head, entries, sha256="", bytes=0)
 
 
-def _without_register(end: Range) -> Newest:
+def _without_register(end: Range) -> NewestRange:
     """In format 1, no register states that the log ends here."""
-    return Newest(end, version=None, stated=False)
+    return NewestRange(end, version=None, stated=False)

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 from msgspec import Meta
 
-from raftkv.backup.moments import text_of
+from raftkv.backup.restore.moments import text_of
 from raftkv.rest.schemas.fields import (
     AtRevision,
     ClusterId,

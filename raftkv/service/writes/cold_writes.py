@@ -27,7 +27,7 @@ from raftkv.model import Applied, Cold, Reference
 from raftkv.raft.proposals import Done
 from raftkv.service.writes.idempotency import IdempotencyKeys, keys_of
 from raftkv.system.clock import Deadline, seconds_until
-from raftkv.values import mover
+from raftkv.values import offload
 from raftkv.values.resolver import HELD_BYTES_MAX, Resolver
 
 DELAY_S: Final = 1.0  # the longest that a response is held back
@@ -50,7 +50,7 @@ def may_be_overtaken(command: Command, machine: Machine) -> bool:
     if not isinstance(command, KeyWrite):
         return True
     stored = machine.lookup(command.key)
-    if stored is None or record.value_length(stored) < mover.VALUE_BYTES_MIN:
+    if stored is None or record.value_length(stored) < offload.VALUE_BYTES_MIN:
         return False
     # The value was written before the middle of the history.
     is_old = 2 * record.mod_revision(stored) <= machine.open_history.floor + machine.revision
@@ -151,7 +151,7 @@ class Throttle:
         """Returns the callback to use for the command. It holds the response back if memory is short, and
         the command is large enough for the mover to make room for it."""
         is_retry = type(command) is WithValues  # Its callback is that of the first attempt.
-        if self._is_stalled() and not is_retry and command.size_bytes >= mover.VALUE_BYTES_MIN:
+        if self._is_stalled() and not is_retry and command.size_bytes >= offload.VALUE_BYTES_MIN:
             return partial(self.hold, done, deadline)
         return done
 

@@ -16,7 +16,7 @@ from mutmut.mutation.file_mutation import Mutation, create_mutations
 
 SOURCES = (
     *(f"raftkv/{package}/**/*.py" for package in ("raft", "journal", "disk", "peers", "node", "service")),
-    *(f"raftkv/{package}/**/*.py" for package in ("values", "backup", "access", "objects", "kv")),
+    *(f"raftkv/{package}/**/*.py" for package in ("values", "backup", "replicas", "access", "objects", "kv")),
     "raftkv/etcd/services/auth.py",
     "raftkv/etcd/snapshot/*.py",
     "cluster/**/*.py",

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raftkv.backup import log_shipper, restore_plan
+from raftkv.backup.restore import restore_plan
+from raftkv.backup.shipping import log_shipper
 from raftkv.disk import history_cut
 from raftkv.disk.space import DiskSpace
 from raftkv.etcd.services import keys, ranges, watch

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from raftkv.backup.bucket import Bucket
-from raftkv.backup.encrypted import EncryptedBucket, UnencryptedBucket
-from raftkv.backup.wrappers import WrappedBucket
+from raftkv.backup.buckets.bucket import Bucket, WrappedBucket
+from raftkv.backup.buckets.encrypted import EncryptedBucket, UnencryptedBucket
 from raftkv.errors import StoreUnavailable
 from tests.sim.bucket import MemoryBucket
 

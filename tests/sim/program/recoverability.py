@@ -14,8 +14,8 @@ import random
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftkv.backup.recovery import History, Target
-from raftkv.backup.store import BackupStore
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.recovery import History, Target
 from raftkv.errors import RaftkvError, ValueLost
 from raftkv.kv import record
 from raftkv.kv.machine import Machine

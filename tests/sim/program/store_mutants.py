@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftkv.backup import mirror, restorable, snapshots, stored_log, stores
+from raftkv.backup import mirror, stores
+from raftkv.backup.expiry import agreed_retention, restorable
+from raftkv.backup.layout import snapshots, stored_log
+from raftkv.replicas import migration, replica
 from raftkv.service import reservations
-from raftkv.values import mirror_writer, move, mover, objects, replica, retention, store
+from raftkv.values import mirror_writer, objects, offload, store
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.store_world import Story
@@ -54,7 +57,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "nodes that were started from older disks write objects under numbers that are taken",
         (
             Edit(reservations.Reservation, "cover", "self._service.leadership.level", "5"),
-            Edit(mover.Mover, "_pack", "RESERVATION_MS, self._store.level", "RESERVATION_MS, 5"),
+            Edit(offload.Mover, "_pack", "RESERVATION_MS, self._store.level", "RESERVATION_MS, 5"),
             Edit(store.ValueStore, "check_identity", "self.check_history()", "pass"),
         ),
         episode="old_disks",
@@ -64,8 +67,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "mover-ignores-the-mirror",
         "values leave memory while the mirror is down",
         (
-            Edit(mover.Mover, "_mirror_is_out_of_reach", "self._store.mirror.is_failing", "False"),
-            Edit(mover.Mover, "_pack", "self._store.stores.mirror is not None", "False"),
+            Edit(offload.Mover, "_mirror_is_out_of_reach", "self._store.mirror.is_failing", "False"),
+            Edit(offload.Mover, "_pack", "self._store.stores.mirror is not None", "False"),
         ),
         episode="lose_the_store_while_the_mirror_is_down",
         seed=25,
@@ -91,7 +94,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "one-node-moves-the-cluster",
         "a leader with outdated flags takes the cluster back to the old store",
-        (Edit(move.Move, "_needs_vote", "not self._is_alias", "False"),),
+        (Edit(migration.Move, "_needs_vote", "not self._is_alias", "False"),),
         episode="move_and_forget_a_node",
         seed=9,
     ),
@@ -119,7 +122,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "leader-applies-its-own-window",
         "a member with a shorter --backup-window deletes backups when it leads",
-        (Edit(retention.AgreedRetention, "update", "longest(list(by_member.values()))", "self.own"),),
+        (Edit(agreed_retention.AgreedRetention, "update", "longest(list(by_member.values()))", "self.own"),),
         episode="shorten_one_window",
         seed=4,
     ),

@@ -22,7 +22,7 @@ from unittest import mock
 
 from cluster.commands import past, revert
 from cluster.commands.backup import backup
-from raftkv.backup.recovery import History, Target
+from raftkv.backup.restore.recovery import History, Target
 from raftkv.client import ClientError
 from raftkv.errors import RaftkvError, ValueLost
 from raftkv.kv import record

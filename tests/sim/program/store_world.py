@@ -23,16 +23,16 @@ from click import testing
 
 from cluster.backups import restore as restoring
 from cluster.commands.recover import recover
-from raftkv.backup import stored_log
-from raftkv.backup.bucket import Bucket
+from raftkv.backup.buckets.bucket import Bucket
+from raftkv.backup.layout import stored_log
 from raftkv.config.load import Config
 from raftkv.encryption import NOT_ENCRYPTED
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.opening import read_all
 from raftkv.node.salvage import read_salvaged
+from raftkv.replicas import maintenance, mirroring
 from raftkv.server import wiring
-from raftkv.values import maintenance, mirroring
-from raftkv.values.mover import Marks
+from raftkv.values.offload import Marks
 from tests.model.history import Violation
 from tests.sim.faults import Fault
 from tests.sim.invariants import Entry, Invariants

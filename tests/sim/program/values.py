@@ -18,15 +18,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from raftkv.backup.store import BackupStore
+from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import ValueLost
 from raftkv.kv import record
 from raftkv.kv.history.changes import is_gone
 from raftkv.kv.machine import Machine
 from raftkv.model import Reference
+from raftkv.replicas import maintenance
 from raftkv.service import reservations, stored_values
 from raftkv.service.writes import cold_writes
-from raftkv.values import cursor, garbage, maintenance, mover
+from raftkv.values import garbage, offload
 from raftkv.values import objects as object_format
 from raftkv.values.objects import Objects, parse_part_name
 from raftkv.values.resolver import cold_items
@@ -49,7 +50,7 @@ STORE_ERRORS = ("store_unavailable", "value_lost")
 class ValueShape:
     """Small enough that values move, are packed again and are collected within a few seconds."""
 
-    marks: mover.Marks
+    marks: offload.Marks
     value_bytes_min: int
     pack_bytes: int
     part_bytes: int
@@ -64,7 +65,7 @@ class ValueShape:
     def of(cls, rng: random.Random) -> ValueShape:
         move = rng.choice((0, 0, 2_000))
         return cls(
-            marks=mover.Marks(move, rng.choice((move + 1_000, move + 5_000, 1 << 30))),
+            marks=offload.Marks(move, rng.choice((move + 1_000, move + 5_000, 1 << 30))),
             value_bytes_min=rng.choice((1, 1, 200)),
             pack_bytes=rng.choice((500, 5_000, 1 << 20)),
             part_bytes=rng.choice((4 << 10, 32 << 10)),
@@ -83,13 +84,13 @@ class ValueShape:
         with contextlib.ExitStack() as stack:
             for target, name, value in (
                 *((module, "PART_BYTES", self.part_bytes) for module in parts),
-                (mover.Marks, "of", lambda _: self.marks),
-                (mover, "VALUE_BYTES_MIN", self.value_bytes_min),
-                (mover, "PACK_BYTES", self.pack_bytes),
-                (mover, "ENTRY_BYTES", self.pack_bytes),
-                (cursor, "ENTRY_BYTES", self.pack_bytes),
-                (cursor, "KEYS_AT_ONCE", self.at_once),
-                (mover, "RESERVATION_MS", 2_000),
+                (offload.Marks, "of", lambda _: self.marks),
+                (offload, "VALUE_BYTES_MIN", self.value_bytes_min),
+                (offload, "PACK_BYTES", self.pack_bytes),
+                (offload, "ENTRY_BYTES", self.pack_bytes),
+                (offload, "ENTRY_BYTES", self.pack_bytes),
+                (offload, "KEYS_AT_ONCE", self.at_once),
+                (offload, "RESERVATION_MS", 2_000),
                 (reservations, "RESERVATION_S", 3),
                 (garbage, "OBJECTS_AT_ONCE", self.at_once),
                 (maintenance, "PERIOD_S", 1.0),

@@ -33,7 +33,7 @@ from urllib.parse import urlsplit
 
 from cluster.backups.restore import NewCluster, restore_from
 from cluster.backups.values import Destination
-from raftkv.backup.recovery import Target
+from raftkv.backup.restore.recovery import Target
 from raftkv.budget import Budget
 from raftkv.client import Client
 from raftkv.errors import IdentityRefused, JournalFailed, MemberExists, SnapshotMissing

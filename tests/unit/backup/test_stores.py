@@ -6,16 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup.backup import Backup
-from raftkv.backup.encrypted import EncryptedBucket, UnencryptedBucket
-from raftkv.backup.position import Position
-from raftkv.backup.snapshot_schedule import ArchivePolicy
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.encrypted import EncryptedBucket, UnencryptedBucket
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.shipping.backup import EVERYTHING, Backup
+from raftkv.backup.shipping.position import Position
+from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.backup.stores import Stores
-from raftkv.backup.without_log import EVERYTHING
 from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity
-from raftkv.values.scrub import Scrub
+from raftkv.replicas.scrub import Scrub
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup_samples import TERM, Source
 from tests.unit.leader import run_now

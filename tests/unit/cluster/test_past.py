@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup.directory import DirectoryBucket
+from raftkv.backup.buckets.directory import DirectoryBucket
 from tests.unit.backup_samples import Source
 from tests.unit.cluster.test_cli import node, run, run_against
 from tests.unit.fake_node import Reply

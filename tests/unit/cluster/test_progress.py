@@ -11,9 +11,9 @@ import pytest
 from cluster.backups.progress import ProgressBar
 from cluster.backups.restore import NewCluster, restore_from
 from cluster.backups.values import Destination
-from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.moments import text_of
-from raftkv.backup.recovery import Target
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.restore.moments import text_of
+from raftkv.backup.restore.recovery import Target
 from raftkv.model import Member
 from raftkv.snapshot.codec import time_of
 from tests.unit.backup_samples import Source

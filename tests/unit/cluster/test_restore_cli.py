@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from cluster.commands.store import _parse_time_ms
-from raftkv.backup.bucket_url import open_bucket
+from raftkv.backup.buckets.urls import open_bucket
 from tests.unit.backup_samples import Source
 
 MEMBER = ("--member", "n1=127.0.0.1:8401,http://127.0.0.1:8400")

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from cluster.commands import backup_store, long_work
-from raftkv.backup import snapshots as snapshots_module
-from raftkv.backup import stored_log
-from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.encrypted import EncryptedBucket
-from raftkv.backup.moments import text_of
-from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import StoredLog
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.buckets.encrypted import EncryptedBucket
+from raftkv.backup.buckets.urls import open_bucket
+from raftkv.backup.layout import snapshots as snapshots_module
+from raftkv.backup.layout import stored_log
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.stored_log import StoredLog
+from raftkv.backup.restore.moments import text_of
 from raftkv.errors import StoreUnavailable
 from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Manifest, time_of
@@ -244,7 +244,7 @@ def test_a_chunk_larger_than_an_object_is_fetched_once(
     snapshot: Manifest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots_module, "OBJECT_BYTES_MAX", 300)
-    monkeypatch.setattr("raftkv.backup.uploads.OBJECT_BYTES_MAX", 300)
+    monkeypatch.setattr("raftkv.backup.layout.uploads.OBJECT_BYTES_MAX", 300)
     with node(serving(tmp_path / "local", snapshot)) as fake:
         result = run_against(fake, "snapshot", "download", snapshot.id, str(tmp_path / "copy"))
     assert result.exit_code == 0, result.stderr

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from raftkv.backup.directory import DirectoryBucket
+from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.errors import RaftkvError
 from raftkv.node import drill_schedule
 from raftkv.node.drill import NICENESS, Request, problem_of

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.backup.store import BackupStore
+from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import (
     BadRequest,
     Draining,

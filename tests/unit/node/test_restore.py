@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.backup.recovery import Recovered
+from raftkv.backup.restore.recovery import Recovered
 from raftkv.errors import BadRequest, Fatal
 from raftkv.journal.disk import OsDisk
 from raftkv.kv.command import encode, encode_entry

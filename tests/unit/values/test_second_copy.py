@@ -11,9 +11,8 @@ import pytest
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Put
 from raftkv.values.objects import PART_BYTES
-from raftkv.values.second_copy import SecondCopy
 from raftkv.values.store import ValueStore
-from raftkv.values.transfer import write_object
+from raftkv.values.transfer import SecondCopy, write_object
 from tests.unit.leader import MIRROR, OLD, Leader, run_now
 
 
@@ -45,7 +44,7 @@ def follower(leader: Leader, held: list) -> ValueStore:
 
 
 async def test_an_upload_ends_only_when_the_mirror_has_every_part(leader: Leader, monkeypatch) -> None:
-    monkeypatch.setattr("raftkv.values.second_copy.WAIT_S_MAX", 100)
+    monkeypatch.setattr("raftkv.values.transfer.WAIT_S_MAX", 100)
     held, value = [], bytes(2 * PART_BYTES) + b"end"
     task = asyncio.create_task(upload(follower(leader, held), 1, value))
     for _ in range(3):

@@ -15,12 +15,10 @@ from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.kv.objects import StoredObject
 from raftkv.model import Reference
-from raftkv.values import scrub
-from raftkv.values.copies import Copies
-from raftkv.values.copying import copy_values, lost_keys, read_pieces, verify_values
-from raftkv.values.digests import Digests
-from raftkv.values.objects import PART_BYTES, Objects
-from raftkv.values.scrub import Scrub
+from raftkv.replicas import scrub
+from raftkv.replicas.scrub import Scrub
+from raftkv.values.copying import Digests, copy_values, lost_keys, read_pieces, verify_values
+from raftkv.values.objects import PART_BYTES, Copies, Objects
 from tests.sim.bucket import MemoryBucket
 from tests.unit.snapshot_samples import CLUSTER
 

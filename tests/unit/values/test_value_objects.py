@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from raftkv.backup.encrypted import EncryptedBucket, UnencryptedBucket
-from raftkv.backup.store import BackupStore
+from raftkv.backup.buckets.encrypted import EncryptedBucket, UnencryptedBucket
+from raftkv.backup.layout.store import BackupStore
 from raftkv.encryption import MAGIC
 from raftkv.errors import StoreUnavailable, ValueLost
 from raftkv.model import Membership

@@ -1,0 +1,9 @@
+"""The places that can hold a store, behind one blocking interface of names and bytes.
+
+bucket.py      the interface, and the wrappers that tell a failure of one object from one of the store
+urls.py        opens the bucket that a URL names
+directory.py   file://, a directory that all members can write
+rados.py       rados://, a pool of Ceph
+s3.py          s3://, a bucket of S3 or of a compatible server
+encrypted.py   encryption for an untrusted store
+"""

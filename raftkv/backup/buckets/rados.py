@@ -1,0 +1,588 @@
+"""A `Bucket` in Ceph RADOS: `rados://pool/namespace`. The only file that imports `rados`.
+
+    <name>           one object per name, written completely. A register also has its version in its omap: one
+                     write operation compares the version, sets the next one and writes the data
+    raftkv.index     format 1: an object without data, with an omap instead of registers
+
+The binding is Debian's `python3-rados`, tested with 16.2 and 18.2. Its pitfalls, and the workarounds:
+
+- `list_objects` hides errors and returns nothing. So `Bucket.names` does not promise a complete list.
+- `aio_flush` doesn't report failed writes. The result of each completion is checked.
+- `read` returns 8192 bytes unless it gets a length.
+- An omap read returns at most `osd_max_omap_entries_per_request` entries, and does not say that there are
+  more. Only an empty page marks the end.
+- An ioctx is bound to its pool's id. Once the pool is deleted, every object seems missing, even if a new pool
+  has that name. So a missing object is believed only while the pool exists.
+- A write that timed out may happen later. Each attempt to upload a snapshot has its own object names, log
+  ranges are created exclusively, and registers use compare-and-swap, so such late writes do no harm.
+- `rados.OSError` is not the builtin one. `rados.Error` is caught.
+- A handle hangs in a forked child. It is used only in the process that made it.
+- `open_ioctx` on a missing pool hangs while the monitor is down, despite every timeout. Connecting has its
+  own thread, which is abandoned after a while.
+- An error is little more than an errno, which can mean one thing while connecting and another later.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import errno
+import os
+import re
+import secrets
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple, NoReturn
+from urllib.parse import parse_qs, unquote, urlsplit
+
+from raftkv.backup.buckets.bucket import Register, version_of
+from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
+
+PACKAGE: Final = "python3-rados"
+VERSION: Final = "version"  # the omap key of a register's version
+LOADS_MAX: Final = 5  # attempts to read a register whose version and data change between the two reads
+INDEX_OBJECT_OF_FORMAT_1: Final = "raftkv.index"
+OMAP_PAGE_ENTRIES: Final = 1024
+
+# Limits for operations in flight. Four saturate the link to one OSD. 32 MiB bounds the memory; the library
+# itself blocks only at 100 MB.
+IN_FLIGHT_MAX: Final = 6
+IN_FLIGHT_BYTES_MAX: Final = 32 << 20
+READ_BYTES: Final = (8 << 20) + 1  # so that one read gets an object of 8 MiB, and shows that it ends there
+
+DEFAULT_CONF: Final = "/etc/ceph/ceph.conf"
+
+_OPTIONS: Final = ("conf", "keyring", "user")
+_KEY: Final = re.compile(rb"^\s*key\s*=\s*(\S+)", re.MULTILINE)
+_BARE_KEY: Final = re.compile(rb"([A-Za-z0-9+/]{20,}=*)\s*")
+_AES256K: Final = b"\x02\x00"
+
+# Ceph's defaults for the first three are 300 s, infinite and infinite. With objecter_timeout at its default
+# of 10 s, a handle never recovered after an OSD was killed and came back; with these values it took 1.1 to
+# 1.5 s.
+OPTIONS: Final = {
+    "client_mount_timeout": "5",
+    "rados_mon_op_timeout": "5",
+    "rados_osd_op_timeout": "15",
+    "objecter_timeout": "1",
+    "objecter_tick_interval": "0.5",
+    # Errors are returned to the caller. The library's own log lines would mix with the node's.
+    "log_to_stderr": "false",
+    "err_to_stderr": "false",
+}
+CONNECT_S: Final = 12.0  # the sum of the first two timeouts above, plus a margin
+
+
+@dataclass(frozen=True, slots=True)
+class Location:
+    """A pool and a Ceph user. `conf` defaults to /etc/ceph/ceph.conf, and `keyring` to the one it names."""
+
+    pool: str
+    namespace: str = ""
+    conf: str | None = None
+    keyring: str | None = None
+    user: str = "raftkv"
+
+    @classmethod
+    def parse(cls, url: str, environment: Mapping[str, str]) -> Location:
+        """Parses `rados://POOL[/NAMESPACE][?conf=…&keyring=…&user=…]`. Missing options come from
+        RAFTKV_CEPH_CONF, RAFTKV_CEPH_KEYRING and RAFTKV_CEPH_USER. Raises ConfigError.
+        """
+        parts = urlsplit(url)
+        query = parse_qs(parts.query)
+        namespace = unquote(parts.path.strip("/"))
+        if parts.scheme != "rados" or not parts.netloc or "/" in namespace:
+            raise ConfigError(f"{url}: not of the form rados://POOL/NAMESPACE?conf=…&keyring=…&user=…")
+        if unknown := query.keys() - set(_OPTIONS):
+            raise ConfigError(f"{url}: unknown option {sorted(unknown)[0]!r}; allowed: conf, keyring, user")
+        options = {name: values[0] for name, values in query.items()}
+        for name in _OPTIONS:
+            value = options.get(name) or environment.get(f"RAFTKV_CEPH_{name.upper()}")
+            if value:
+                options[name] = value
+        options["user"] = options.get("user", "raftkv").removeprefix("client.")
+        return cls(unquote(parts.netloc), namespace, **options)
+
+    @property
+    def url(self) -> str:
+        return f"rados://{self.pool}/{self.namespace}".rstrip("/")
+
+
+class _Job(NamedTuple):
+    """An asynchronous operation on one object. `submit` starts it, and returns the binding's completion."""
+
+    name: str
+    size: int  # the bytes that it holds while it is in flight
+    submit: Callable[[], Any]
+
+
+def load_binding() -> Any:
+    """Imports `rados`, or raises a ConfigError that names the package to install."""
+    try:
+        import rados
+    except ImportError as error:
+        raise ConfigError(
+            f"a rados:// store needs Debian's binding to Ceph, and this Python can't load it ({error}). On "
+            f"Debian: apt-get install {PACKAGE}, which fits only /usr/bin/python3. Then install raftkv with "
+            "pipx's --python /usr/bin/python3 --system-site-packages, or in a checkout run scripts/venv again"
+        ) from error
+    return rados
+
+
+class RadosBucket:
+    """Maps each operation of a bucket to RADOS. Its only state is the connection, which threads may share."""
+
+    def __init__(self, location: Location) -> None:
+        self._rados = load_binding()
+        self._location = location
+        self._connection = Connection(self._rados, location)
+
+    @property
+    def url(self) -> str:
+        return self._location.url
+
+    def prepare(self) -> None:
+        """Raises StoreUnavailable if the pool can't hold registers. An administrator creates the pool, and
+        the first write creates the namespace."""
+        name = f"raftkv.check.{secrets.token_hex(4)}"
+        self.swap(name, b"", None)
+        self.remove([name])
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
+        with self._io() as io:
+            _pipelined(
+                _Job(name, len(data), partial(io.aio_write_full, name, data)) for name, data in objects
+            )
+
+    def create(self, name: str, data: bytes) -> None:
+        with self._io() as io, self._write_op(io) as operation:
+            operation.new(self._rados.LIBRADOS_CREATE_EXCLUSIVE)
+            operation.write_full(data)
+            try:
+                io.operate_write_op(operation, name)
+            except self._rados.ObjectExists as error:
+                raise FileExistsError(f"there is an object {name} in {self.url}") from error
+
+    def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
+        with self._io() as io:
+            try:
+                if size is not None:
+                    return bytes(io.read(name, size, offset)) if size else b""
+                parts = [bytes(io.read(name, READ_BYTES, offset))]
+                while len(parts[-1]) == READ_BYTES:  # a shorter part is the last one
+                    offset += READ_BYTES
+                    parts.append(bytes(io.read(name, READ_BYTES, offset)))
+                return b"".join(parts)
+            except self._rados.ObjectNotFound as error:
+                self._check_pool(io)
+                raise SnapshotMissing(f"there is no {name!r} in {self.url}") from error
+
+    def remove(self, names: Iterable[str]) -> None:
+        with self._io() as io:
+            jobs = (_Job(name, size=0, submit=partial(io.aio_remove, name)) for name in names)
+            _pipelined(jobs, ignored=(errno.ENOENT,))
+
+    def names(self, prefix: str) -> list[str]:
+        """If an OSD has trouble, the binding silently returns a shorter listing."""
+        with self._io() as io:
+            return sorted(entry.key for entry in io.list_objects() if entry.key.startswith(prefix))
+
+    def load(self, name: str) -> Register | None:
+        """The version and the data take two reads, between which a writer may replace both. The version is a
+        hash of the data, which shows whether they belong together."""
+        version, data = "", b""
+        for _ in range(LOADS_MAX):
+            with self._io() as io:
+                version = self._omap_page(io, name).get(VERSION, b"").decode(errors="replace")
+            try:
+                data = self.read(name)
+            except SnapshotMissing:
+                return None
+            if version_of(data) == version:
+                break
+        return Register(version, data)  # if they never match, the data is damaged, and can be replaced
+
+    def swap(self, name: str, data: bytes, version: str | None) -> str | None:
+        new = version_of(data)
+        with self._io() as io, self._write_op(io) as operation:
+            if version is None:
+                operation.new(self._rados.LIBRADOS_CREATE_EXCLUSIVE)
+            else:
+                operation.omap_cmp(VERSION, version, self._rados.LIBRADOS_CMPXATTR_OP_EQ)
+            io.set_omap(operation, (VERSION,), (new.encode(),))
+            operation.write_full(data)
+            try:
+                io.operate_write_op(operation, name)
+            except self._rados.Error as error:
+                # The register has another version, exists although it should not, or is gone.
+                if error.errno in (errno.ECANCELED, errno.EEXIST, errno.ENOENT):
+                    self._check_pool(io)
+                    return None
+                raise
+        return new
+
+    def _omap_page(self, io: Any, name: str, after: str = "") -> dict[str, bytes]:
+        operation = io.create_read_op()
+        try:
+            pairs, _ = io.get_omap_vals(operation, after, "", OMAP_PAGE_ENTRIES)
+            io.operate_read_op(operation, name)
+            return {key: bytes(value) for key, value in pairs}
+        except self._rados.ObjectNotFound:
+            return {}
+        finally:
+            io.release_read_op(operation)
+
+    def index_of_format_1(self) -> Mapping[str, bytes]:
+        _, index = self._read_format_1()
+        return index
+
+    def _read_format_1(self) -> tuple[int, Mapping[str, bytes]]:
+        """Returns the index's generation and its entries. All pages are of that generation."""
+        with self._io() as io:
+            for _ in range(LOADS_MAX):
+                generation = self._generation(io)
+                entries: dict[str, bytes] = {}
+                while page := self._omap_page(io, INDEX_OBJECT_OF_FORMAT_1, after=max(entries, default="")):
+                    entries |= page
+                if self._generation(io) == generation:
+                    entries.pop("generation", None)
+                    return generation, entries
+        raise StoreUnavailable(f"the index of {self.url} keeps changing", reason="contended")
+
+    def _generation(self, io: Any) -> int:
+        """No other key begins with "g", so the generation is the first entry of that page."""
+        return int(self._omap_page(io, INDEX_OBJECT_OF_FORMAT_1, after="g").get("generation", b"0"))
+
+    def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
+        generation, old_index = self._read_format_1()
+        if old_index != expected:
+            return False
+        with self._io() as io, self._write_op(io) as operation:
+            if generation:
+                operation.omap_cmp("generation", str(generation), self._rados.LIBRADOS_CMPXATTR_OP_EQ)
+            else:
+                operation.new(self._rados.LIBRADOS_CREATE_EXCLUSIVE)
+            entries = {**index, "generation": str(generation + 1).encode()}
+            io.set_omap(operation, tuple(entries), tuple(entries.values()))
+            if removed := tuple(old_index.keys() - index.keys()):
+                io.remove_omap_keys(operation, removed)
+            try:
+                io.operate_write_op(operation, INDEX_OBJECT_OF_FORMAT_1)
+            except self._rados.Error as error:
+                if error.errno in (errno.ECANCELED, errno.EEXIST):
+                    return False
+                raise
+        return True
+
+    def _io(self) -> contextlib.AbstractContextManager[Any]:
+        return self._connection.io()
+
+    def _check_pool(self, io: Any) -> None:
+        """Raises ObjectNotFound if the client's copy of the OSD map no longer has the pool."""
+        io.get_pool_name()
+
+    @contextlib.contextmanager
+    def _write_op(self, io: Any) -> Iterator[Any]:
+        operation = io.create_write_op()
+        try:
+            yield operation
+        finally:
+            io.release_write_op(operation)
+
+
+def _pipelined(jobs: Iterable[_Job], *, ignored: tuple[int, ...] = ()) -> None:
+    """Submits the jobs, a few in flight at a time, and checks the result of each."""
+    pending: deque[tuple[str, int, Any]] = deque()  # name, size and completion, the oldest first
+    pending_bytes = 0
+
+    def has_room(size: int) -> bool:
+        return len(pending) < IN_FLIGHT_MAX and pending_bytes + size <= IN_FLIGHT_BYTES_MAX
+
+    def finish_oldest() -> None:
+        nonlocal pending_bytes
+        name, size, completion = pending.popleft()
+        completion.wait_for_complete()
+        pending_bytes -= size
+        code = completion.get_return_value()
+        if code < 0 and -code not in ignored:
+            raise OperationFailed(-code, name)
+
+    try:
+        for name, size, submit in jobs:
+            while pending and not has_room(size):
+                finish_oldest()
+            pending.append((name, size, submit()))
+            pending_bytes += size
+        while pending:
+            finish_oldest()
+    finally:
+        # Wait even after a failure: shutting a handle down drops its operations in flight.
+        for _, _, completion in pending:
+            completion.wait_for_complete()
+
+
+def is_bare_key(keyring: str) -> bool:
+    """Whether the file at this path has only a key in base64, without a keyring's sections around it."""
+    return _BARE_KEY.fullmatch(Path(keyring).read_bytes()) is not None
+
+
+def has_new_key_type(keyring: str | None) -> bool:
+    """Whether a key has the type aes256k. A key is in base64, and begins with its type as a u16."""
+    try:
+        text = Path(keyring).read_bytes() if keyring else b""
+        keys = _KEY.findall(text) or _BARE_KEY.findall(text)
+        return any(base64.b64decode(key)[:2] == _AES256K for key in keys)
+    except (OSError, ValueError):
+        return False
+
+
+class Connection:
+    """Lends the current handle to each operation. `rados` is the binding's module.
+
+    It connects on first use, and again after an error that may have broken its handle. Other threads may
+    still be using that handle, and shutting it down would drop their operations. So a handle counts its
+    users, and once it has been replaced, the last of them closes it.
+    """
+
+    def __init__(self, rados: Any, location: Location) -> None:
+        self._rados = rados
+        self._location = location
+        self._lock = threading.Lock()  # guards `_handle`, `_connecting`, and each handle's `users`
+        self._pid = os.getpid()
+        self._handle: _Handle | None = None
+        self._connecting: threading.Thread | None = None  # the last attempt, so that hung ones don't pile up
+
+    @contextlib.contextmanager
+    def io(self) -> Iterator[Any]:
+        """Yields the ioctx, and converts the binding's errors to StoreUnavailable."""
+        assert self._pid == os.getpid(), "a rados handle hangs in a child of fork"
+        handle = self._acquire()
+        try:
+            yield handle.io
+        except (self._rados.Error, OperationFailed) as error:
+            if explain(error, self._location, connecting=False).reconnects:
+                self._drop(handle)
+            self._raise_unavailable(error, connecting=False)
+        finally:
+            self._release(handle)
+
+    def close(self) -> None:
+        with self._lock:
+            handle, self._handle = self._handle, None
+            idle = handle is not None and handle.users == 0
+        if handle is not None and idle:
+            handle.close()
+
+    def _acquire(self) -> _Handle:
+        with self._lock:
+            if self._handle is None:
+                self._handle = self._connect()
+            self._handle.users += 1
+            return self._handle
+
+    def _release(self, handle: _Handle) -> None:
+        """Releases the handle. The last user of a dropped handle closes it in a thread, as that may block."""
+        with self._lock:
+            handle.users -= 1
+            is_last = handle.users == 0 and handle is not self._handle
+        if is_last:
+            threading.Thread(target=handle.close, name="raftkv-rados-close", daemon=True).start()
+
+    def _connect(self) -> _Handle:
+        """Connects in a thread that can be abandoned, since the binding may hang. The caller holds
+        the lock."""
+        if self._connecting is not None and self._connecting.is_alive():
+            raise StoreUnavailable(
+                f"{self._location.url}: an earlier connect still hangs: is the Ceph monitor up, and is "
+                f"there a pool {self._location.pool}?",
+                reason="timed_out",
+            )
+        result: list[_Handle | BaseException] = []
+        abandoned = threading.Event()
+
+        def work() -> None:
+            try:
+                handle = _Handle(self._rados, self._location)
+            except BaseException as error:  # noqa: BLE001 (the waiting thread raises it)
+                result.append(error)
+                return
+            result.append(handle)
+            if abandoned.is_set():
+                handle.close()
+
+        self._connecting = threading.Thread(target=work, name="raftkv-rados-connect", daemon=True)
+        self._connecting.start()
+        self._connecting.join(CONNECT_S)
+        if not result:
+            abandoned.set()
+            raise StoreUnavailable(
+                f"{self._location.url}: no connection within {CONNECT_S:g} s: is the Ceph monitor up?",
+                reason="timed_out",
+            )
+        (outcome,) = result
+        if isinstance(outcome, self._rados.Error):
+            self._raise_unavailable(outcome, connecting=True)
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
+
+    def _drop(self, handle: _Handle) -> None:
+        """Makes the next operation reconnect. Those in progress keep the old handle until they end."""
+        with self._lock:
+            if self._handle is handle:
+                self._handle = None
+
+    def _raise_unavailable(self, error: Exception, *, connecting: bool) -> NoReturn:
+        action = "connecting: " if connecting else ""
+        reason, advice, _ = explain(error, self._location, connecting=connecting)
+        raise StoreUnavailable(f"{self._location.url}: {action}{advice} [{error}]", reason=reason) from error
+
+
+class OperationFailed(Exception):
+    """An asynchronous operation has failed, which the binding reports only as a return value."""
+
+    def __init__(self, code: int, name: str) -> None:
+        super().__init__(f"errno {code}, object {name}")
+        self.errno = code
+
+
+class _Handle:
+    """A connection and its ioctx. `users` counts the operations in progress. The constructor may block for
+    seconds, and raises rados.Error or StoreUnavailable.
+    """
+
+    def __init__(self, rados: Any, location: Location) -> None:
+        self.users = 0
+        options = dict(OPTIONS)
+        _check_readable("conf", location.conf)
+        if location.keyring is not None:
+            # If the keyring is missing, the library disables authentication, and Ceph's rejection hides the
+            # real cause.
+            _check_readable("keyring", location.keyring)
+            # Rook hands out a key without the keyring around it.
+            options["keyfile" if is_bare_key(location.keyring) else "keyring"] = location.keyring
+        self._cluster = rados.Rados(
+            conffile=location.conf or DEFAULT_CONF, rados_id=location.user, conf=options
+        )
+        try:
+            self._cluster.connect()
+            self.io = self._cluster.open_ioctx(location.pool)
+        except BaseException:
+            self._cluster.shutdown()
+            raise
+        self.io.set_namespace(location.namespace)
+        # Without this, writes and deletes on a full pool block until they time out, so nobody could even free
+        # space there.
+        self.io.set_osdmap_full_try()
+
+    def close(self) -> None:
+        self.io.close()
+        self._cluster.shutdown()
+
+
+def _check_readable(name: str, path: str | None) -> None:
+    try:
+        if path is not None:
+            open(path, "rb").close()
+    except OSError as error:
+        raise StoreUnavailable(
+            f"{name} {path}: {error.strerror}: give the file's path in the URL (?{name}=PATH) or in "
+            f"RAFTKV_CEPH_{name.upper()}, readable for this user",
+            reason=f"no_{name}",
+        ) from error
+
+
+class Handling(NamedTuple):
+    """How to report an error, and whether to reconnect.
+
+    After most errors, including a timeout, the handle is replaced. An old one keeps its blocklisted
+    address and its former capabilities. If all daemons have new addresses, it never finds them."""
+
+    reason: str  # of the StoreUnavailable
+    advice: str
+    reconnects: bool = True
+
+
+_FULL: Final = Handling(
+    "full",
+    "pool {pool} is full: free some space, raise its quota, or shorten the retention (--backup-window)",
+    reconnects=False,
+)
+_SILENT: Final = Handling(
+    "timed_out", "Ceph did not respond in time: are its monitors and OSDs up? (`ceph -s`)"
+)
+_TOO_LARGE: Final = Handling(
+    "too_large", "osd_max_write_size and osd_max_object_size must allow objects of 9 MiB", reconnects=False
+)
+_WRONG_KEY: Final = Handling(
+    "wrong_key",
+    "Ceph doesn't know client.{user} by this key: `ceph auth get client.{user}` says which one is right; "
+    "keyring: {keyring}",
+)
+_ERRORS: Final = {
+    **dict.fromkeys((errno.ETIMEDOUT, errno.EINTR, errno.EAGAIN, errno.ENOTCONN, errno.ENXIO), _SILENT),
+    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), _FULL),
+    **dict.fromkeys((errno.EFBIG, errno.EMSGSIZE), _TOO_LARGE),
+    errno.ESHUTDOWN: Handling(
+        "blocklisted", "Ceph has blocklisted this client: if that lasts, see `ceph osd blocklist ls`"
+    ),
+    errno.EIO: Handling(
+        "io", "an OSD can't read or write the object: `ceph health detail` says more", reconnects=False
+    ),
+    errno.ENOENT: Handling("no_pool", "there is no pool {pool}: `ceph osd pool create {pool}`"),
+    errno.EOPNOTSUPP: Handling(
+        "erasure_coded",
+        "pool {pool} is erasure-coded, so it has no omap, which a store needs. Use a replicated pool, or "
+        "reach this one through Ceph's S3 gateway (s3://)",
+    ),
+    # Only an administrator can see the user's other capabilities, so a complete command would remove them.
+    errno.EPERM: Handling(
+        "no_caps",
+        "client.{user} may not use {place}: it needs mon 'allow r' and osd 'allow rwx {scope}', or 'allow r "
+        "{scope}' for a restore. `ceph auth caps` replaces all capabilities, so repeat those that `ceph auth "
+        "get client.{user}` shows",
+    ),
+    errno.EACCES: _WRONG_KEY,
+}
+# These mean something else before there is a connection.
+_CONNECT_ERRORS: Final = {
+    errno.ENOENT: Handling(
+        "no_conf", "{conf} or its keyring can't be found: give ?conf= and ?keyring= in the URL"
+    ),
+    errno.EINVAL: Handling("no_conf", "{conf} is malformed, or names no monitor that can be resolved"),
+    errno.EIO: Handling("bad_keyring", "the keyring can't be read: {keyring}"),
+    errno.EOPNOTSUPP: _WRONG_KEY,
+}
+_NEW_KEY_TYPE: Final = Handling(
+    "bad_keyring",
+    "the key in {keyring} has the key type aes256k, which this librados is too old to read. Install "
+    "python3-rados 19.2.6, 20.2.4 or later. Or give raftkv a key of the older type aes: docs/ceph.md "
+    "shows how",
+)
+
+
+def explain(error: Exception, location: Location, *, connecting: bool = True) -> Handling:
+    """Looks the error up, and fills in the advice."""
+    code, pool, namespace = getattr(error, "errno", 0), location.pool, location.namespace
+    is_connected = not connecting or "opening pool" in str(error)  # That step follows the connection.
+    table = _ERRORS if is_connected else _ERRORS | _CONNECT_ERRORS
+    handling = table.get(code, Handling("error", f"Ceph refused with error {code}"))
+    if handling.reason == "bad_keyring" and has_new_key_type(location.keyring):
+        handling = _NEW_KEY_TYPE
+    conf = location.conf or DEFAULT_CONF
+    advice = handling.advice.format(
+        pool=pool,
+        user=location.user,
+        conf=conf,
+        keyring=location.keyring or f"as {conf} says",
+        place=f"pool {pool}, namespace {namespace}" if namespace else f"pool {pool}",
+        scope=f"pool={pool} namespace={namespace}" if namespace else f"pool={pool}",
+    )
+    return handling._replace(advice=advice)

@@ -1,0 +1,43 @@
+"""Chooses the `Bucket` implementation for a URL."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from raftkv.backup.buckets.bucket import Bucket
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.buckets.encrypted import EncryptedBucket, UnencryptedBucket
+from raftkv.backup.buckets.rados import Location, RadosBucket
+from raftkv.errors import ConfigError
+
+
+def open_bucket(url: str, environment: Mapping[str, str], keys: Sequence[bytes] = ()) -> Bucket:
+    """Opens `file:///PATH`, `s3://BUCKET/PREFIX` or `rados://…` (see `rados.Location`), without any I/O. With
+    `keys`, the store is encrypted. Raises ConfigError.
+    """
+    bucket = _bucket(url, environment)
+    return EncryptedBucket(bucket, keys) if keys else UnencryptedBucket(bucket)
+
+
+def _bucket(url: str, environment: Mapping[str, str]) -> Bucket:
+    if url.startswith("file:///"):
+        return DirectoryBucket.at(url)
+    if url.startswith("rados://"):
+        return RadosBucket(Location.parse(url, environment))
+    if url.startswith("s3://"):
+        return _open_s3(url)
+    raise ConfigError(
+        f"snapshot store {url!r}: must be file:///ABSOLUTE/PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE"
+    )
+
+
+def _open_s3(url: str) -> Bucket:
+    """Imports boto3 on demand, because it takes 33 MB of memory."""
+    try:
+        from raftkv.backup.buckets.s3 import S3Bucket
+    except ImportError as error:
+        raise ConfigError(
+            f"an s3:// store needs {error.name}, which is not installed. Install raftkv again with its extra "
+            "s3. In a checkout: pipx install --force '.[s3]', or pip install '.[s3]'"
+        ) from error
+    return S3Bucket.at(url)

@@ -1,0 +1,74 @@
+"""Decides whether a backup still needs an object of values (`raftkv/values`). No I/O.
+
+An object can be referenced from the log entry that makes it live until the entry that retires it. A backup
+needs it if the state after any entry in that interval can be restored:
+
+    pinned snapshot            floor
+          |                      |==========  every moment, including those that are not uploaded yet
+      [--kept--)  [--garbage--) [--kept--)    objects
+
+The *floor* is the oldest log index from which every moment must be restorable.
+
+The log is pruned only in whole ranges, so it may begin before the floor. The values of those moments may be
+gone. The catalogue therefore records the floor, and `raftkv backup status` does not offer earlier moments.
+
+The floor rises when a newer snapshot is in the store, and a full store takes none. So there, an object also
+expires by its age: once it was retired before the backup window began, only a pin keeps it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from raftkv.backup.layout.catalogue import NO_END, Catalogue
+from raftkv.kv.objects import StoredObject
+
+
+@dataclass(frozen=True, slots=True)
+class Restorable:
+    """The log indexes that can be restored: all from `floor` on, and those of `snapshots`. An object that was
+    retired before the log time `expired_ms` is needed only by the snapshots at the `pinned` indexes.
+
+    This set only shrinks, so a stale instance is safe. The default keeps every object.
+    """
+
+    floor: int = 0
+    snapshots: tuple[int, ...] = ()
+    pinned: tuple[int, ...] = ()
+    expired_ms: int = 0
+
+    @classmethod
+    def of(cls, catalogue: Catalogue, expired_ms: int = 0) -> Restorable:
+        floor = catalogue.values_floor
+        uploads = [upload for upload in catalogue.uploads if upload.state != "gone"]
+        return cls(
+            floor=floor,
+            snapshots=tuple(upload.index for upload in uploads if upload.index < floor),
+            pinned=tuple(upload.index for upload in uploads if upload.pinned),
+            expired_ms=expired_ms,
+        )
+
+    def needs(self, first_index: int, retired_index: int) -> bool:
+        """Whether to keep an object that only the states in [first_index, retired_index) can reference."""
+        return retired_index > self.floor or any(
+            first_index <= index < retired_index for index in self.snapshots
+        )
+
+    def has_expired(self, retired: StoredObject) -> bool:
+        """Whether a full store may delete the object, even if it `needs` it."""
+        return retired.time_ms < self.expired_ms and not self.is_pinned(retired)
+
+    def is_pinned(self, retired: StoredObject) -> bool:
+        return any(retired.first_index <= index < retired.retired_index for index in self.pinned)
+
+
+def raise_floor(catalogue: Catalogue, index: int) -> Catalogue:
+    return replace(catalogue, values_floor=max(catalogue.values_floor, index))
+
+
+def oldest_index(catalogue: Catalogue) -> int:
+    """Returns the log index before which the store has no state. Without any state, it is `NO_END`."""
+    starts = [chain.first - 1 for chain in catalogue.log]
+    return min([*starts, *(snapshot.index for snapshot in catalogue.snapshots)], default=NO_END)

@@ -1,0 +1,11 @@
+"""What a store holds of a cluster's backups, and the blocking calls that read and write it.
+
+store.py        the store's identity, and access to each cluster's catalogue
+catalogue.py    lists a cluster's snapshots and log; `rebuild.py` restores a lost one from the objects
+uploads.py      what the catalogue records about one snapshot, and which objects hold it
+publishing.py   decides how snapshots enter and leave the catalogue, and which chunks they share
+snapshots.py    reads, uploads, pins and removes snapshots
+ranges.py       the format of a part of the log
+stored_log.py   reads and extends the log
+documents.py    the format of the small registers
+"""

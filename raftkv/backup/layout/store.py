@@ -1,0 +1,349 @@
+"""A store as a whole: its identity, and one catalogue for each cluster.
+
+    store                  register: {"id": <32 hex digits>, "clusters": [<cluster id>, …], "format": 3}
+    <cluster>.catalogue    register: the snapshots and the log of one cluster (`catalogue.py`)
+
+The register `store` is the store's *record*. A cluster remembers the id in it, and checks that before each
+job, because a URL may lead elsewhere one day: to an empty mount point, for example.
+
+Clusters can't disturb each other, because each has its own catalogue. A lost or damaged catalogue is rebuilt
+from the objects (`rebuild.py`).
+
+Format 1 has one index for all clusters instead (`older/`). A store keeps that format until a cluster
+above protocol level 1 calls `identify`, which converts it. The first release then rejects the store.
+
+In format 3, snapshots share chunks. A release that doesn't know this would delete chunks that are still
+needed, so it rejects the store. A store has format 2 until every member of the cluster knows format 3
+(`WITH_SHARED_CHUNKS`). So a cluster that goes back to the older release still has its backups.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import time
+from collections.abc import Callable, Hashable, Iterable
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from raftkv.backup.buckets.bucket import CHANGES_MAX, RECORD, Bucket, ObjectErrors, is_full
+from raftkv.backup.buckets.encrypted import EncryptedBucket
+from raftkv.backup.layout.catalogue import Catalogue, decode
+from raftkv.backup.layout.documents import Loaded, checked, encode
+from raftkv.backup.layout.rebuild import rebuild_catalogue
+from raftkv.backup.older import format_1
+from raftkv.errors import SnapshotDamaged, StoreUnavailable
+from raftkv.levels import WITH_SHARED_CHUNKS
+from raftkv.model import StoreIdentity
+
+T = TypeVar("T")
+Decision = Callable[[Catalogue], Catalogue]
+
+FORMAT: Final = 3
+FORMAT_WITHOUT_SHARING: Final = 2
+_CLUSTER_OBJECT = re.compile(r"(?P<cluster>[0-9a-f]{32})\.(?:.*\.(?:manifest|range)|catalogue|log)", re.ASCII)
+
+
+class StoreRecord(msgspec.Struct, frozen=True):
+    """The register `store`. Its id is random, so it tells this store from whatever else a URL may lead to."""
+
+    id: str
+    clusters: tuple[str, ...]
+    format: int = FORMAT
+    # Set by `raftkv backup create-store`. That may have run on a node that only lacks a mount, so no node
+    # uses the store before the leader has found it too.
+    awaits_leader: bool = False
+
+
+class _Findings:
+    """The findings that a full store had no room to record. Several threads may use this at once.
+
+    A *finding* says whether its subject, a snapshot or a part of the log, could be read back.
+
+    Each step is a single operation on a dict, and readers get a copy, so there is no lock.
+    """
+
+    def __init__(self) -> None:
+        self._by_cluster: dict[str, dict[Hashable, Decision]] = {}
+
+    def of(self, cluster: str) -> dict[Hashable, Decision]:
+        """Returns a copy of the cluster's findings, by subject."""
+        return self._by_cluster.get(cluster, {}).copy()
+
+    def add(self, cluster: str, subject: Hashable, finding: Decision) -> None:
+        self._by_cluster.setdefault(cluster, {})[subject] = finding
+
+    def discard(self, cluster: str, subjects: Iterable[Hashable]) -> None:
+        for subject in subjects:
+            self._by_cluster.get(cluster, {}).pop(subject, None)
+
+
+class BackupStore:
+    """Reads and changes the registers of the store in `bucket`.
+
+    No register is cached, because other nodes and commands write them too. The methods block, so call them
+    on an executor thread. `clock` returns Unix time in seconds.
+    """
+
+    def __init__(
+        self, bucket: Bucket, clock: Callable[[], float] = time.time, unrecorded: _Findings | None = None
+    ) -> None:
+        self.bucket = bucket
+        self._clock = clock
+        self._has_record = False  # whether a record was seen, after which the store never has format 1 again
+        self._unrecorded = unrecorded or _Findings()  # shared with the views that `with_object_errors` makes
+
+    @property
+    def url(self) -> str:
+        return self.bucket.url
+
+    @property
+    def key_option(self) -> str:
+        """What a command in a message needs to open this store, besides its URL."""
+        return " --backup-key-file FILE" if isinstance(self.bucket, EncryptedBucket) else ""
+
+    def now_ms(self) -> int:
+        return int(self._clock() * 1000)
+
+    def with_object_errors(self) -> BackupStore:
+        """Returns this store for a reader that goes on without an unreadable object. See `ObjectErrors`."""
+        return BackupStore(ObjectErrors(self.bucket), self._clock, self._unrecorded)
+
+    def load(self, name: str, kind: type[T]) -> Loaded[T | None]:
+        """Returns a register's document and its version. The document is None if it is missing or damaged."""
+        register = self.bucket.load(name)
+        if register is None:
+            return Loaded(None, None)
+        try:
+            return Loaded(checked(register.data, kind), register.version)
+        except SnapshotDamaged:
+            return Loaded(None, register.version)
+
+    def save(self, name: str, document: msgspec.Struct, version: str | None) -> bool:
+        """Replaces a register. Returns False if it no longer has that version."""
+        return self.bucket.swap(name, encode(document), version) is not None
+
+    def identify(self, cluster: str, recorded: StoreIdentity | None) -> StoreIdentity:
+        """Returns the store's identity, and creates the store if there is none and none is `recorded`.
+        Raises StoreUnavailable with the reason "other_store" if it isn't the recorded one.
+        """
+        if recorded is not None:
+            self.ensure_identity(cluster, recorded)
+            return recorded
+        record, _ = self._record()
+        if record is None:
+            record = self.create(secrets.token_hex(16))
+        return StoreIdentity(self.url, record.id)
+
+    def id(self) -> str | None:
+        """Returns None if there is no store at this URL."""
+        record, _ = self._record()
+        return None if record is None else record.id
+
+    def ensure_identity(self, cluster: str, recorded: StoreIdentity) -> None:
+        """Raises StoreUnavailable with the reason "other_store" unless this is the recorded store.
+
+        A store that has the cluster's catalogue but no record has only lost that, and gets it back.
+        """
+        record, _ = self._record()
+        if record is None and self.bucket.load(f"{cluster}.catalogue") is not None:
+            record = self.create(recorded.id)
+        if record is None or record.id != recorded.id:
+            actual = "no store" if record is None else f"another store, {record.id}"
+            raise StoreUnavailable(
+                f"{self.url}: there is {actual} where this cluster's store {recorded.id} was: is the right "
+                "file system mounted? Nothing is sent there. If that store is lost for good, create an "
+                f"empty one in its place: raftkv backup create-store --from {self.url} --store-id "
+                f"{recorded.id}{self.key_option}",
+                reason="other_store",
+            )
+        self._check_accepted(record)
+
+    def probe(self, *, leads: bool) -> bool:
+        """Returns whether there is a store. The leader accepts one that replaces a lost store. Until then,
+        this raises StoreUnavailable on the other nodes."""
+        record, version = self._record()
+        if record is not None and record.awaits_leader and leads:
+            self.save(RECORD, replace(record, awaits_leader=False), version)
+        elif record is not None:
+            self._check_accepted(record)
+        return version is not None
+
+    def _check_accepted(self, record: StoreRecord) -> None:
+        # A leader of an earlier release doesn't clear the flag, but it adds its cluster.
+        if record.awaits_leader and not record.clusters:
+            raise StoreUnavailable(
+                f"{self.url} is an empty replacement, which the leader has not found yet. If this lasts, the "
+                "leader still has the real store: mount its file system here",
+                reason="other_store",
+            )
+
+    def has_backups(self, cluster: str) -> bool:
+        record, _ = self._record()
+        if record is None or cluster not in record.clusters:
+            return False
+        catalogue = self.catalogue(cluster)
+        return bool(catalogue.snapshots or catalogue.log)
+
+    def create(self, store_id: str, *, awaits_leader: bool = False) -> StoreRecord:
+        """Creates a store with this id, or converts one of format 1. An existing record is returned as is."""
+        self.bucket.prepare()
+        record, version = self._record()
+        if record is not None:
+            return record
+        converted_index = format_1.convert(self.bucket)
+        # If there are clusters, only the record is lost. Their snapshots may share chunks.
+        clusters = tuple(self.clusters())
+        created = StoreRecord(
+            id=store_id,
+            clusters=clusters,
+            format=FORMAT if clusters else FORMAT_WITHOUT_SHARING,
+            awaits_leader=awaits_leader,
+        )
+        for cluster in clusters:  # Loading raises if the store needs another backup key.
+            self.bucket.load(f"{cluster}.catalogue")
+        if not self.save(RECORD, created, version):
+            return self.create(store_id, awaits_leader=awaits_leader)  # Returns the record that came first.
+        if converted_index is not None:  # Its entries are needed until the record exists.
+            self.bucket.swap_format_1(format_1.CONVERTED, converted_index)
+        return created
+
+    def prepare_sharing(self, level: int) -> bool:
+        """Converts the store to format 3, if this protocol level allows it. Returns whether it had that
+        format already. The next snapshot may share chunks only then, because an older release may have read
+        the record just before the conversion, and still be running.
+        """
+        record, version = self._record()
+        if record is None:
+            return False
+        if record.format == FORMAT:
+            return True
+        if level >= WITH_SHARED_CHUNKS:
+            self.save(RECORD, replace(record, format=FORMAT), version)
+        return False
+
+    def _record(self) -> Loaded[StoreRecord | None]:
+        """Returns the record and its version. The record is None if it is missing or damaged."""
+        record, version = self.load(RECORD, StoreRecord)
+        if record is not None and record.format not in (FORMAT_WITHOUT_SHARING, FORMAT):
+            raise SnapshotDamaged(
+                f"the store {self.url} has format {record.format}, this release reads format {FORMAT} and "
+                "older ones: start the release that wrote it, or a newer one"
+            )
+        return Loaded(record, version)
+
+    def clusters(self) -> list[str]:
+        """Returns the ids of the clusters in the store. If the record is lost, they come from a listing."""
+        record, _ = self._record()
+        if record is not None:
+            return sorted(record.clusters)
+        named = (_CLUSTER_OBJECT.fullmatch(name) for name in self.bucket.names(""))
+        return sorted(
+            {*format_1.read_catalogues(self.bucket), *(match["cluster"] for match in named if match)}
+        )
+
+    def catalogue(self, cluster: str) -> Catalogue:
+        """If the catalogue is lost or damaged, returns one rebuilt from the objects, without storing it."""
+        return _apply_all(self._unrecorded.of(cluster).values(), self._load_catalogue(cluster).document)
+
+    def _load_catalogue(self, cluster: str) -> Loaded[Catalogue]:
+        """Reads the register, or else the index of format 1. If neither has a catalogue, it is rebuilt."""
+        register = self.bucket.load(f"{cluster}.catalogue")
+        if register is None:
+            old = {} if self.bucket.load(RECORD) else format_1.read_catalogues(self.bucket)
+            return Loaded(old.get(cluster) or self.rebuilt(cluster), None)
+        try:
+            return Loaded(decode(register.data), register.version)
+        except SnapshotDamaged:
+            return Loaded(self.rebuilt(cluster), register.version)
+
+    def rebuilt(self, cluster: str) -> Catalogue:
+        return rebuild_catalogue(self.bucket, cluster, self.now_ms())
+
+    def change(self, cluster: str, decide: Decision) -> Catalogue:
+        """Applies `decide` to the catalogue, and returns the result once it is stored. If another writer
+        comes first, `decide` is called again, so it must have no side effects."""
+        for _ in range(CHANGES_MAX):
+            before, version = self._load_catalogue(cluster)
+            if version is None and self.has_format_1():
+                if (changed := format_1.change_catalogue(self.bucket, cluster, decide)) is not None:
+                    return changed
+                continue  # Another process has just converted the store.
+            findings = self._unrecorded.of(cluster)
+            before = _apply_all(findings.values(), before)
+            after = decide(before)
+            if version is None:
+                self._register_cluster(cluster)
+            elif after == before:
+                return after
+            if self.save(f"{cluster}.catalogue", after, version):
+                self._unrecorded.discard(cluster, findings)
+                return after
+        raise StoreUnavailable(
+            f"the catalogue of {self.url} changed {CHANGES_MAX} times during an update",
+            reason="contended",
+        )
+
+    def record_finding(self, cluster: str, subject: Hashable, finding: Decision) -> None:
+        """Records whether `subject` could be read back. If the store is full, the finding counts in this
+        process anyway, and is stored with the next change."""
+        now_ms = self.now_ms()
+
+        def dated(before: Catalogue) -> Catalogue:
+            after = finding(before)
+            return replace(after, damaged_ms=now_ms) if set(after.losses) - set(before.losses) else after
+
+        self._unrecorded.discard(cluster, [subject])
+        try:
+            self.change(cluster, dated)
+        except StoreUnavailable as error:
+            if not is_full(error):
+                raise
+            self._unrecorded.add(cluster, subject, dated)
+
+    def _register_cluster(self, cluster: str) -> None:
+        """Adds the cluster to the record before its catalogue exists, so that a lost catalogue is noticed."""
+        has_record = self._change_clusters(lambda known: known if cluster in known else (*known, cluster))
+        if not has_record:
+            raise StoreUnavailable(f"there is no store at {self.url}", reason="other_store")
+
+    def remove_cluster(self, cluster: str, names: Iterable[str]) -> None:
+        """Deletes the cluster and `names`, its objects and registers. If this is interrupted, the cluster is
+        still listed, and the next call deletes the rest."""
+        catalogue = f"{cluster}.catalogue"
+        self.bucket.remove(name for name in names if name != catalogue)
+        self.bucket.remove([f"{cluster}.copied", catalogue])
+        self._change_clusters(
+            lambda clusters: tuple(cluster_id for cluster_id in clusters if cluster_id != cluster)
+        )
+
+    def _change_clusters(self, decide: Callable[[tuple[str, ...]], tuple[str, ...]]) -> bool:
+        """Changes the record's list of clusters. Returns False if there is no record."""
+        for _ in range(CHANGES_MAX):
+            record, version = self._record()
+            if record is None:
+                return False
+            after = decide(record.clusters)
+            if after == record.clusters:
+                return True
+            if self.save(RECORD, replace(record, clusters=after), version):
+                return True
+        raise StoreUnavailable(f"the record of {self.url} keeps changing", reason="contended")
+
+    def has_format_1(self) -> bool:
+        """Whether the store has an index in place of a record. Once it has a record, this does no I/O."""
+        if not self._has_record:
+            self._has_record = self.bucket.load(RECORD) is not None
+        return not self._has_record and format_1.is_in_use(self.bucket.index_of_format_1())
+
+    def is_new(self) -> bool:
+        """Whether nothing is here yet, in any format."""
+        return not self.has_format_1() and not self._has_record and not self.clusters()
+
+
+def _apply_all(decisions: Iterable[Decision], catalogue: Catalogue) -> Catalogue:
+    for decide in decisions:
+        catalogue = decide(catalogue)
+    return catalogue

@@ -1,0 +1,204 @@
+"""The registers that say how a cluster has come to a store, or has left it. The functions block.
+
+    <cluster>.move         the stores that the cluster has come from, and how far that move is
+    <cluster>.mirror       which store is the mirror, so that an unmounted one is not taken for a new one
+    <cluster>.copied       a restore has copied the values that the cluster starts with
+    <cluster>.superseded   the cluster has moved to another store, so the backups here end early
+
+They are in the store, and not in the log, so that commands can read them without a node, and so that a move
+also works while an older release is a member.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from raftkv.backup.buckets.bucket import unless_full
+from raftkv.backup.layout.documents import Loaded
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.mirror import BackupMirror
+from raftkv.errors import StoreUnavailable
+from raftkv.model import Membership, StoreIdentity, StoreList
+
+
+class Loss(msgspec.Struct, frozen=True):
+    """Objects that keys refer to, and that no reachable store has. `keys` are the first of `key_count`."""
+
+    objects: tuple[int, ...] = ()
+    keys: tuple[bytes, ...] = ()
+    key_count: int = 0
+
+
+class MoveRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """Until the move `is_finished`, some values may be only in the `previous` stores, the latest first."""
+
+    previous: tuple[StoreIdentity, ...] = ()
+    is_finished: bool = False
+    finished_ms: int = 0  # Unix time
+    took_backups: bool = False  # whether all those of the previous store were copied
+    unreadable: tuple[str, ...] = ()  # the backups that were left there because they could not be read
+    left_behind: tuple[str, ...] = ()  # the other clusters in the previous stores, which did not move
+    attempt: str = ""  # random, to tell whether two URLs lead to the same place
+    former_url: str = ""  # another URL of this very store, which the cluster has used until now
+    continues_history: bool = True  # False if the previous store has another history, and must not be marked
+    # As a mirror, this store may have kept objects for its own backups that the cluster has forgotten. Their
+    # numbers are below this one.
+    inherited_below: int = 0
+    loss: Loss = Loss()
+    accepted: tuple[int, ...] = ()  # the objects that an administrator has given up
+
+    @property
+    def needed(self) -> tuple[StoreIdentity, ...]:
+        """The stores that must not be deleted yet."""
+        return () if self.is_finished else self.previous
+
+
+def load_move(store: BackupStore, cluster: str) -> Loaded[MoveRecord]:
+    """Returns the record and its version. A store that the cluster never moved to has an empty record."""
+    record, version = store.load(f"{cluster}.move", MoveRecord)
+    return Loaded(record or MoveRecord(), version)
+
+
+def save_move(store: BackupStore, cluster: str, record: MoveRecord, version: str | None) -> None:
+    if not store.save(f"{cluster}.move", record, version):
+        raise StoreUnavailable(f"the record of the move in {store.url} has just changed", reason="contended")
+
+
+def record_start(
+    target: BackupStore,
+    identity: StoreIdentity,
+    old: BackupStore | None,
+    membership: Membership,
+    *,
+    continues_history: bool,
+    check_leads: Callable[[], None],
+) -> MoveRecord | None:
+    """Records that the cluster moves to `target`, whose identity is given. `old` is its current store, or
+    None if that can't be reached. Returns None if both URLs lead to the same place."""
+    cluster, recorded = membership.cluster, membership.store
+    assert recorded is not None
+    before, version = load_move(target, cluster)
+    check_leads()  # A deposed leader must not reopen a move that its successor has finished.
+    # If the move to the old store has not finished, the stores before that one are still needed too.
+    inherited = () if old is None else load_move(old, cluster).document.needed
+    previous = tuple(
+        each for each in dict.fromkeys((recorded, *inherited, *membership.leaving)) if each != identity
+    )
+    record = replace(
+        before, previous=previous, is_finished=False, continues_history=continues_history, former_url=""
+    )
+    if old is not None and identity.id == recorded.id:
+        # This is the same place, or a copy of its files. Only the same place shows a write under both URLs.
+        attempt = secrets.token_hex(8)
+        save_move(target, cluster, replace(before, attempt=attempt), version)
+        before, version = load_move(target, cluster)
+        if load_move(old, cluster).document.attempt == attempt:
+            save_move(target, cluster, replace(before, former_url=recorded.url), version)
+            return None
+        record = replace(record, attempt=attempt)
+    if old is not None and continues_history:
+        copy_mirror_identity(old, target, cluster)
+    if record != before:
+        save_move(target, cluster, record, version)
+    return record
+
+
+def record_switch(target: BackupStore, cluster: str, next_number: int, origin: BackupStore | None) -> None:
+    """Records what `target` has got, just before it becomes the cluster's store. `origin` is the store whose
+    backups were copied, if any. `next_number` is that of the next object of values."""
+    record, version = load_move(target, cluster)
+    unreadable = () if origin is None else BackupMirror(origin, target, cluster).left_out()
+    took_backups = origin is not None and not unreadable
+    record = replace(record, took_backups=took_backups, unreadable=unreadable, inherited_below=next_number)
+    save_move(target, cluster, record, version)
+    clear_superseded(target, cluster)  # The cluster may have left this store before.
+
+
+class _Superseded(msgspec.Struct, frozen=True):
+    by: str  # the URL of the store that the cluster has moved to
+
+
+def has_copied_values(store: BackupStore, cluster: str) -> bool:
+    return store.bucket.load(f"{cluster}.copied") is not None
+
+
+def mark_copied_values(store: BackupStore, cluster: str) -> None:
+    store.bucket.swap(f"{cluster}.copied", b"{}", None)
+
+
+def check_has_values(store: BackupStore, cluster: str, recorded: StoreIdentity | None) -> None:
+    """Raises StoreUnavailable unless `store` may have the cluster's values. It must be the recorded store at
+    a new URL, its mirror, or the target of the cluster's restore."""
+    store_id = store.id()
+    if recorded is not None and store_id == recorded.id:
+        return
+    if not (store.has_backups(cluster) or has_copied_values(store, cluster)):
+        location = "the store that the restore copied them to" if recorded is None else recorded.url
+        raise StoreUnavailable(
+            f"{store.url} does not have this cluster's values, so nothing is sent there. They are in "
+            f"{location}: set --snapshots to that store or to its mirror",
+            reason="other_store",
+        )
+
+
+def successor_of(store: BackupStore, cluster: str) -> str | None:
+    """Returns the URL of the store for which the cluster has left this one, if it has."""
+    marker, _ = store.load(f"{cluster}.superseded", _Superseded)
+    return None if marker is None else marker.by
+
+
+def mark_superseded(store: BackupStore, cluster: str, successor_url: str) -> None:
+    name = f"{cluster}.superseded"
+    store.save(name, _Superseded(successor_url), store.load(name, _Superseded).version)
+
+
+def clear_superseded(store: BackupStore, cluster: str) -> None:
+    """Call this when the store gets the cluster's backups again."""
+    name = f"{cluster}.superseded"
+    if store.bucket.load(name) is not None:
+        store.bucket.remove([name])
+
+
+class _MirrorRecord(msgspec.Struct, frozen=True):
+    """The register `<cluster>.mirror` in the store. Below protocol level 7, only it lists the mirror."""
+
+    mirror: StoreIdentity
+
+
+def identify_mirror(
+    store: BackupStore, listed: StoreList, mirror: BackupStore, cluster: str
+) -> StoreIdentity:
+    """Returns the mirror's identity, and creates the mirror if it is new. Raises StoreUnavailable if it is
+    empty although the cluster had a copy at that address: its file system may not be mounted."""
+    identity, name = listed.primary, f"{cluster}.mirror"
+    store.ensure_identity(cluster, identity)
+    record, version = store.load(name, _MirrorRecord)
+    copies = listed.copies if record is None else (*listed.copies, record.mirror)
+    expected = next((each for each in copies if each.url == mirror.url and each.id != identity.id), None)
+    if expected is not None and mirror.id() != expected.id and mirror.has_backups(cluster):
+        expected = None  # This is another of the cluster's stores, such as one in a second Ceph.
+    found = mirror.identify(cluster, expected)
+    if found.id == identity.id:
+        raise StoreUnavailable(
+            f"--mirror {found.url} is the same store as {identity.url}, or a copy of its files: give the "
+            "mirror an empty location",
+            reason="other_store",
+        )
+    if record != _MirrorRecord(found):
+        with unless_full():
+            store.save(name, _MirrorRecord(found), version)
+    return found
+
+
+def copy_mirror_identity(old: BackupStore, new: BackupStore, cluster: str) -> None:
+    """Lets a store that the cluster moves to remember the mirror. Otherwise a mirror that is not mounted just
+    then would look like a new one."""
+    name = f"{cluster}.mirror"
+    record, _ = old.load(name, _MirrorRecord)
+    known, version = new.load(name, _MirrorRecord)
+    if record is not None and record != known:
+        new.save(name, record, version)

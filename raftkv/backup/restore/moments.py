@@ -1,0 +1,193 @@
+"""Maps a wall-clock time to a log index. No I/O.
+
+The log is given as ordered blocks (sections and single ranges), each with the earliest and latest time of its
+entries. The state at time T ends with an entry written at or before T, such that every later entry was
+written after T. Clocks can be set back and some times are approximate, so there may be no such entry, or
+several.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from raftkv.backup.layout.ranges import TimeBounds
+from raftkv.errors import BadRequest
+
+
+@dataclass(frozen=True, slots=True)
+class Moment:
+    """A restorable state, identified by its last log index. `revision` and `time_ms` are 0 if unknown."""
+
+    index: int
+    revision: int = 0
+    time_ms: int = 0
+
+    def __str__(self) -> str:
+        known = [f"revision {self.revision}"] if self.revision else []
+        known += [text_of(self.time_ms)] if self.time_ms else []
+        return f"--to-index {self.index}" + (f" ({', '.join(known)})" if known else "")
+
+
+class NotRestorable(BadRequest):
+    """The requested state can't be restored. `nearest` lists the closest ones that can."""
+
+    def __init__(self, reason: str, nearest: Sequence[Moment]) -> None:
+        self.reason = reason
+        self.nearest = tuple(dict.fromkeys(nearest))
+        alternatives = "; ".join(map(str, self.nearest))
+        super().__init__(
+            f"{reason}. " + (f"Restorable: {alternatives}" if alternatives else "Nothing can be restored")
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """Consecutive entries, and the Unix times between which they were written."""
+
+    first: int
+    last: int
+    earliest_ms: int
+    latest_ms: int
+    revision: int  # after entry `last`, or 0 if unknown
+    after: int  # the last stored index before the block, or 0 for the first block
+    raw_bytes: int = 0
+
+    @property
+    def follows_gap(self) -> bool:
+        return self.after != self.first - 1
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """Every state from `begin` to `end` can be restored."""
+
+    begin: Moment
+    end: Moment
+
+
+def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int, floor: int = 0) -> list[Span]:
+    """Returns the restorable spans, oldest first: contiguous parts of the log that begin at a snapshot or at
+    the index `founded`, where every log begins, and isolated snapshots. Before the index `floor`, only
+    snapshots count."""
+    result = []
+    uncovered = list(snapshots)
+    for run in _contiguous(blocks):
+        first, last = run[0], run[-1]
+        bases = [moment for moment in snapshots if max(first.first - 1, floor) <= moment.index <= last.last]
+        uncovered = [moment for moment in uncovered if moment not in bases]
+        if first.first == founded + 1 and floor <= founded:
+            bases.insert(0, Moment(founded, time_ms=max(0, first.earliest_ms)))
+        if bases:
+            end_ms = max(last.latest_ms, bases[0].time_ms)  # A snapshot is younger than its last entry.
+            result.append(Span(bases[0], Moment(last.last, last.revision, end_ms)))
+    return sorted(
+        (*result, *(Span(moment, moment) for moment in uncovered)), key=lambda span: span.begin.index
+    )
+
+
+def _contiguous(blocks: Sequence[Block]) -> Iterator[list[Block]]:
+    """Splits the blocks at each gap."""
+    run: list[Block] = []
+    for block in blocks:
+        if run and run[-1].last != block.first - 1:
+            yield run
+            run = []
+        run.append(block)
+    if run:
+        yield run
+
+
+Times = Callable[[Block], Iterable[tuple[int, TimeBounds]]]  # yields each entry's index and time
+
+
+def index_at(
+    time_ms: int, blocks: Sequence[Block], as_of_ms: int, times: Times, snapshots: Mapping[int, int]
+) -> int:
+    """Returns the last index of the state at `time_ms`. Raises NotRestorable.
+
+    `blocks` has everything committed by `as_of_ms`. `snapshots` maps each snapshot's index to its time.
+    """
+    begun = _count_begun(time_ms, blocks, times)
+    following = blocks[begun] if begun < len(blocks) else None
+    if begun == 0:
+        if following is None:
+            raise NotRestorable(
+                "the store has no log of this cluster, so only its snapshots can be restored", ()
+            )
+        if all(created_ms > time_ms for created_ms in snapshots.values()):
+            raise NotRestorable(
+                f"{text_of(time_ms)} is before everything in the store: its log begins at "
+                f"{text_of(following.earliest_ms)}",
+                [Moment(following.first - 1, time_ms=following.earliest_ms)],
+            )
+        return _index_in_gap(time_ms, before=None, following=following, snapshots=snapshots)
+    block = blocks[begun - 1]
+    last = _last_entry_by(time_ms, block, blocks[: begun - 1], times)
+    if last < block.last:
+        return last
+    # The time is after the block's last entry, so something has to show that no other entry came before it.
+    end = Moment(last, block.revision, block.latest_ms)
+    if following is not None:
+        return _index_in_gap(time_ms, end, following, snapshots) if following.follows_gap else last
+    known_ms = max(as_of_ms, block.latest_ms)
+    if time_ms > known_ms:
+        raise NotRestorable(
+            f"the store has the writes up to {text_of(known_ms)}, and nothing for {text_of(time_ms)}", [end]
+        )
+    return last
+
+
+def _count_begun(time_ms: int, blocks: Sequence[Block], times: Times) -> int:
+    """Counts the blocks up to the last one with an entry that may have been written by `time_ms`."""
+    count = max((number for number, block in enumerate(blocks, 1) if block.earliest_ms <= time_ms), default=0)
+    if count and all(earliest_ms > time_ms for _, (earliest_ms, _) in times(blocks[count - 1])):
+        return count - 1  # A section that once began with lost entries has too early a bound.
+    return count
+
+
+def _index_in_gap(time_ms: int, before: Moment | None, following: Block, snapshots: Mapping[int, int]) -> int:
+    """A snapshot at the end of a gap was the state from its own time until the log continued. For any other
+    time in the gap, this raises NotRestorable."""
+    end = following.first - 1
+    if end in snapshots and snapshots[end] <= time_ms:
+        return end
+    first = 1 if before is None else before.index + 1
+    raise NotRestorable(
+        f"{text_of(time_ms)} falls into a gap in the store's log: entries {first} to {end} are missing",
+        [] if before is None else [before],
+    )
+
+
+def _last_entry_by(time_ms: int, block: Block, earlier: Sequence[Block], times: Times) -> int:
+    """Returns the last entry written by `time_ms`, which is in `block`. Raises NotRestorable if an earlier
+    entry may have been written after that time.
+    """
+    # Entry `last` may have been written by then. All entries up to `certain` definitely were.
+    last = certain = block.first - 1
+    for index, (earliest_ms, latest_ms) in times(block):
+        if earliest_ms <= time_ms:
+            last = index
+        if latest_ms <= time_ms and certain == index - 1:
+            certain = index
+    reaches_later = next((each for each in earlier if each.latest_ms > time_ms), None)
+    if reaches_later is not None:
+        certain = _last_before(time_ms, reaches_later, times)
+    if certain < last:
+        raise NotRestorable(
+            f"{text_of(time_ms)} matches more than one position in the log: a leader's clock was set back, "
+            "or it is not known exactly when the entries were written",
+            (Moment(certain), Moment(last)),
+        )
+    return last
+
+
+def _last_before(time_ms: int, block: Block, times: Times) -> int:
+    """Returns the index before the first entry that may have been written after `time_ms`."""
+    return next((index - 1 for index, (_, latest_ms) in times(block) if latest_ms > time_ms), block.last)
+
+
+def text_of(time_ms: int) -> str:
+    text = datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    return text.replace("+00:00", "Z")

@@ -1,0 +1,292 @@
+"""Restores a state from a backup store into memory, or fails and names the nearest restorable states.
+
+    a snapshot  ──►  every range of the log after it, in order  ──►  an entry, a revision or a time
+
+`timeline.py` translates a time into a log entry, and `replay.py` reaches an entry or a revision. The normal
+state machine replays the log, one command at a time, so that a restore can stop at a revision inside an
+entry. An alternative that an error names has itself been restored, so the advice is known to work.
+
+`recover` takes the tokens from the latest state in the store (`tokens.py`). `History.state` keeps
+those of the restored moment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, TypeVar
+
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.markers import successor_of
+from raftkv.backup.restore.changes import Changes
+from raftkv.backup.restore.moments import Moment, NotRestorable, text_of
+from raftkv.backup.restore.replay import Base, Progress, Replay, Replayer, Reporter
+from raftkv.backup.restore.timeline import Timeline
+from raftkv.backup.restore.tokens import tokens_at
+from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
+from raftkv.kv.machine import Machine
+from raftkv.kv.tokens import TokenTable
+from raftkv.levels import FIRST_LEVEL
+from raftkv.snapshot.codec import Manifest, time_of
+
+LATEST: Final = "latest"
+READS_MAX: Final = 3  # attempts, in case retention removes data while it is being read
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The state to restore: a snapshot, a revision, a time or a log index. The default is the latest state.
+    `tokens_index` is the log index to take the tokens from, by default the last one in the store.
+    """
+
+    snapshot: str = LATEST
+    cluster: str = ""  # the source cluster's id or a prefix of it; required if the store has several
+    to_revision: int | None = None
+    to_time_ms: int | None = None
+    to_index: int | None = None
+    tokens_index: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Recovered:
+    """A restored state, and how it was reached."""
+
+    machine: Machine
+    term: int  # of its last entry
+    cluster: str
+    snapshot: Manifest | None  # None if the log was replayed from its first entry
+    entries: int  # how many were replayed after the snapshot
+    ranges: int  # how many ranges they came from
+    time_ms: int  # the Unix time by which the last of them was written, or 0 if there were none
+    target: Target  # reproduces this state, even after the store has grown
+    # The protocol level and the revision that the old cluster is known to have reached, even after this
+    # state.
+    source_level: int = FIRST_LEVEL
+    source_revision: int = 0
+    damage: tuple[str, ...] = ()  # what is wrong with each snapshot that was passed over
+
+
+_Result = TypeVar("_Result")
+
+
+def recover(
+    store: BackupStore,
+    target: Target,
+    report: Reporter = lambda _: None,
+    progress: Progress = lambda *_: None,
+) -> Recovered:
+    """Raises NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
+    damage: list[str] = []  # from all attempts, each of which has a new History
+
+    def attempt(history: History) -> Recovered:
+        try:
+            return history.recover(target)
+        finally:
+            damage.extend(history.damage)
+
+    recovered = read_history(store, target.cluster, attempt, report, progress)
+    return replace(recovered, damage=tuple(damage))
+
+
+def read_history(
+    store: BackupStore,
+    cluster: str,
+    read: Callable[[History], _Result],
+    report: Reporter = lambda _: None,
+    progress: Progress = lambda *_: None,
+) -> _Result:
+    """Calls `read` with the cluster's history, and retries if retention removed data meanwhile. Raises
+    whatever `read` and `choose_cluster` raise.
+    """
+    cluster = choose_cluster(store, cluster)
+    for retries_left in reversed(range(READS_MAX)):
+        history = History(store, cluster, report, progress)
+        try:
+            return read(history)
+        except (NotRestorable, SnapshotDamaged, SnapshotMissing):
+            if not retries_left or history.is_current():
+                raise
+            report("retention has removed some of what was being read: starting again")
+    raise AssertionError("unreachable")
+
+
+def clusters_in(store: BackupStore) -> list[str]:
+    """Raises SnapshotMissing if there is none."""
+    if clusters := store.clusters():
+        return clusters
+    if store.id() is None:
+        raise SnapshotMissing(
+            f"this machine can't see a store at {store.url}, so it finds no snapshot and no log: is that the "
+            "store, and is it mounted?"
+        )
+    raise SnapshotMissing(f"there is no snapshot and no log in {store.url}")
+
+
+def choose_cluster(store: BackupStore, prefix: str) -> str:
+    """Returns the one cluster whose id starts with `prefix`. Raises SnapshotMissing or BadRequest."""
+    clusters = clusters_in(store)
+    matching = [cluster for cluster in clusters if cluster.startswith(prefix)]
+    if not matching:
+        raise SnapshotMissing(
+            f"{store.url} holds nothing of a cluster {prefix}; it has {', '.join(clusters)}"
+        )
+    if len(matching) > 1:
+        newest_first = sorted(
+            ((Timeline(store, cluster_id).last_time_ms, cluster_id) for cluster_id in matching), reverse=True
+        )
+        listing = ", ".join(
+            f"{cluster_id} (until {text_of(time_ms)})" if time_ms else f"{cluster_id} (empty)"
+            for time_ms, cluster_id in newest_first
+        )
+        raise BadRequest(
+            f"{store.url} holds {len(matching)} clusters: {listing}. Choose one with --cluster ID. `raftkv "
+            f"backup status --from {store.url}` shows what each has"
+        )
+    return matching[0]
+
+
+class History(Timeline):
+    """A timeline whose moments can be restored. `report` gets remarks and warnings for the operator."""
+
+    def __init__(
+        self,
+        store: BackupStore,
+        cluster: str,
+        report: Reporter = lambda _: None,
+        progress: Progress = lambda *_: None,
+    ) -> None:
+        super().__init__(store, cluster)
+        self._report = report
+        self._progress = progress
+        self.damage: list[str] = []  # what is wrong with each snapshot that was passed over so far
+
+    def recover(self, target: Target) -> Recovered:
+        """Restores the target with the latest tokens, for a new cluster. Raises like `state`."""
+        if successor := successor_of(self.store, self.cluster):
+            self._report(
+                f"WARNING: the cluster has moved to {successor}, and only that store has later changes"
+            )
+        recovered = self.state(target)
+        machine, tokens_index = recovered.machine, target.tokens_index or self.last_index
+        tokens = tokens_at(self, tokens_index, machine, self._report, on_damage=self._note_damage)
+        revoked = machine.tokens.replace(tokens)
+        if revoked:
+            self._report(f"tokens: {revoked} that were revoked since stay revoked")
+        return replace(
+            recovered,
+            target=replace(recovered.target, tokens_index=tokens_index),
+            source_level=self.last_level(),
+            source_revision=self.last_revision,
+            damage=tuple(self.damage),
+        )
+
+    def state(self, target: Target, earlier: Recovered | None = None) -> Recovered:
+        """Restores the target with the tokens of its own time, so use the result only for reading.
+
+        If no snapshot lies between `earlier` and the target, the machine of `earlier` is advanced in place,
+        so take a view of it first. Raises NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged or
+        StoreUnavailable.
+        """
+        base = None
+        if earlier is not None and earlier.target.to_revision is None:  # Otherwise it ends inside an entry.
+            base = Base(earlier.machine, earlier.term, earlier.snapshot)
+        replayer = Replayer(self, self._report, self._progress, on_damage=self._note_damage, earlier=base)
+        return self._state(target, replayer)
+
+    def search(self, target: Target, changes: Changes) -> Iterator[Recovered]:
+        """Replays the log before the target, one snapshot interval at a time, newest first.
+
+        After each interval, `changes` has its changes. Raises like `state`. After the first interval,
+        NotRestorable says why older ones can't be searched.
+        """
+        replayer = Replayer(self, self._report, self._progress, on_damage=self._note_damage, changes=changes)
+        recovered = self._state(target, replayer)
+        yield recovered
+        while recovered.snapshot is not None:
+            recovered = self._recovered(replayer.up_to_snapshot(recovered.snapshot.index))
+            yield recovered
+
+    def newest_tokens(self) -> TokenTable:
+        """Returns the tokens as of the end of the store. Raises like `state`."""
+        return tokens_at(self, self.last_index, Machine(), self._report, on_damage=self._note_damage)
+
+    def _note_damage(self, problem: str) -> None:
+        self.damage.append(problem)
+        self._report(f"DAMAGED: {problem}")
+
+    def _state(self, target: Target, replayer: Replayer) -> Recovered:
+        try:
+            return self._recovered(self._reach(target, replayer))
+        except NotRestorable as error:
+            self._report("this state can't be restored: looking for the nearest ones that can")
+            raise NotRestorable(error.reason, self._confirmed(error.nearest, replayer)) from error
+
+    def _confirmed(self, nearest: Sequence[Moment], replayer: Replayer) -> list[Moment]:
+        """Returns the moments that really can be restored. The log before a candidate may have a gap or be
+        damaged, and the failed attempt then yields further candidates.
+        """
+        confirmed = []
+        indexes = [moment.index for moment in nearest] or [self.last_index]
+        for index in indexes:  # the list grows during the loop
+            try:
+                confirmed.append(_dated_moment(replayer.at_index(index)))
+            except NotRestorable as error:
+                indexes += [moment.index for moment in error.nearest if moment.index not in indexes]
+            except (SnapshotDamaged, SnapshotMissing):
+                continue
+        return confirmed
+
+    def _reach(self, target: Target, replayer: Replayer) -> Replay:
+        snapshot = None if target.snapshot == LATEST else target.snapshot
+        ways = (snapshot, target.to_revision, target.to_time_ms, target.to_index)
+        if len([way for way in ways if way is not None]) > 1:
+            raise BadRequest(
+                "specify the state in only one way: a snapshot, a revision, a time or a log entry"
+            )
+        if snapshot is not None:
+            return replayer.from_snapshot(snapshot)
+        if target.to_revision is not None:
+            return replayer.at_revision(target.to_revision)
+        if target.to_time_ms is not None:
+            return replayer.at_index(self.index_at(target.to_time_ms))
+        if target.to_index is not None:
+            return replayer.at_index(target.to_index)
+        return self._latest(replayer)
+
+    def _latest(self, replayer: Replayer) -> Replay:
+        if self.last_index == 0:
+            raise SnapshotMissing("the store holds no snapshot and no log of this cluster")
+        replay = replayer.at_index(self.last_index)
+        if self.end_is_unknown:
+            if self.catalogue.written_by_format > 1:
+                raise NotRestorable(
+                    f"{self.cluster}.log is gone, which says where the log ends: newer entries may have been "
+                    "there",
+                    [replay.moment],
+                )
+            self._report("the release that wrote this store did not say where the log ends: it ends here")
+        return replay
+
+    def _recovered(self, replay: Replay) -> Recovered:
+        if replay.ends_inside_entry:
+            target = Target(cluster=self.cluster, to_revision=replay.machine.revision)
+        else:
+            target = Target(cluster=self.cluster, to_index=replay.machine.applied_index)
+        return Recovered(
+            machine=replay.machine,
+            term=replay.term,
+            cluster=self.cluster,
+            snapshot=replay.snapshot,
+            entries=replay.entries,
+            ranges=replay.ranges,
+            time_ms=replay.time_ms,
+            target=target,
+            damage=tuple(self.damage),
+        )
+
+
+def _dated_moment(replay: Replay) -> Moment:
+    """Returns where a replay has ended. If no entry gave it a time, the time is its snapshot's."""
+    if not replay.time_ms and replay.snapshot is not None:
+        return replace(replay.moment, time_ms=time_of(replay.snapshot.id))
+    return replay.moment

@@ -1,0 +1,201 @@
+"""Which moments of a cluster's past a store has, and which log index belongs to a time.
+
+Most answers come from the catalogue and the heads of the ranges. `index_at` and `last_level` also read
+entries. No snapshot is loaded and no entry is applied, so a moment that is offered here can still turn out to
+be damaged. `recovery.py` restores it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import pairwise, product
+
+from raftkv.backup.layout import ranges
+from raftkv.backup.layout.catalogue import Chain, Extent, Section
+from raftkv.backup.layout.ranges import TimeBounds
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.stored_log import LogReader
+from raftkv.backup.restore.moments import (
+    Block,
+    Moment,
+    NotRestorable,
+    Span,
+    index_at,
+    spans,
+    text_of,
+)
+from raftkv.errors import SnapshotDamaged, SnapshotMissing
+from raftkv.levels import FIRST_LEVEL
+from raftkv.model import FOUNDED_INDEX
+from raftkv.snapshot.codec import time_of
+
+
+class Timeline:
+    """One cluster's backups, as of the creation of this object. Its methods block."""
+
+    def __init__(self, store: BackupStore, cluster: str) -> None:
+        self.cluster = cluster
+        self.store = store.with_object_errors()
+        self.snapshots = PublishedSnapshots(self.store, cluster)
+        self.log = LogReader(self.store, cluster)
+        # Read the register before the catalogue: ranges sealed in between are then found after the newest
+        # range.
+        self.newest = self.log.newest()
+        self.catalogue = self.snapshots.catalogue()
+
+    @property
+    def as_of_ms(self) -> int:
+        """The time up to which the stored log is complete, or 0 if unknown."""
+        return 0 if self.newest is None else self.newest.range.head.as_of_ms
+
+    @property
+    def last_index(self) -> int:
+        """The highest log index in the store."""
+        newest, snapshots = self.newest, self.catalogue.snapshots
+        return max(0 if newest is None else newest.last, snapshots[-1].index if snapshots else 0)
+
+    @property
+    def last_revision(self) -> int:
+        in_log = 0 if self.newest is None else self.newest.range.head.revision
+        return max([in_log, *(snapshot.revision for snapshot in self.catalogue.snapshots)])
+
+    @property
+    def last_time_ms(self) -> int:
+        """The approximate time of the latest data in the store, or 0 if it has none."""
+        in_log = 0 if self.newest is None else self.newest.range.head.bounds_ms.latest_ms
+        snapshot_times = (time_of(upload.snapshot) for upload in self.catalogue.snapshots)
+        return max([self.as_of_ms, in_log, *snapshot_times])
+
+    @property
+    def end_is_unknown(self) -> bool:
+        """Whether the store may have had a log whose newest part is lost."""
+        log_expected = bool(self.catalogue.log) or self.catalogue.rebuilt
+        return log_expected and (self.newest is None or not self.newest.stated)
+
+    def last_level(self) -> int:
+        """Returns the highest protocol level in the readable part of the store."""
+        level, index = FIRST_LEVEL, FOUNDED_INDEX
+        for upload in reversed(self.catalogue.snapshots):
+            with suppress(SnapshotDamaged, SnapshotMissing):
+                level, index = self.snapshots.manifest(upload.snapshot).membership.level, upload.index
+                break
+        for log_range in self.log.ranges_after(self.catalogue, index, self.newest):
+            level = max([level, *log_range.levels()])
+        return level
+
+    def is_current(self) -> bool:
+        """Whether the store still lists everything that it had when this object was created."""
+        before, now = self.catalogue, self.snapshots.catalogue()
+        names = {snapshot.name for snapshot in now.snapshots}
+        same_log = [old.first for old in before.log] == [new.first for new in now.log[: len(before.log)]]
+        return same_log and all(snapshot.name in names for snapshot in before.snapshots)
+
+    def chain_with(self, index: int) -> Chain | None:
+        """Returns the chain that has this entry, or will have it next."""
+        return next((chain for chain in reversed(self.catalogue.log) if chain.covers(index)), None)
+
+    def snapshot_moments(self) -> list[Moment]:
+        return [
+            Moment(snapshot.index, snapshot.revision, time_of(snapshot.snapshot))
+            for snapshot in self.catalogue.intact
+        ]
+
+    def blocks(self) -> Iterator[Block]:
+        """Yields the whole log in order, without the entries that are known to be lost."""
+        ended = 0
+        for chain in self.catalogue.log:
+            for part in self._parts(chain):
+                if not self.catalogue.has_lost(part.first, part.last):
+                    earliest_ms, latest_ms = part.bounds_ms
+                    yield Block(
+                        first=part.first,
+                        last=part.last,
+                        earliest_ms=earliest_ms,
+                        latest_ms=latest_ms,
+                        revision=part.revision,
+                        after=ended,
+                        raw_bytes=part.raw_bytes,
+                    )
+                    ended = part.last
+
+    def _parts(self, chain: Chain) -> Iterator[Section | ranges.Head]:
+        """Yields the sections that are whole, and the ranges of everything else."""
+        for section in chain.sections:
+            if self.catalogue.has_lost(section.first, section.last):
+                yield from self.log.sealed_heads(Extent(section.first, section.last))
+            else:
+                yield section
+        yield from self.log.heads(chain, self.newest)
+
+    def spans(self, blocks: Sequence[Block]) -> list[Span]:
+        """Returns the restorable spans, considering only damage that the catalogue has recorded."""
+        return spans(blocks, self.snapshot_moments(), FOUNDED_INDEX, self.catalogue.values_floor)
+
+    def index_at(self, time_ms: int) -> int:
+        """Returns the last log index of the state at `time_ms`. Raises NotRestorable."""
+        snapshot_times, blocks, newest = self._snapshot_times(), list(self.blocks()), self.newest
+        if newest is not None and not blocks:  # The whole log of an idle cluster may have expired.
+            idle_since_ms = snapshot_times.get(newest.last)
+            if idle_since_ms is not None and idle_since_ms <= time_ms <= self.as_of_ms:
+                return newest.last
+        # `as_of_ms` vouches for the whole log, so it says nothing about blocks that lack the last entries.
+        has_end = newest is not None and bool(blocks) and blocks[-1].last >= newest.last
+        try:
+            last = index_at(time_ms, blocks, self.as_of_ms if has_end else 0, self._times, snapshot_times)
+            self._check_gaps(time_ms, blocks, last)
+            return last
+        except NotRestorable as error:
+            raise NotRestorable(error.reason, (*error.nearest, *self._snapshots_around(time_ms))) from None
+        except SnapshotDamaged as error:
+            raise NotRestorable(str(error), self._snapshots_around(time_ms)) from error
+
+    def _snapshot_times(self) -> dict[int, int]:
+        """Returns, by each snapshot's index, a time by which the cluster had its state. That may be long
+        before the snapshot was taken, which is known if the log was pruned there."""
+        times = {moment.index: moment.time_ms for moment in self.snapshot_moments()}
+        for chain in self.catalogue.log:
+            if chain.pruned_ms and chain.first - 1 in times:
+                times[chain.first - 1] = chain.pruned_ms
+        return times
+
+    def _times(self, block: Block) -> Iterator[tuple[int, TimeBounds]]:
+        chain = self.chain_with(block.first)
+        assert chain is not None
+        for log_range in self.log.walk(chain, block.first - 1, self.newest):
+            for index, times in enumerate(log_range.times(), log_range.head.first):
+                if index >= block.first:
+                    yield index, times
+                if index == block.last:  # The next range may be lost.
+                    return
+
+    def _check_gaps(self, time_ms: int, blocks: Sequence[Block], last: int) -> None:
+        """Raises NotRestorable if later entries that never reached the store may have been written by
+        `time_ms`. That can happen if a leader's clock was behind its predecessor's. One that is ahead is
+        harmless, and every clock seems so after an outage, during which log time stands still.
+        """
+        for before, after in pairwise(blocks):
+            is_gap = after.first != before.last + 1
+            if not is_gap or after.first <= last + 1:
+                continue
+            leaders = self.log.leaders_at(after.first, self.newest)
+            # How far each leader's clock was behind that of an earlier one, or its own before a step.
+            lags_ms = [
+                offset_ms - later_offset_ms
+                for (term, offset_ms), (later_term, later_offset_ms) in product(leaders, repeat=2)
+                if term <= later_term
+            ]
+            if lags_ms and before.latest_ms - max(lags_ms) <= time_ms:
+                raise NotRestorable(
+                    f"entries {before.last + 1} to {after.first - 1} are not in the store, and may have been "
+                    f"made before {text_of(time_ms)}: a leader's clock was behind another's",
+                    [Moment(last)],
+                )
+
+    def _snapshots_around(self, time_ms: int) -> list[Moment]:
+        """Returns the nearest snapshot on each side of the time, to offer instead."""
+        moments = self.snapshot_moments()
+        before = [moment for moment in moments if moment.time_ms <= time_ms]
+        after = [moment for moment in moments if moment.time_ms > time_ms]
+        return before[-1:] + after[:1]

@@ -1,0 +1,285 @@
+"""Coordinates a node's uploads of snapshots and the log. Sans-IO.
+
+Snapshots and the log have a shipper and a thread each, so that a long upload doesn't delay the log. Each
+needs to know something from the other:
+
+- After a gap in the stored log, a snapshot is due at once.
+- The log is sealed where the newest stored snapshot ends, so that retention can cut it there.
+- No snapshot is sent to a store whose log has another history, because a restore would mix the two.
+
+Both wait until the cluster has recorded the store, except in store format 1 (`enrolment.py`). They pause when
+the cluster is about to leave the store.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from raftkv.backup.expiry.restorable import Restorable
+from raftkv.backup.expiry.retention import Retention
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.stored_log import other_history
+from raftkv.backup.layout.uploads import Upload
+from raftkv.backup.older.format_1_log import CompatibleLog
+from raftkv.backup.shipping.enrolment import Committed, Enrolment, StoreUse
+from raftkv.backup.shipping.log_shipper import LogShipper
+from raftkv.backup.shipping.position import Position
+from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy, ShipperInput, SnapshotShipper
+from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
+from raftkv.errors import StoreUnavailable
+from raftkv.model import StoreIdentity, StoreList
+from raftkv.snapshot.codec import Manifest
+from raftkv.snapshot.directory import DirectoryStore
+
+Job = Callable[[], Any]
+Done = Callable[[Any], None]
+Run = Callable[[str, Job, Done], None]  # (thread name, blocking job, callback for its result)
+
+EVERYTHING: Final = 1 << 62  # above every log index
+
+
+@dataclass(frozen=True, slots=True)
+class _Pause:
+    """The leader of `term` has stopped the backups, in order to switch stores."""
+
+    term: int
+    successor: StoreList | None = None  # what the cluster is to record, once the new store is ready
+
+
+class Backup:
+    """The two shippers to one store. When the cluster moves to another store, a new `Backup` takes over:
+
+        running -> `pause` -> `switch_to` -> the cluster records `successor` -> `hand_over`
+
+    `resume` or a change of term leads back to running, until the cluster has recorded the new store.
+
+    `run` uses two independent executor threads, "archive" and "log-archive". An `interval_s` of 0 disables
+    log archiving. `lease_s` is an election timeout. `clock` is monotonic, and `wall_clock` is Unix time.
+
+    `keep` returns the retention that the members agree on. Without it, `policy.keep` applies.
+    """
+
+    def __init__(
+        self,
+        store: BackupStore,
+        cluster: str,
+        local: DirectoryStore,
+        *,
+        node: str,
+        policy: ArchivePolicy,
+        interval_s: float,
+        lease_s: float,
+        run: Run,
+        keep: Callable[[], Retention] | None = None,
+        clock: Callable[[], float] = time.monotonic,
+        wall_clock: Callable[[], float] = time.time,
+    ) -> None:
+        self.store = store
+        self._enrolment = Enrolment(store, cluster, clock)
+        self._pause: _Pause | None = None
+        self.released_index = 0  # The highest index given to `release_before`, or 0.
+        stored_log = CompatibleLog(store, cluster)
+        self._snapshot_shipper = SnapshotShipper(
+            PublishedSnapshots(store, cluster),
+            stored_log,
+            local,
+            node=node,
+            policy=policy,
+            run=lambda job, done: run("archive", job, done),
+            prepare=self._prepare,
+            keep=keep,
+            clock=clock,
+        )
+        self._snapshot_schedule = self._snapshot_shipper.schedule
+        self._log_shipper: LogShipper | WithoutLog = WithoutLog(store.url, self._snapshot_shipper)
+        if interval_s:
+            self._log_shipper = LogShipper(
+                stored_log,
+                node=node,
+                interval_s=interval_s,
+                lease_s=lease_s,
+                run=lambda job, done: run("log-archive", self._enrolment.guarded(job), done),
+                clock=clock,
+                wall_clock=wall_clock,
+            )
+
+    def archived(self) -> int:
+        """Returns the index up to which the store has the log, so that the journal may drop it.
+
+        If log archiving is disabled, the result is above every index.
+        """
+        return self._log_shipper.archived
+
+    @property
+    def restorable(self) -> Restorable:
+        """The moments whose values must be kept. It advances only while `advance` gets a `retired_index`."""
+        return self._snapshot_shipper.restorable
+
+    @property
+    def divergence(self) -> StoreUnavailable | None:
+        """The error to report while the store is known to have another history than this node."""
+        return self._log_shipper.divergence
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the store was found to have this node's history. Until then, nothing is deleted there."""
+        return self._log_shipper.is_confirmed
+
+    @property
+    def rollbacks(self) -> int:
+        """How often the store was found to lack entries that it once had, like an older copy of itself."""
+        return self._log_shipper.rollbacks
+
+    @property
+    def chunks_done(self) -> int:
+        """How many chunks the latest snapshot job has sent or read back."""
+        return self._snapshot_shipper.worker.steps
+
+    @property
+    def is_idle(self) -> bool:
+        return not (self._log_shipper.running or self._snapshot_shipper.worker.is_busy)
+
+    @property
+    def identity(self) -> StoreIdentity | None:
+        """The store's identity, once a job has found it. A cluster without a store records this one."""
+        return self._enrolment.found
+
+    @property
+    def successor(self) -> StoreList | None:
+        """The stores that the cluster is to record in place of this one, after `switch_to`."""
+        return None if self._pause is None else self._pause.successor
+
+    def pause(self, term: int) -> None:
+        """Starts no more jobs in this term, because the cluster is about to switch stores."""
+        self._pause = _Pause(term)
+
+    def resume(self) -> None:
+        self._pause = None
+
+    def switch_to(self, stores: StoreList) -> None:
+        """Has the cluster record `stores`, unless another leader may have written here since the `pause`."""
+        if self._pause is not None:
+            self._pause = replace(self._pause, successor=stores)
+
+    def hand_over(self, successor: Backup) -> None:
+        """Stops, because the cluster has recorded the store of `successor`."""
+        self._snapshot_shipper.hand_over(successor._snapshot_shipper)
+        self.stop()
+
+    def request(self, manifest: Manifest, done: Done) -> None:
+        """Publishes this snapshot or a newer one. `done` gets its manifest, or the error."""
+        self._snapshot_shipper.request(manifest, done)
+        self.check_log()
+
+    def check_log(self) -> None:
+        """Finds out soon whether the store still has the end of the log, even in an idle cluster."""
+        self._log_shipper.restate()
+
+    def release_before(self, index: int) -> None:
+        """Gives up restores to the moments before this log index, because one of their values is deleted."""
+        self.released_index = max(self.released_index, index)
+
+    def note_losses(self, losses: tuple[str, ...]) -> None:
+        """Reads the store again if its known losses differ from these, which the scrub has found."""
+        if losses != self._snapshot_schedule.catalogue.losses:
+            self._snapshot_shipper.recheck_store()
+
+    def stop(self) -> None:
+        self._snapshot_shipper.stop()
+        self._log_shipper.stop()
+
+    def advance(
+        self,
+        now: Position,
+        newest: Manifest | None,
+        recorded: StoreIdentity | None,
+        *,
+        level_1: bool = False,
+        retired_index: int = 0,
+        has_values: bool = False,
+    ) -> bool:
+        """Call this on every tick. Returns True if the node must take a snapshot after its `newest`.
+
+        `recorded`, `level_1` and `has_values` are the fields of `Committed`. `retired_index` is the entry
+        that last retired an object of values, which only a later snapshot can free.
+        """
+        must_convert = self._enrolment.observe(Committed(recorded, level_1, has_values))
+        if must_convert:
+            self._snapshot_shipper.recheck_store()
+        if self._pause is not None and now.term != self._pause.term:
+            self.resume()
+        may_send = self._pause is None and self._enrolment.admits_log(leads=now.term is not None)
+        self._log_shipper.advance(now, may_send=may_send, snapshot=self._snapshot_schedule.published)
+        if self._pause is not None:
+            return False
+        shipper_input = ShipperInput(
+            term=now.term,
+            newest=newest,
+            revision=now.revision,
+            log_time_ms=now.log_time_ms,
+            gap=self._log_shipper.gap,
+            retired_index=retired_index,
+            released_index=self.released_index,
+        )
+        return self._snapshot_shipper.advance(shipper_input)
+
+    def _prepare(self) -> bool:
+        """Runs before each snapshot job, on its thread, and returns whether the job may go on. Raises
+        StoreUnavailable if this is another store than the cluster's, or if it has another history."""
+        if (error := self.divergence) is not None:
+            raise error
+        use = self._enrolment.enrol()
+        if use is StoreUse.RECORDED:
+            return not self._log_shipper.awaits_comparison
+        return use is StoreUse.FORMAT_1
+
+    def status(self) -> ArchiveStatus:
+        return self._snapshot_shipper.status()
+
+    def log_status(self) -> LogArchiveStatus | None:
+        if isinstance(self._log_shipper, WithoutLog):
+            return None
+        return replace(
+            self._log_shipper.status(),
+            open_gap=self._snapshot_schedule.open_gap and self._snapshot_schedule.has_checked,
+        )
+
+
+class WithoutLog:
+    """Takes the place of the `LogShipper` on a node that backs up only snapshots. It sends nothing, and lets
+    the journal drop every entry.
+
+    There is no stored log to compare with, so a leader whose disk was rolled back is recognized only by a
+    snapshot from its future.
+    """
+
+    archived: Final = EVERYTHING
+    gap: Final = 0
+    rollbacks: Final = 0
+    running: Final = False
+    awaits_comparison: Final = False
+
+    def __init__(self, url: str, snapshots: SnapshotShipper) -> None:
+        self._url = url
+        self._snapshots = snapshots
+        self.divergence: StoreUnavailable | None = None
+
+    @property
+    def is_confirmed(self) -> bool:
+        return self._snapshots.schedule.has_checked and self.divergence is None
+
+    def advance(self, now: Position, *, may_send: bool, snapshot: Upload | None) -> None:
+        if now.term is None:  # A deposed leader is behind the store without having diverged.
+            self.divergence = None
+        elif self.divergence is None and snapshot is not None and snapshot.index > now.applied:
+            detail = f"has entries up to {snapshot.index}, and this cluster's log ends at {now.applied}"
+            self.divergence = other_history(self._url, detail)
+            self._snapshots.recheck_store()  # That job fails, which puts the error into the status.
+
+    def restate(self) -> None: ...
+
+    def stop(self) -> None: ...

@@ -1,0 +1,430 @@
+"""Decides when the leader sends the committed log to the store. Sans-IO.
+
+The leader sends new entries every `interval_s`, which is about what losing all disks would cost, or sooner if
+there are many. It runs one job at a time on a dedicated thread, so snapshot uploads don't delay it. If the
+store is unreachable or slow, the archive lags and later catches up; nothing else waits. Compaction keeps
+entries in the journal until the store has them, up to a limit. Beyond that limit the archive has a gap, which
+raises an alarm until a newer snapshot is in the store.
+
+A new leader reads where the stored log ends, and continues from there. Two concurrent leaders do no harm
+(`backup/layout/stored_log.py`). Followers poll every `FOLLOWER_POLL_S`, because they must not drop unarchived
+entries either.
+
+`log_additions.py` decides what each write contains.
+
+**Other histories.** A node that reads the end of the stored log compares it with its own log. If the two
+differ, it sends nothing, and keeps its journal, which is the evidence.
+
+The two diverge if the cluster's disks were rolled back or cloned. Adding to the stored log would then join
+two histories, and a restore would give a state that never existed. There are two signs of it:
+
+- The store's last entry differs from this node's entry with that index. That is proof.
+- The store has more entries than a leader, which should have every committed entry. That is only a
+  suspicion, because the leader may have been deposed without knowing it. It becomes proof when the leader
+  commits an entry of its own at one of those indexes, which a deposed leader can't do.
+
+The verdict is kept in memory. A restarted node reaches it again by comparing, because the journal keeps the
+entries that the store has not taken, up to `--archive-backlog-bytes-max`. If it has dropped the entry to
+compare by then, the node can't tell another history from a gap.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
+from typing import Final, Literal, NamedTuple
+
+from raftkv.backup.layout.ranges import COMMANDS
+from raftkv.backup.layout.stored_log import Addition, NewestRange, StoredLog, other_history
+from raftkv.backup.layout.uploads import Upload
+from raftkv.backup.shipping.log_additions import Additions
+from raftkv.backup.shipping.position import Position
+from raftkv.backup.shipping.worker import CONFLICTS_MAX, LONG_AGO, Failures, Run, Worker
+from raftkv.backup.status import LogArchiveStatus
+from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
+from raftkv.model import FOUNDED_INDEX
+
+log = logging.getLogger("raftkv.backup")
+
+# More unsent bytes than this are sent at once, since a small node retains only about ten times as many.
+WAITING_BYTES_MAX: Final = 1 << 20
+RETRY_S: Final = (0.5, 10.0)  # the initial and the maximum backoff
+FOLLOWER_POLL_S: Final = 10.0  # how often a follower reads the end of the stored log
+LAGGING_INTERVALS: Final = 5  # the archive counts as lagging once it is this many intervals behind
+LAGGING_S_MIN: Final = 5.0  # but no sooner than this, however short the interval
+STALL_TIMEOUT_S: Final = 30.0  # longer than any store's own timeout
+
+
+class _Stage(Enum):
+    """What a leader knows about the end of the stored log. A new term or a failed job resets it."""
+
+    UNREAD = auto()  # The next job reads the end.
+    READ = auto()  # The next tick compares the end with the journal.
+    MATCHED = auto()  # The leader may add entries.
+
+
+class _Poll(NamedTuple):
+    """The end of the stored log as a follower has read it."""
+
+    newest: NewestRange | None  # None if the store has no log
+    started_at: float
+
+
+@dataclass(slots=True)
+class _Follower:
+    """A node that doesn't lead only learns how far its journal may be compacted."""
+
+    term: None = None
+    poll: _Poll | None = None  # kept until the node has applied that far, and can compare it
+
+
+@dataclass(slots=True)
+class _Leader:
+    """A node during one term of its leadership."""
+
+    term: int
+    stage: _Stage = _Stage.UNREAD
+    newest: NewestRange | None = None  # the end of the stored log when it was last seen, if there was one
+
+
+class _StoredEnd(NamedTuple):
+    newest: NewestRange | None  # None if the store has no log
+    contiguous_from: int  # the index from which the log has no gap
+
+
+@dataclass(slots=True)
+class _Totals:
+    """What this shipper has sent, and how many gaps it had to leave."""
+
+    ranges: int = 0
+    bytes: int = 0
+    gaps: int = 0
+
+
+class LogShipper:
+    """Follows the end of the log in one store, and on the leader, extends it.
+
+    `clock` is monotonic and `wall_clock` is Unix time, in seconds. `lease_s` is an election timeout.
+    """
+
+    def __init__(
+        self,
+        stored_log: StoredLog,
+        *,
+        node: str,
+        interval_s: float,
+        lease_s: float,
+        run: Run,
+        clock: Callable[[], float] = time.monotonic,
+        wall_clock: Callable[[], float] = time.time,
+    ) -> None:
+        self._stored_log = stored_log
+        self._node = node
+        self._interval_s = interval_s
+        self._worker = Worker(run, clock, stall_timeout_s=STALL_TIMEOUT_S)
+        self._clock = clock
+        self._additions = Additions(lease_s=lease_s, clock=clock, wall_clock=wall_clock)
+        self._history = HistoryCheck(stored_log.url)
+
+        # Each change of term replaces the role. A job reports to the role that started it, so what it has
+        # read in one term is never relied on in another.
+        self._role: _Follower | _Leader = _Follower()
+        self._applied = 0  # as of the previous tick
+
+        self._due_at = LONG_AGO  # No job starts earlier, unless it is urgent.
+        # Since when the store has lacked an applied entry. A follower may be elected during an outage, so it
+        # tracks this too. It is None while the store has them all.
+        self._behind_since: float | None = None
+        self._conflicts = 0  # The writes in a row that another writer has preempted.
+        self._stopped = False
+
+        self.archived = 0  # The store was seen to have the log up to this index. It never decreases.
+        self.gap = 0  # The last index that the stored log lacks, or 0. A snapshot must cover it.
+        self.rollbacks = 0  # How often the stored log was found to end before `archived`.
+        self.failures = Failures(stored_log.url, RETRY_S, self._log_failure)
+        self._totals = _Totals()
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the stored log was found to be this cluster's."""
+        return self._history.is_confirmed
+
+    @property
+    def divergence(self) -> StoreUnavailable | None:
+        """The error to report while the stored log has another history."""
+        return self._history.divergence
+
+    @property
+    def awaits_comparison(self) -> bool:
+        """Whether it will soon be known whose history the store has. While jobs fail, it won't."""
+        return not self.is_confirmed and not self.failures.in_row
+
+    @property
+    def running(self) -> bool:
+        return self._worker.is_busy
+
+    def restate(self) -> None:
+        """Writes the newest range even in an idle cluster, which reveals whether the store still has it."""
+        self._additions.make_statement_due()
+
+    def stop(self) -> None:
+        self._stopped = True
+
+    def advance(self, now: Position, *, may_send: bool = True, snapshot: Upload | None = None) -> None:
+        """Starts any job that is due, if `may_send`. Call this on every tick. `snapshot` is the newest one
+        in the store."""
+        self._observe(now)
+        if not may_send or self._worker.is_busy or self._stopped:
+            return
+        if isinstance(self._role, _Leader):
+            self._advance_leader(self._role, now, snapshot)
+        else:
+            self._advance_follower(self._role, now)
+
+    def _observe(self, now: Position) -> None:
+        """Records what has changed since the previous tick. This also runs while no job may start."""
+        if now.applied > self._applied:
+            self._additions.on_applied(now)
+        if now.term != self._role.term:
+            self._change_term(now)
+        elif now.term is not None:
+            self._history.on_applied(now.applied)
+            self._additions.observe_clock(now, in_flight=range(self._applied + 1, now.last_index + 1))
+        if now.applied <= self._stored_index:
+            self._behind_since = None
+        elif self._behind_since is None:
+            self._behind_since = self._clock()
+        self._applied = now.applied
+
+    @property
+    def _stored_index(self) -> int:
+        """Where the stored log ends. Unlike `archived`, this goes back if the store loses entries."""
+        if isinstance(self._role, _Leader) and self._role.newest is not None:
+            return self._role.newest.last
+        return self.archived
+
+    def _change_term(self, now: Position) -> None:
+        self._history.on_new_term()
+        if now.term is None:
+            self._role = _Follower()
+            self.failures.clear()  # The next leader sends now.
+            self._history.on_deposed()
+            return
+        if isinstance(self._role, _Leader):
+            self._role = _Leader(now.term, newest=self._role.newest)
+        else:
+            self._role = _Leader(now.term)
+            self._due_at = LONG_AGO  # A new leader doesn't wait for its next poll.
+        self._additions.on_elected(now.term, now)
+
+    def _advance_follower(self, follower: _Follower, now: Position) -> None:
+        """Compares the last poll with the journal as soon as that is possible, and starts the next one."""
+        if follower.poll is not None:
+            newest, started_at = follower.poll
+            if newest is not None and newest.last > now.applied:
+                return  # An entry that is not yet committed here might rightly differ from the store's.
+            follower.poll = None
+            self._history.compare(newest, now)
+            if self.is_confirmed and newest is not None and newest.last > self.archived:
+                self.archived, self._behind_since = newest.last, started_at
+        if self._clock() >= self._due_at and now.applied > self.archived:
+            self._due_at = self._clock() + FOLLOWER_POLL_S
+            on_polled = partial(self._on_polled, follower, self._clock())
+            self._worker.start(self._stored_log.newest, on_polled, self._on_error)
+
+    def _on_polled(self, follower: _Follower, started_at: float, newest: NewestRange | None) -> None:
+        self.failures.clear()
+        follower.poll = _Poll(newest, started_at)
+
+    def _advance_leader(self, leader: _Leader, now: Position, snapshot: Upload | None) -> None:
+        """Takes the next step: reads the end of the stored log, compares it, and then keeps adding to it."""
+        if leader.stage is _Stage.READ:
+            self._history.compare(leader.newest, now)
+            if self.divergence is not None:
+                self._on_error(self.divergence)
+                return
+            self._on_matched(leader)
+        if self._clock() < self._due_at and not self._is_urgent(leader, now):
+            return
+        if leader.stage is _Stage.UNREAD:
+            self._worker.start(self._read_end, partial(self._on_read, leader), self._on_error)
+        elif leader.newest is None or leader.newest.last < now.first_index:
+            self._begin_chain(leader, now)
+        elif self._additions.is_needed(leader.newest, now, snapshot):
+            self._send(leader, leader.newest, self._additions.cut(leader.newest, now, snapshot))
+
+    def _is_urgent(self, leader: _Leader, now: Position) -> bool:
+        """Whether so much is waiting that compaction might drop it before the interval ends. This never
+        shortens the backoff after a failure, which resets the stage."""
+        is_sending = leader.stage is _Stage.MATCHED and leader.newest is not None
+        return is_sending and self.archived < min(now.urgent_index, now.applied)
+
+    def _read_end(self) -> _StoredEnd:
+        """Runs on the worker's thread."""
+        return _StoredEnd(self._stored_log.newest(), self._stored_log.contiguous_from())
+
+    def _on_read(self, leader: _Leader, end: _StoredEnd) -> None:
+        if leader is not self._role:
+            return  # Another leader may have written since.
+        is_complete = end.contiguous_from <= FOUNDED_INDEX + 1  # The founding entry is never stored.
+        self.gap = 0 if is_complete else end.contiguous_from - 1
+        leader.stage, leader.newest = _Stage.READ, end.newest
+        if end.newest is not None:
+            self._additions.on_read(end.newest)
+
+    def _on_matched(self, leader: _Leader) -> None:
+        """The stored log is this cluster's. It may still have lost its end, like an older copy of itself."""
+        leader.stage = _Stage.MATCHED
+        last = 0 if leader.newest is None else leader.newest.last
+        if last < self.archived:
+            self.rollbacks += 1
+        self.archived = max(self.archived, last)
+
+    def _begin_chain(self, leader: _Leader, now: Position) -> None:
+        """Starts the stored log after the journal's first entry, because the store has nothing that the
+        journal connects to."""
+        index, archived = now.first_index, self._stored_index
+
+        def on_begun(first_range: NewestRange) -> None:
+            if archived > 0:
+                self._report_gap(archived, index)
+            log.info("log_archive_begins node=%s after_index=%d", self._node, index)
+            self.failures.clear()
+            self._on_read(leader, _StoredEnd(first_range, contiguous_from=index + 1))
+
+        term, log_time_ms = now.entry(index).term, now.log_time_at_start()
+        begin = partial(self._stored_log.begin, leader.newest, index, term, log_time_ms)
+        self._worker.start(begin, on_begun, self._on_error)
+
+    def _report_gap(self, archived: int, journal_begins: int) -> None:
+        self._totals.gaps += 1
+        log.error(
+            "log_archive_gap node=%s archived_index=%d journal_begins=%d: the entries in between "
+            "can only be restored from a later snapshot, which is being taken now. The store was "
+            "down, or slower than the writes, for longer than the journal retains entries: see "
+            "--archive-backlog-bytes-max",
+            self._node,
+            archived,
+            journal_begins,
+        )
+
+    def _send(self, leader: _Leader, newest: NewestRange, addition: Addition) -> None:
+        cut_at = self._clock()
+        has_backlog = newest.last + len(addition.entries) < self._applied
+        self._due_at = cut_at if has_backlog else cut_at + self._interval_s
+        add = partial(self._stored_log.add, newest, addition)
+        self._worker.start(add, partial(self._on_sent, leader, cut_at), self._on_error)
+
+    def _on_sent(self, leader: _Leader, cut_at: float, sent: NewestRange) -> None:
+        self.failures.clear()
+        self._conflicts = 0
+        self._totals.ranges += 1
+        self._totals.bytes += sent.range.bytes + sent.sealed_bytes
+        self.archived = max(self.archived, sent.last)
+        self._additions.on_sent(sent)
+        if leader is self._role:
+            leader.newest = sent
+            self._behind_since = cut_at if self._applied > sent.last else None
+
+    def _on_error(self, error: BaseException) -> None:
+        """Backs off. A leader then reads the end again, because a write that timed out may have succeeded."""
+        if isinstance(self._role, _Leader):
+            self._role.stage = _Stage.UNREAD
+        self.restate()  # A full store is still readable, so only a write shows that the failure is over.
+        if isinstance(error, StoreFenced) and self._conflicts < CONFLICTS_MAX:
+            self._conflicts += 1  # Two leaders may overlap for a moment, which is no failure.
+            self._due_at = self._clock() + self._interval_s
+        else:
+            self._due_at = self._clock() + self.failures.add(error)
+
+    def _log_failure(self, delay_s: float, error: RaftkvError) -> None:
+        log.error("log_archive_failed node=%s retry_s=%g error=%s", self._node, delay_s, error)
+
+    def status(self) -> LogArchiveStatus:
+        leads = isinstance(self._role, _Leader)
+        lag_s = 0.0 if self._behind_since is None else self._clock() - self._behind_since
+        stall = self._worker.describe_stall(self._stored_log.url)
+        return LogArchiveStatus(
+            state="failing" if stall else self._state(lag_s),
+            index=self.archived,
+            lag_entries=max(0, self._applied - self.archived) if leads else 0,
+            lag_s=round(lag_s, 3) if leads else 0.0,
+            ranges=self._totals.ranges,
+            bytes=self._totals.bytes,
+            gaps=self._totals.gaps,
+            failures=self.failures.total,
+            failures_in_row=self.failures.in_row,
+            error=stall or self.failures.describe(),
+        )
+
+    def _state(self, lag_s: float) -> Literal["standby", "current", "lagging", "failing"]:
+        if isinstance(self._role, _Follower):
+            return "standby"
+        if self.failures.in_row:
+            return "failing"
+        return "lagging" if lag_s > max(LAGGING_INTERVALS * self._interval_s, LAGGING_S_MIN) else "current"
+
+
+class HistoryCheck:
+    """One node's verdict on the store at `url`: confirmed, diverged, or neither while it is undecided."""
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        # The index of a committed entry that the store is proven to have differently. It outlasts terms.
+        self._differing_index: int | None = None
+        # The first index that the store had before this leader did. It holds only for the current term.
+        self._suspect_index: int | None = None
+        # Whether the latest comparison found the same history. Before the first one, it is False.
+        self.is_confirmed = False
+        # The error to report while the histories are proven or suspected to differ.
+        self.divergence: StoreUnavailable | None = None
+
+    def compare(self, newest: NewestRange | None, now: Position) -> None:
+        """Compares the end of the stored log with the journal. A follower must first have applied that entry.
+
+        If the journal begins after that entry, there is nothing to compare, and an earlier proof stands.
+
+        `newest` is None if the store has no log. That contradicts no history, so it clears an earlier proof.
+        """
+        if newest is None:
+            self._differing_index = self._suspect_index = None
+        elif newest.last > now.last_index:
+            self._suspect_index = now.last_index + 1
+            self._reject(f"has entries up to {newest.last}, and this cluster's log ends at {now.last_index}")
+            return
+        elif newest.last >= now.first_index:
+            self._compare_last_entry(newest, now)
+        if self._differing_index is None:
+            self.is_confirmed, self.divergence = True, None
+        else:
+            self._reject(f"has a different entry {self._differing_index} than this cluster's log")
+
+    def on_applied(self, index: int) -> None:
+        """Turns a suspicion into proof, once this leader has committed its own entry at the suspect index."""
+        if self._suspect_index is not None and index >= self._suspect_index:
+            self._differing_index, self._suspect_index = self._suspect_index, None
+
+    def on_new_term(self) -> None:
+        """Another leader's entries may now fill the suspect index, so applying it would prove nothing."""
+        self._suspect_index = None
+
+    def on_deposed(self) -> None:
+        """Withdraws a mere suspicion, since a deposed leader is behind the store without having diverged."""
+        if self._differing_index is None:
+            self.divergence = None
+
+    def _compare_last_entry(self, newest: NewestRange, now: Position) -> None:
+        entry = now.entry(newest.last)
+        payload = entry.payload if newest.last > now.first_index else None  # See `Journal`.
+        if not newest.ends_with(entry.term, payload):
+            self._differing_index = newest.last
+        elif payload is not None and payload[:1] == COMMANDS:
+            # Only commands refute an earlier proof. A no-op, for example, is alike in two histories.
+            self._differing_index = None
+
+    def _reject(self, problem: str) -> None:
+        self.is_confirmed, self.divergence = False, other_history(self._url, problem)

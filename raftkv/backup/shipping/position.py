@@ -1,0 +1,55 @@
+"""What the backup learns about its node's log on each tick."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
+
+from raftkv.backup.layout.ranges import COMMANDS
+from raftkv.kv.command import log_time_of
+from raftkv.model import FOUNDED_INDEX
+
+
+class Journal(Protocol):
+    """The in-memory log: consecutive tuples with the fields of `JournalEntry`, by position and not by index.
+    It is never empty. The first entry only marks the start, so its payload may be missing."""
+
+    def __len__(self) -> int: ...
+    def __getitem__(self, item: Any) -> Any: ...
+
+
+class JournalEntry(NamedTuple):
+    payload: bytes
+    log_index: int
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """The node's position in the log. `journal` is the live log, so read it only during the tick."""
+
+    term: int | None  # None unless the node is the leader and has applied its no-op.
+    journal: Journal
+    applied: int  # The index of the last applied entry.
+    revision: int  # The revision after that entry.
+    log_time_ms: int = 0  # Only a leader knows it.
+    urgent_index: int = 0  # The first entry that is followed by at most `WAITING_BYTES_MAX` of entries.
+
+    @property
+    def first_index(self) -> int:
+        return JournalEntry(*self.journal[0]).log_index
+
+    @property
+    def last_index(self) -> int:
+        return JournalEntry(*self.journal[-1]).log_index
+
+    def entry(self, index: int) -> JournalEntry:
+        return JournalEntry(*self.journal[index - self.first_index])
+
+    def log_time_at_start(self) -> int:
+        """Returns a log time by which the journal's first entry was written: that of the first command. If it
+        were too early, a restore to a time before the journal would end with an entry from after it."""
+        if self.first_index <= FOUNDED_INDEX:
+            return 0
+        payloads = (self.entry(index).payload for index in range(self.first_index + 1, self.last_index + 1))
+        return next((log_time_of(each[1:]) for each in payloads if each[:1] == COMMANDS), self.log_time_ms)

@@ -1,0 +1,174 @@
+"""What the leader's long jobs have in common: the scrub, the mirror and a move to another store.
+
+A job works in rounds. A round is a coroutine that reads the replicated state on the event loop, and passes
+everything that blocks to the job's own thread (`Job.call`). There it calls `Job.step` before each transfer,
+which ends the round once the node no longer leads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Container, Iterable
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any, Final, Protocol, TypeVar
+
+from raftkv.backup.expiry.restorable import Restorable, oldest_index
+from raftkv.backup.layout.catalogue import Catalogue
+from raftkv.backup.shipping.worker import CONFLICTS_MAX
+from raftkv.errors import RaftkvError, StoreFenced
+from raftkv.kv.machine import Machine
+from raftkv.kv.record import Key, Record
+from raftkv.model import Membership
+from raftkv.system.futures import callback_for
+from raftkv.values.copying import referring
+from raftkv.values.garbage import scan_objects
+from raftkv.values.inventory import Inventory
+from raftkv.values.pool import Run
+
+log = logging.getLogger("raftkv.values")
+
+T = TypeVar("T")
+
+STALL_TIMEOUT_S: Final = 60.0  # without progress; longer than any store's own timeout
+RELIST_S: Final = 3_600.0  # how long a listing of a store is trusted, unless there is a reason to doubt it
+
+
+class Member(Protocol):
+    """What a job needs to know about the node."""
+
+    @property
+    def machine(self) -> Machine: ...
+
+    def committed_membership(self) -> Membership | None: ...
+
+    def leading_term(self) -> int | None:
+        """Returns the term in which this node is the leader and has applied all earlier entries, or None."""
+
+    def log_time_ms(self) -> int:
+        """Returns the current log time on the leader, and 0 on other nodes."""
+
+    def first_index(self) -> int:
+        """Returns the log index at which the journal begins."""
+
+
+class Job:
+    """A job's thread and its health."""
+
+    def __init__(self, name: str, run: Run, member: Member) -> None:
+        self._name = name
+        self._run = run
+        self._member = member
+        self._progress_at: float | None = None  # None while the thread is idle
+        self.term: int | None = None  # in which the node led when the round began; None if it did not
+        self.error = ""  # why the last round failed, or ""
+        self._conflicts = 0  # the rounds in a row that another writer has ended
+
+    def begin(self, term: int | None) -> None:
+        """Starts a round. The failures of another term no longer count."""
+        if term != self.term:
+            self.term, self.error, self._conflicts = term, "", 0
+
+    @property
+    def is_leader_round(self) -> bool:
+        """Whether the node led when the round began, and the job was not stopped. `leads` says if it still
+        leads."""
+        return self.term is not None
+
+    @property
+    def leads(self) -> bool:
+        return self.term is not None and self._member.leading_term() == self.term
+
+    async def call(self, work: Callable[[], T]) -> T:
+        """Runs `work` in the job's thread. There is no timeout: `problem` reports a call that hangs."""
+        future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        self._progress_at = time.monotonic()
+        self._run(self._name, work, callback_for(future))
+        try:
+            result: T = await future
+        finally:
+            self._progress_at = None
+        return result
+
+    def step(self) -> None:
+        """Runs in the thread. Raises StoreFenced once this node is no longer the leader."""
+        if not self.leads:
+            raise StoreFenced(f"the {self._name} continues on the new leader")
+        self._progress_at = time.monotonic()
+
+    def stop(self) -> None:
+        """Ends the running round at its next `step`."""
+        self.term = None
+
+    def succeed(self) -> None:
+        self.error, self._conflicts = "", 0
+
+    def conflict(self, error: StoreFenced) -> None:
+        """Records that a round was fenced. That is normal when the leader changes, unless it goes on."""
+        self._conflicts += 1
+        if self.leads and self._conflicts > CONFLICTS_MAX:
+            self.fail(error)
+
+    def fail(self, error: Exception) -> None:
+        """Records why a round has failed. Only the first failure in a row is logged."""
+        expected = isinstance(error, RaftkvError)
+        if not self.error:
+            log.error("maintenance_failed job=%s error=%s", self._name, error, exc_info=not expected)
+        self.error = str(error) if expected else f"{type(error).__name__}: {error}"
+
+    def problem(self) -> str:
+        """Returns the error for the leader's status, or an empty string."""
+        if not self.leads:
+            return ""
+        silent_s = 0.0 if self._progress_at is None else time.monotonic() - self._progress_at
+        return f"a store has not responded for {silent_s:.0f} s" if silent_s > STALL_TIMEOUT_S else self.error
+
+
+async def take_inventory(member: Member, catalogue: Catalogue) -> Inventory:
+    """Sorts the table's objects by whether a store with the backups in `catalogue` must have them.
+
+    A retired object must exist only if a backup refers to it, since a restore does not copy the others. The
+    journal counts as a backup, because a store that was replaced is about to get all of it.
+    """
+    restorable, oldest = Restorable.of(catalogue), min(oldest_index(catalogue), member.first_index())
+    inventory = Inventory(sizes={}, optional=set(), next_number=member.machine.objects.next_number)
+    async for found in scan_objects(lambda: member.machine):
+        for each in found:
+            first, end = each.first_index, each.retired_index
+            is_backed_up = each.state == "retired" and end > oldest and restorable.needs(first, end)
+            if each.state == "live" or is_backed_up:
+                inventory.sizes[each.number] = each.size
+            else:
+                inventory.optional.add(each.number)
+    return inventory
+
+
+def used_by_keys(member: Member, numbers: Iterable[int]) -> tuple[int, ...]:
+    """Returns those of the objects that a key refers to now."""
+    objects = map(member.machine.objects.get, numbers)
+    return tuple(each.number for each in objects if each is not None and each.live > 0)
+
+
+@dataclass(frozen=True, slots=True)
+class Users:
+    """The keys that refer to one object, and their records."""
+
+    keys: list[Key]
+    records: list[Record]
+
+
+async def find_users(member: Member, numbers: Container[int]) -> dict[int, Users]:
+    """Searches all keys. Objects that no key refers to are left out."""
+    found: dict[int, Users] = {}
+    with closing(referring(member.machine, numbers)) as pages:
+        for page in pages:
+            for number, key, stored in page:
+                if number not in found:
+                    found[number] = Users([], [])
+                users = found[number]
+                users.keys.append(key)
+                users.records.append(stored)
+            await asyncio.sleep(0)
+    return found

@@ -1,0 +1,199 @@
+"""How a node manages its backup store: which store it trusts, and what it retains for that store."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.recovery import Target, recover
+from raftkv.backup.shipping.backup import Backup
+from raftkv.backup.shipping.position import Position
+from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
+from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.operations import Put
+from raftkv.model import StoreIdentity
+from raftkv.snapshot.codec import Manifest
+from raftkv.snapshot.directory import DirectoryStore
+from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
+
+TERM = 1
+
+
+class Member:
+    """The leader of a cluster that commits the store's registration shortly after it is proposed."""
+
+    def __init__(self, mount: Path, local: Path) -> None:
+        self.now = 100.0
+        self.store = BackupStore(DirectoryBucket(mount / "raftkv"), lambda: self.now)
+        self.journal: list[tuple[bytes, int, int]] = [(b"\2", 1, 0), (b"\1", 2, TERM)]
+        self.remembered: StoreIdentity | None = None
+        self.level_1 = False
+        self.newest: Manifest | None = None
+        self.local = DirectoryStore.open(local)
+        self.backup = Backup(
+            self.store,
+            CLUSTER,
+            self.local,
+            node="n1",
+            policy=ArchivePolicy(),
+            interval_s=1.0,
+            lease_s=1.0,
+            run=self.run,
+            clock=lambda: self.now,
+            wall_clock=lambda: self.now,
+        )
+
+    def run(self, lane: str, job: Callable[[], Any], callback: Callable[[Any], None]) -> None:
+        try:
+            result = job()
+        except Exception as error:  # noqa: BLE001 as the real door hands it over
+            result = error
+        callback(result)
+
+    def write(self, *keys: bytes) -> None:
+        for key in keys:
+            index = self.journal[-1][1] + 1
+            entry = encode_entry(int(self.now * 1000), [encode(Put(key, b"v"))])
+            self.journal.append((b"\0" + entry, index, TERM))
+
+    def pass_time(self, seconds: float) -> None:
+        end = self.now + seconds
+        while self.now < end:
+            last = self.journal[-1][1]
+            position = Position(TERM, self.journal, last, last - 2, int(self.now * 1000))
+            self.backup.advance(position, self.newest, self.remembered, level_1=self.level_1)
+            self.remembered = self.backup.identity or self.remembered
+            self.now += 0.1
+
+    def restored(self) -> list[bytes]:
+        return [item.key for item in recover(self.store, Target()).machine.scan(b"", None, 1000)]
+
+
+@pytest.fixture
+def mount(tmp_path: Path) -> Path:
+    (tmp_path / "mount").mkdir()
+    return tmp_path / "mount"
+
+
+@pytest.fixture
+def member(tmp_path: Path, mount: Path) -> Member:
+    return Member(mount, tmp_path / "local")
+
+
+def test_nothing_is_uploaded_before_the_store_is_registered(member: Member) -> None:
+    member.write(b"a")
+    remembered: list[StoreIdentity | None] = []
+    for _ in range(10):
+        member.backup.advance(Position(TERM, member.journal, 3, 1, 0), None, None)
+        remembered.append(member.backup.identity)
+        member.now += 1
+    assert member.store.clusters() == []
+    assert len({record for record in remembered if record}) == 1
+    status = member.backup.status()
+    assert (status.state, status.failures) == ("idle", 0)
+    log = member.backup.log_status()
+    assert log is not None
+    assert (log.state, log.lag_entries, log.lag_s) == ("lagging", 3, 10.0), "the status must report it"
+
+
+def test_unmounted_store_is_not_written_and_loses_nothing(member: Member, mount: Path) -> None:
+    member.write(b"a", b"b")
+    member.pass_time(3)
+    assert member.restored() == [b"a", b"b"]
+    unmounted = mount.with_name("away")
+    mount.rename(unmounted)
+    mount.mkdir()
+    member.write(b"c")
+    member.pass_time(30)
+    assert list(mount.iterdir()) == []
+    status = member.backup.log_status()
+    assert status is not None
+    assert (status.state, "is the right file system mounted" in status.error) == ("failing", True)
+    mount.rmdir()
+    unmounted.rename(mount)
+    member.write(b"d")
+    member.pass_time(12)
+    assert member.restored() == [b"a", b"b", b"c", b"d"]
+    status = member.backup.log_status()
+    assert status is not None
+    assert (status.state, status.gaps) == ("current", 0)
+
+
+def test_substituted_store_is_not_written(member: Member, mount: Path, tmp_path: Path) -> None:
+    member.write(b"a")
+    member.pass_time(3)
+    shutil.rmtree(mount / "raftkv")
+    other = BackupStore(DirectoryBucket(mount / "raftkv"))
+    other.create("0" * 32)
+    before = other.bucket.names("")
+    member.write(b"b")
+    member.pass_time(30)
+    assert other.bucket.names("") == before
+
+
+def test_lost_store_can_be_reinitialized_manually(member: Member, mount: Path) -> None:
+    """The journal no longer has the first entries, so a snapshot is requested immediately."""
+    member.write(b"a", b"b")
+    member.pass_time(3)
+    shutil.rmtree(mount / "raftkv")
+    del member.journal[:2]
+    assert member.remembered is not None
+    member.store.create(member.remembered.id)
+    member.write(b"c")
+    member.pass_time(15)
+    status = member.backup.log_status()
+    assert status is not None
+    assert (status.state, status.gaps, status.open_gap) == ("current", 1, True)
+    last = member.journal[-1][1]
+    position = Position(TERM, member.journal, last, last - 2, int(member.now * 1000))
+    assert member.backup.advance(position, None, member.remembered)
+
+
+def test_rolled_back_disks_upload_nothing(member: Member, mount: Path, tmp_path: Path) -> None:
+    """Otherwise a restore would replay the old log on a snapshot of the new history."""
+    member.write(b"a", b"b", b"c", b"d", b"e")
+    member.pass_time(3)
+    older = Member(mount, tmp_path / "older")
+    older.journal, older.now = member.journal[:3], member.now
+    older.write(b"other")
+    older.pass_time(3)
+    older.newest = publish(older.local, random_machine(1), term=TERM)
+    older.pass_time(70)
+    status = older.backup.status()
+    assert (status.state, "rolled back to an older copy" in status.error) == ("failing", True)
+    assert member.restored() == [b"a", b"b", b"c", b"d", b"e"]
+
+
+def test_rolled_back_disks_that_overtake_the_store_keep_their_journal_and_upload_nothing(
+    member: Member, mount: Path, tmp_path: Path
+) -> None:
+    """Otherwise the conflict would turn into a gap, and the two histories would be joined."""
+    member.write(b"a", b"b")
+    member.pass_time(3)
+    older = Member(mount, tmp_path / "older")
+    older.journal, older.now = member.journal[:2], member.now
+    older.write(b"v", b"w", b"x", b"y", b"z")
+    older.newest = publish(older.local, random_machine(1), term=TERM)
+    older.pass_time(3)
+    assert (older.backup.archived(), older.backup.is_confirmed) == (0, False)
+
+    del older.journal[:-1]
+    older.write(b"later")
+    older.pass_time(30)
+
+    assert "different entry 4" in str(older.backup.divergence)
+    assert (member.restored(), member.store.catalogue(CLUSTER).snapshots) == ([b"a", b"b"], ())
+
+
+def test_an_idle_leader_writes_less_and_less_often(member: Member) -> None:
+    member.write(b"a")
+    member.pass_time(3_000)
+    before = member.backup.log_status().ranges
+    member.pass_time(600)
+    assert member.backup.log_status().ranges - before == 2

@@ -1,0 +1,341 @@
+"""Decisions of the mover and the collector. `tests/contract/test_moving_values.py` runs them in a node."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from pathlib import Path
+
+import pytest
+
+from raftkv.backup.expiry.restorable import Restorable
+from raftkv.backup.older.markers import MoveRecord, save_move
+from raftkv.errors import StoreUnavailable
+from raftkv.kv.operations import Delete, Put
+from raftkv.kv.operations.values import (
+    NONCE_BITS,
+    ReserveObject,
+    ReserveUniqueObject,
+    RetireObjects,
+    SetValueMode,
+    TrimHistory,
+)
+from raftkv.values import garbage, offload
+from raftkv.values.garbage import GRACE_MS, Collector
+from raftkv.values.objects import PART_BYTES
+from raftkv.values.offload import VALUE_BYTES_MIN, Marks, Mover
+from raftkv.values.pool import CALL_S
+from tests.unit.leader import MIRROR, OLD, Leader
+from tests.unit.snapshot_samples import CLUSTER
+
+KEYS = [b"a", b"b", b"c", b"d"]
+SIZE = VALUE_BYTES_MIN
+PRESSED, URGENT = Marks(move=0, stall=1 << 30), Marks(move=0, stall=0)
+
+
+class Node(Leader):
+    """Has a value at each of `KEYS`, which the history still has."""
+
+    def __init__(self, directory: Path, **flags) -> None:
+        super().__init__(directory, **flags)
+        self.memory_is_low = False
+        self.restorable = Restorable(1 << 60)
+        machine = lambda: self.machine  # noqa: E731
+        self.mover = Mover(
+            self.values, machine, self._propose, marks=PRESSED, memory_is_low=lambda: self.memory_is_low
+        )
+        self.collector = Collector(
+            self.values,
+            machine,
+            self._propose,
+            restorable=lambda: self.restorable,
+            log_time_ms=self.log_time_ms,
+        )
+        for key in KEYS:
+            self.apply(Put(key, value_of(key)))
+
+    def _propose(self, command) -> asyncio.Future:
+        future = asyncio.get_running_loop().create_future()
+        future.set_result(self.apply(command))
+        return future
+
+    def forget_history(self) -> None:
+        self.apply(TrimHistory(self.machine.revision))
+
+    async def move(self) -> list[int | None]:
+        """Takes one step, and returns the object of each key."""
+        await self.mover.step()
+        return [item.reference and item.reference.object for item in self.machine.scan(b"", None, 99)]
+
+
+def value_of(key: bytes) -> bytes:
+    return random.Random(key).randbytes(SIZE)
+
+
+@pytest.fixture(autouse=True)
+def long_rests(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setattr(offload, "REST_S_MIN", 1 << 20)
+    caplog.set_level("INFO", "raftkv.values")
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Node:
+    return Node(tmp_path)
+
+
+def test_the_marks_are_fixed_shares_of_the_quota() -> None:
+    marks = Marks.of(1000)
+
+    assert (marks.move, marks.stall, marks.full) == (500, 750, 900)
+
+
+async def test_values_move_above_the_mark_or_when_memory_is_low(node: Node) -> None:
+    node.mover.marks = Marks(node.machine.bytes, 1 << 30)
+    assert not node.mover.is_due
+    node.memory_is_low = True
+    assert node.mover.is_due
+    node.memory_is_low, node.mover.marks = False, Marks(node.machine.bytes - 1, 1 << 30)
+    assert node.mover.is_due
+
+
+@pytest.mark.parametrize(
+    ("limit", "value"), [("PACK_BYTES", 2 * SIZE), ("PACK_VALUES_MAX", 2), ("ENTRY_BYTES", 2)]
+)
+async def test_a_pack_ends_at_each_limit_and_the_next_one_goes_on(
+    node: Node, monkeypatch, limit, value
+) -> None:
+    monkeypatch.setattr(offload, limit, value)
+    node.forget_history()
+
+    assert (await node.move())[2:] == [None, None]
+    assert node.mover.is_due
+    a, b, c, d = await node.move()
+    assert a == b < c == d
+    assert [await node.read(key) for key in KEYS] == list(map(value_of, KEYS))
+
+
+async def test_a_mover_that_finds_nothing_rests_until_enough_was_written(node: Node) -> None:
+    node.apply(Put(b"small", bytes(SIZE - 1)))
+    node.mover.marks = Marks(80, 1 << 30)
+    node.forget_history()
+    assert (await node.move())[-1] is None
+    assert (node.mover.is_due, node.mover.is_exhausted) == (False, False)
+
+    await node.move()
+    node.apply(Put(b"x", bytes(9)))
+    assert (node.mover.is_due, node.mover.is_exhausted) == (False, True)
+    node.apply(Put(b"y", b""))
+    assert (node.mover.is_due, node.mover.is_exhausted) == (True, False)
+
+
+async def test_the_history_is_given_up_only_when_urgent_and_half_at_a_time(node: Node, caplog) -> None:
+    for _ in range(4):
+        node.apply(Put(b"z", b""))  # Revisions 2 to 5 are the values, and 6 to 9 are these.
+    assert (any(await node.move()), node.machine.history.floor, node.mover.is_exhausted) == (False, 1, False)
+
+    node.mover.marks = URGENT
+    await node.move()
+    assert (node.machine.history.floor, caplog.messages) == (
+        5,
+        ["history_trimmed revision=5 reason=values_in_store"],
+    )
+    for key in (*KEYS, b"e"):
+        node.apply(Put(key, value_of(key)))  # 10 to 14
+    await node.move()
+    assert node.machine.history.floor == 10
+
+
+async def test_a_pack_is_rewritten_once_less_than_half_of_it_is_alive(node: Node) -> None:
+    node.forget_history()
+    first, *_ = await node.move()
+    node.mover.marks = offload.NO_MARKS
+    for key, is_sparse in zip(KEYS, (False, False, True), strict=False):
+        node.apply(Delete(key))
+        await node.mover.find_sparse_packs()
+        assert (await node.move())[-1] != first if is_sparse else (await node.move())[-1] == first
+
+    assert (await node.read(b"d"), node.machine.objects.get(first).live) == (value_of(b"d"), 0)
+
+
+async def test_draining_leaves_a_lost_pack_alone_and_ends_once_it_is_back(
+    node: Node, monkeypatch, caplog
+) -> None:
+    monkeypatch.setattr(offload, "PACK_VALUES_MAX", 3)
+    node.forget_history()
+    await node.move()
+    lost, *_ = await node.move()
+    node.buckets[OLD].lost.add(node.objects(OLD).part_name(lost, 0))
+    node.apply(SetValueMode("draining"))
+
+    for _ in range(3):
+        places = await node.move()
+    assert (places, node.machine.objects.mode, node.mover.is_due) == ([lost] * 3 + [None], "draining", False)
+    (line,) = caplog.messages
+    assert line.startswith(f"values_not_moved object={lost} the object ")
+
+    node.buckets[OLD].heal()
+    await node.mover.find_sparse_packs()
+    for _ in range(2):
+        await node.move()
+    assert [node.machine.get(key).value for key in KEYS] == list(map(value_of, KEYS))
+    assert caplog.messages[-1] == "values_in_store mode=off"
+
+
+@pytest.mark.parametrize("cause", ["memory is low", "the quota is nearly full"])
+async def test_values_wait_for_the_mirror_until_memory_is_nearly_full(tmp_path: Path, cause: str) -> None:
+    node = Node(tmp_path, mirror=MIRROR)
+    node.forget_history()
+    node.buckets[MIRROR].reachable = False
+    with pytest.raises(StoreUnavailable):
+        await node.move()
+    assert (node.mover.is_due, node.mover.is_exhausted, any(await node.move())) == (False, True, False)
+    assert node.machine.objects.count == 0
+
+    node.memory_is_low = cause == "memory is low"
+    node.mover.marks = PRESSED if node.memory_is_low else URGENT
+    assert (all(await node.move()), node.values.mirror.unmirrored_bytes) == (True, 4 * SIZE)
+
+    node.buckets[MIRROR].heal()
+    await node.run("mirror")
+    node.apply(Put(b"e", value_of(b"e")))
+    node.forget_history()
+    assert sorted(set(await node.move())) == node.numbers_in(MIRROR)
+    assert node.values.mirror.unmirrored_bytes == 0
+
+
+@pytest.mark.parametrize(("reason", "garbage_bytes"), [("timed_out", 4 * SIZE), ("full", 0)])
+async def test_a_pack_that_does_not_reach_the_mirror_is_abandoned(
+    tmp_path: Path, reason: str, garbage_bytes: int
+) -> None:
+    def fail(_: str) -> None:
+        raise StoreUnavailable("it fails", reason=reason)
+
+    node = Node(tmp_path, mirror=MIRROR)
+    node.forget_history()
+    node.buckets[MIRROR].before_write = fail
+
+    with pytest.raises(StoreUnavailable, match="it fails"):
+        await node.move()
+    assert [(each.state, each.size) for each in node.machine.objects.scan()] == [("retired", garbage_bytes)]
+    assert bool(node.numbers_in(OLD)) == bool(garbage_bytes)
+
+
+async def test_the_mover_fails_until_the_store_takes_its_pack(node: Node, monkeypatch) -> None:
+    def fail(_: str) -> None:
+        raise StoreUnavailable("it is full", reason="full")
+
+    node.forget_history()
+    with monkeypatch.context() as patch:
+        patch.setattr(node.buckets[OLD], "before_write", fail)
+        for _ in range(3):
+            with pytest.raises(StoreUnavailable, match="it is full"):
+                await node.move()
+    assert None not in await node.move()
+
+
+def test_object_numbers_jump_to_the_time_and_never_repeat(node: Node) -> None:
+    def reserve(unix_ms: int, nonce: int) -> int:
+        return node.apply(ReserveUniqueObject(7, 1000, unix_ms=unix_ms, nonce=nonce)).object
+
+    first = (5 << NONCE_BITS) + 3
+    assert [reserve(5, 3), reserve(5, 0), reserve(1, 2 + (1 << NONCE_BITS))] == [first, first + 1, first + 4]
+    assert reserve(1 << 63, 0) < 1 << 56
+    reserved = node.machine.objects.get(first)
+    assert (reserved.size, reserved.time_ms) == (7, node.log_time_ms() + 1000)
+
+
+async def test_garbage_goes_after_the_grace_period_in_batches(node: Node, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(garbage, "OBJECTS_AT_ONCE", 2)
+    numbers = [node.upload(key, b"12345") for key in KEYS]
+    for key in KEYS[:3]:
+        node.apply(Delete(key))
+    node.forget_history()
+
+    await node.collector.collect()
+    assert [each.state for each in node.machine.objects.scan()] == ["retired"] * 3 + ["live"]
+    node.now_s += GRACE_MS // 1000 - 1
+    await node.collector.collect()
+    assert node.numbers_in(OLD) == numbers
+    node.now_s += 1
+    await node.collector.collect()
+    assert (node.numbers_in(OLD), node.machine.objects.count) == (numbers[3:], 1)
+    assert caplog.messages == ["garbage_collected objects=2 bytes=10", "garbage_collected objects=1 bytes=5"]
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+async def test_a_full_store_gives_up_expired_values_unless_they_are_pinned(
+    node: Node, is_pinned: bool
+) -> None:
+    number = node.upload(b"a")
+    first_index = node.machine.applied_index
+    node.delete(b"a")
+    retired = node.machine.objects.get(number)
+    node.now_s += GRACE_MS // 1000
+    pinned = (first_index,) if is_pinned else (first_index - 1, retired.retired_index)
+
+    for expired_ms, is_kept in ((retired.time_ms, True), (retired.time_ms + 1, is_pinned)):
+        node.restorable = Restorable(pinned=pinned, expired_ms=expired_ms)
+        await node.collector.collect()
+        assert node.numbers_in(OLD) == ([number] if is_kept else [])
+    assert node.values.backup.released_index == (0 if is_pinned else retired.retired_index)
+
+
+async def test_the_sweep_is_hourly_and_spares_what_a_former_mirror_has_kept(node: Node, caplog) -> None:
+    inherited, orphan = node.upload(b"a"), node.upload(b"b")
+    for key in (b"a", b"b"):
+        node.delete(key, forget=True)
+    save_move(node.store(OLD), CLUSTER, MoveRecord(inherited_below=orphan), None)
+
+    await node.collector.collect()
+    assert (node.numbers_in(OLD), caplog.messages) == ([inherited], ["garbage_collected orphaned_parts=1"])
+    node.objects(OLD).write(orphan, b"late")
+    for passed_s, expected in ((garbage.SWEEP_MS // 1000 - 1, [inherited, orphan]), (1, [inherited])):
+        node.now_s += passed_s
+        await node.collector.collect()
+        assert node.numbers_in(OLD) == expected
+
+
+async def test_a_late_part_of_the_very_first_object_is_swept(node: Node) -> None:
+    node.upload(b"a")
+    node.delete(b"a", forget=True)
+
+    await node.collector.collect()
+    assert node.numbers_in(OLD) == []
+
+
+async def test_the_deletion_of_a_large_object_gets_time_for_each_part(node: Node, monkeypatch) -> None:
+    timeouts_s, submit = [], node.values.background.submit
+
+    def submit_and_note(job, timeout_s: float = CALL_S) -> asyncio.Future:
+        timeouts_s.append(timeout_s)
+        return submit(job, timeout_s=timeout_s)
+
+    monkeypatch.setattr(node.values.background, "submit", submit_and_note)
+    number = node.apply(ReserveObject(100 * PART_BYTES, 0)).object
+    node.apply(RetireObjects((number,)))
+    node.now_s += GRACE_MS // 1000
+    await node.collector.collect()
+
+    assert timeouts_s[0] == CALL_S + 100 * garbage.REMOVAL_S
+
+
+async def test_the_rest_grows_with_the_number_of_keys(node: Node, monkeypatch) -> None:
+    monkeypatch.setattr(offload, "REST_S_MIN", 0)
+    monkeypatch.setattr(offload, "REST_S_PER_KEY", 1 << 20)
+
+    await node.move()
+    assert not node.mover.is_due
+
+
+async def test_each_member_renews_a_hold_of_its_own(node: Node) -> None:
+    first, second = (garbage.Holds(name, lambda: node.machine, node._propose) for name in ("n1", "n2"))
+    node.upload(b"a")
+    with first.reading():
+        oldest = node.machine.applied_index
+        node.upload(b"b")
+        with second.reading():
+            node.delete(b"a")
+            pauses_s = [await holds.renew() for holds in (first, second)]
+
+    assert node.machine.objects.held_index(node.log_time_ms()) == oldest
+    assert pauses_s == [30, 30]
