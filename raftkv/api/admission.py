@@ -7,7 +7,7 @@
     recheck_token     checks the token again after a wait, in case it was revoked   401
 
 `access/caller.py` defines the required permissions. A route without an `access` is denied. Checks that depend
-on stored data are made where that is read: see `authorization.py` for leases, and `rest/tokens.py` for
+on stored data are made where that is read: see `authorization.py` for leases, and `rest/admin/access.py` for
 tokens.
 
 With `--auth off`, no request needs a token until etcd's `auth enable`. `check_site` still applies, and

@@ -38,10 +38,10 @@ from raftkv.http.listeners import Listeners, explain_bind_errors
 from raftkv.http.response_heads import ResponseHeads
 from raftkv.metrics import Metrics, Source
 from raftkv.net.tls.credentials import Security
-from raftkv.rest.node import VERSION, NodeHandlers
-from raftkv.rest.snapshots import Operations
+from raftkv.rest.admin.node import VERSION, NodeHandlers
+from raftkv.rest.admin.snapshots import Operations
+from raftkv.rest.keyspace.watch import WatchStream
 from raftkv.rest.table import handlers
-from raftkv.rest.watch_stream import WatchStream
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import deadline_in

@@ -5,29 +5,13 @@ from __future__ import annotations
 from functools import partial
 
 from raftkv.api.request import Handler
-from raftkv.rest import (
-    batch,
-    console,
-    health,
-    history,
-    keys,
-    leases,
-    locks,
-    members,
-    node,
-    ranges,
-    roles,
-    snapshots,
-    tokens,
-    transactions,
-    values,
-    watch,
-    watch_stream,
-)
+from raftkv.rest import console
+from raftkv.rest.admin import access, health, members, node, snapshots, values
+from raftkv.rest.keyspace import batch, history, keys, leases, locks, ranges, transactions, watch
 
 
 def handlers(
-    node_handlers: node.NodeHandlers, operations: snapshots.Operations, server: watch_stream.Server
+    node_handlers: node.NodeHandlers, operations: snapshots.Operations, server: watch.Server
 ) -> dict[str, Handler]:
     """Returns the handlers by route name."""
     return {
@@ -63,13 +47,13 @@ def handlers(
         "transfer_leadership": members.transfer_leadership,
         "get_values": values.get_values,
         "set_values": values.set_values,
-        "list_tokens": tokens.list_tokens,
-        "get_own_token": tokens.get_own_token,
-        "create_token": tokens.create_token,
-        "revoke_token": tokens.revoke_token,
-        "list_roles": roles.list_roles,
-        "set_role": roles.set_role,
-        "delete_role": roles.delete_role,
+        "list_tokens": access.list_tokens,
+        "get_own_token": access.get_own_token,
+        "create_token": access.create_token,
+        "revoke_token": access.revoke_token,
+        "list_roles": access.list_roles,
+        "set_role": access.set_role,
+        "delete_role": access.delete_role,
         "livez": health.livez,
         "readyz": health.readyz,
         "startupz": health.startupz,

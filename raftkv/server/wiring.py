@@ -38,7 +38,7 @@ from raftkv.peers.transport import Limits as TransportLimits
 from raftkv.raft.election_timer import Timing
 from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.replicas.maintenance import MaintenanceSettings
-from raftkv.rest.node import VERSION
+from raftkv.rest.admin.node import VERSION
 from raftkv.service import resources
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService

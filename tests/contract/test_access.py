@@ -29,8 +29,8 @@ from raftkv.model import Item, Member
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.protocol import PROTOCOL
-from raftkv.rest import ranges, watch
-from raftkv.rest.tokens import TOKENS_KEPT
+from raftkv.rest.admin.access import TOKENS_KEPT
+from raftkv.rest.keyspace import ranges, watch
 from raftkv.server.client_url import probe
 from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.responses import EVENTS, Response, envelope
@@ -643,7 +643,7 @@ async def test_a_token_that_is_revoked_during_a_read_of_the_past_is_rejected(
         revoke(token, guarded)
         return guarded.service.machine.lookup(b"a")
 
-    monkeypatch.setattr("raftkv.rest.keys.record_at", revoke_while_reading)
+    monkeypatch.setattr("raftkv.rest.keyspace.keys.record_at", revoke_while_reading)
     assert (await guarded.http("GET", f"/v1/kv/a?revision={revision}", headers=token.headers)).status == 401
 
 

@@ -12,7 +12,7 @@ from time import monotonic
 import pytest
 
 from raftkv.config.limits import Limits
-from raftkv.rest import large_values
+from raftkv.rest.keyspace import large_values
 from raftkv.values.cache import Cache
 from raftkv.wire import body
 from tests.contract.large_values import large_node

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.config.limits import LIMITS
 from raftkv.config.settings import SETTINGS
-from raftkv.rest.batch import PART_LINES_MAX
+from raftkv.rest.keyspace.batch import PART_LINES_MAX
 from raftkv.service.kv_service import LONG_BYTES
 from tests.contract.conftest import Node
 from tests.contract.plain import Http, request

@@ -24,7 +24,7 @@ from raftkv.http.app import OPS_CONNECTIONS_MAX
 from raftkv.http.listeners import connections_within
 from raftkv.kv.image import Image
 from raftkv.kv.operations import Put
-from raftkv.rest.batch import Batch
+from raftkv.rest.keyspace.batch import BatchRunner
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, Reply, request
@@ -797,7 +797,7 @@ async def test_a_batch_closed_between_results_ends_silently(node: Node) -> None:
         may_forward=False,
         body=SimpleNamespace(pieces=stalled_body, keep=lambda size: None),
     )
-    results = cast(AsyncGenerator[bytes, None], Batch(cast(Any, call)).responses())
+    results = cast(AsyncGenerator[bytes, None], BatchRunner(cast(Any, call)).responses())
     assert b'"status":201' in await anext(results)
     await results.aclose()
     assert len(node.consensus.proposed) == 1

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.backup.status import ArchiveStatus
 from raftkv.errors import SnapshotDamaged, StoreUnavailable
-from raftkv.rest.snapshots import CHUNKS_SENT_MAX
+from raftkv.rest.admin.snapshots import CHUNKS_SENT_MAX
 from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Chunk, Manifest, decode_manifest
 from raftkv.snapshot.directory import DirectoryStore

@@ -16,7 +16,7 @@ import pytest
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader
 from raftkv.kv.operations import Compact, Put
-from raftkv.rest import watch
+from raftkv.rest.keyspace import watch
 from raftkv.service import watches
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node

@@ -13,7 +13,7 @@ import pytest
 from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
 from raftkv.kv.operations import Put
-from raftkv.rest.batch_window import BYTES_IN_FLIGHT_MAX
+from raftkv.rest.keyspace.batch import BYTES_IN_FLIGHT_MAX
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
 from raftkv.wire.body import Body

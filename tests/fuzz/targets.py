@@ -36,8 +36,8 @@ from raftkv.peers import forming, handshake, identity
 from raftkv.peers.frames import FrameError, Opener, Sealer
 from raftkv.peers.handshake import Acceptor, Dialer, Established, HandshakeFailed, HelloReply, Refused, Send
 from raftkv.raft import membership, messages
-from raftkv.rest.batch_lines import Line, parse_line, parse_lines
-from raftkv.rest.transaction_body import parse_transaction
+from raftkv.rest.keyspace.batch_lines import Line, parse_line, parse_lines
+from raftkv.rest.keyspace.transaction_body import parse_transaction
 from raftkv.snapshot import codec
 from raftkv.snapshot.codec import Chunk
 from tests.fuzz import http

@@ -5,7 +5,7 @@ It uses the server's own tables of routes, problems and limits, so the two can't
 Clients are generated from it, which constrains its form. Defaults are only described in words: generated
 clients would send them with every request, although some depend on a node's settings or exclude each other.
 
-    paths.py         arranges the operations, each of which `operations.py` describes
+    paths.py         the operations: the parameters, body and responses of each route
     headers.py       the headers of requests and responses
     errors.py        the error responses
     examples.py      the type and an example of each body; `json_schema.py` turns types into schemas

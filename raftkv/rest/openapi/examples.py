@@ -12,15 +12,14 @@ import msgspec
 from raftkv.api.routes import POSTED
 from raftkv.raft.quorum import Quorum
 from raftkv.raft.status import NodeStatus, PeerStatus
-from raftkv.rest.batch_lines import LINE_BODIES
-from raftkv.rest.leases import LeaseBody
-from raftkv.rest.locks import LockBody
-from raftkv.rest.members import MemberBody, TransferBody
-from raftkv.rest.roles import RoleBody
+from raftkv.rest.admin.access import CreateBody, RoleBody
+from raftkv.rest.admin.members import MemberBody, TransferBody
+from raftkv.rest.admin.values import ValuesBody
+from raftkv.rest.keyspace.batch_lines import LINE_BODIES
+from raftkv.rest.keyspace.leases import LeaseBody
+from raftkv.rest.keyspace.locks import LockBody
+from raftkv.rest.keyspace.transaction_body import TransactionBody
 from raftkv.rest.schemas import access, keys, leases, node, snapshots
-from raftkv.rest.tokens import CreateBody
-from raftkv.rest.transaction_body import TransactionBody
-from raftkv.rest.values import ValuesBody
 
 
 class AllOf(tuple[Any, ...]):

@@ -1,4 +1,4 @@
-"""Arranges the operations by path and method. PURE.
+"""Describes each route as an Operation Object of OpenAPI, and arranges these by path and method. PURE.
 
 OpenAPI allows one operation for each path and method. But `/v1/kv` has two: one on a range of keys, and with
 `?key=` one on a single key. These are merged into an operation that has the parameters and responses of both.
@@ -6,13 +6,34 @@ OpenAPI allows one operation for each path and method. But `/v1/kv` has two: one
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from http import HTTPStatus
+from itertools import chain
+
 from raftkv.api.routes import BY_QUERY, ROUTES, STORE_TEMPLATE, Route
+from raftkv.kv.operations.parameter import INTEGER_MAX, Parameter
+from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.rest.openapi import errors, headers
+from raftkv.rest.openapi.examples import EVENT, LINES, REQUESTS
 from raftkv.rest.openapi.json_schema import (
+    BASE64,
     BINARY,
+    REQUEST_SCHEMAS,
+    RESPONSE_SCHEMAS,
     TEXT,
     Json,
+    example_of,
 )
-from raftkv.rest.openapi.operations import operation
+from raftkv.wire.parsing import IN_BASE64
+from raftkv.wire.responses import EVENTS, JSON, NDJSON
+
+ANY_TYPE = "*/*"
+PATH_PARAMETERS = {
+    "key": "1 to 4096 bytes of UTF-8, slashes included.",
+    "id": "The id.",
+    "number": "Counts from 0.",
+    "name": "The name, slashes percent-encoded.",
+}
 
 
 def by_template() -> Json:
@@ -31,9 +52,9 @@ def by_template() -> Json:
 
 def _by_method(route: Route, operation_id: str) -> Json:
     """Returns the route's operations. A GET route also serves HEAD, whose responses have no bodies."""
-    operations = {route.method.lower(): operation(route, operation_id)}
+    operations = {route.method.lower(): _operation(route, operation_id)}
     if route.method == "GET":
-        head = operations["head"] = operation(route, f"head_{operation_id}")
+        head = operations["head"] = _operation(route, f"head_{operation_id}")
         for response in head["responses"].values():
             response.pop("content", None)
     return operations
@@ -71,3 +92,106 @@ def _either(of_key: Json, of_range: Json) -> Json:
             "one": {"value": of_key[kind]["example"]},
         }
     return merged
+
+
+def _operation(route: Route, operation_id: str) -> Json:
+    spec: Json = {
+        "operationId": operation_id,
+        "summary": route.summary,
+        "parameters": [
+            *_path_parameters(route),
+            *chain.from_iterable(map(_query_parameters, route.parameters)),
+            *map(headers.parameter, route.headers),
+        ],
+        "responses": {
+            **{str(status): _response(route, status, text) for status, text in route.responses.items()},
+            **errors.responses(route),
+        },
+        "x-access": route.access,
+    }
+    if route.access == "open":
+        spec["security"] = []  # overrides the document's, which asks for a token
+    if route.body is not None:
+        spec["requestBody"] = _request_body(route, route.body)
+    return spec
+
+
+def _request_body(route: Route, media_type: str) -> Json:
+    content: Json = {"schema": BINARY}
+    if route.name in REQUESTS:
+        content["example"] = REQUESTS[route.name].example
+        if media_type == JSON:
+            content["schema"] = REQUEST_SCHEMAS[route.name]
+        elif media_type == NDJSON:  # JSON Schema has no lines, so `x-line` says what each line is
+            content["schema"] = {**TEXT, "contentMediaType": NDJSON}
+            content["x-line"] = REQUEST_SCHEMAS[route.name]
+    return {
+        "required": route.name != "change_key",  # some of its operations take no value
+        "content": dict.fromkeys(_media_types(media_type), content),
+    }
+
+
+def _media_types(*kinds: str) -> tuple[str, ...]:
+    """Puts a concrete type before `*/*`. Client generators take the first type, and pass bytes on unchanged
+    only if that is concrete."""
+    return (DEFAULT_CONTENT_TYPE, *kinds) if ANY_TYPE in kinds else kinds
+
+
+def _path_parameters(route: Route) -> list[Json]:
+    return [
+        {"name": name, "in": "path", "required": True, "description": text, "schema": TEXT}
+        for name, text in PATH_PARAMETERS.items()
+        if "{" + name + "}" in route.template
+    ]
+
+
+def _query_parameters(parameter: Parameter) -> Iterator[Json]:
+    """Yields the parameter, and for a key or prefix also its base64 variant."""
+    default = "" if parameter.default is None else f" The default is `{parameter.default}`."
+    described = [(parameter.name, parameter.help + default, _schema(parameter))]
+    for name, plain in IN_BASE64.items():
+        if plain == parameter.name:
+            described.append((name, f"`{plain}` in base64, if it is not UTF-8.", BASE64))
+    for name, help, schema in described:
+        yield {"name": name, "in": "query", "required": False, "description": help, "schema": schema}
+
+
+def _schema(parameter: Parameter) -> Json:
+    match parameter.kind:
+        case "integer":
+            schema: Json = {"type": "integer", "format": "int64", "minimum": parameter.minimum}
+            if parameter.maximum != INTEGER_MAX:
+                schema["maximum"] = parameter.maximum
+            return schema
+        case "boolean":
+            return {"type": "boolean"}
+        case "choice":
+            return {**TEXT, "enum": list(parameter.choices)}
+        case "ttl":
+            return {**TEXT, "pattern": r"^[0-9]+(\.[0-9]+)?(ms|s|m|h|d)?$"}
+        case "lease":
+            return {**TEXT, "pattern": "^[0-9A-Fa-f]{1,16}$"}
+        case "seconds":
+            return {**TEXT, "pattern": r"^[0-9]+(\.[0-9]+)?(ms|s)?$"}
+        case _:
+            return TEXT
+
+
+def _response(route: Route, status: int, text: str) -> Json:
+    response: Json = {"description": text, "headers": headers.references(headers.of_success(route, status))}
+    if status not in (HTTPStatus.NOT_MODIFIED, HTTPStatus.TEMPORARY_REDIRECT):
+        response["content"] = {kind: _content(route, kind) for kind in _media_types(*route.produces)}
+    return response
+
+
+def _content(route: Route, kind: str) -> Json:
+    if kind == JSON and route.name in RESPONSE_SCHEMAS:
+        schema = RESPONSE_SCHEMAS[route.name]
+        return {"schema": schema, "example": example_of(schema)}
+    if kind == NDJSON and route.name in LINES:
+        return {"schema": {**TEXT, "contentMediaType": NDJSON}, "example": LINES[route.name]}
+    if kind == EVENTS:
+        return {"schema": {**TEXT, "contentMediaType": EVENTS}, "example": EVENT}
+    if kind == JSON:
+        return {"schema": {"type": "object"}}
+    return {"schema": TEXT if kind.startswith("text/") else BINARY}

@@ -39,7 +39,7 @@ from raftkv.raft import (
     read_index,
     sync_timer,
 )
-from raftkv.rest import batch
+from raftkv.rest.keyspace import batch
 from raftkv.service import locks, watches
 from raftkv.service.reads import barrier
 from raftkv.service.writes import idempotency
@@ -324,7 +324,14 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "batch-keys-by-part",
         "the idempotency keys of a batch's lines are numbered within each part of it",
-        (Edit(batch.Batch, "_start", "self._window.lines_added + len(together) + 1", "len(together) + 1"),),
+        (
+            Edit(
+                batch.BatchRunner,
+                "_start",
+                "self._window.lines_added + len(together) + 1",
+                "len(together) + 1",
+            ),
+        ),
         exposed_by=lambda shape: "PART_LINES_MAX" in shape.thresholds,
     ),
     # --- unfit nodes and planned work ---

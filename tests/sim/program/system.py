@@ -70,7 +70,7 @@ def _install_in_libraries() -> None:
     from raftkv.kv import collector
     from raftkv.node import measures, threads
     from raftkv.peers import transport
-    from raftkv.rest import large_values
+    from raftkv.rest.keyspace import large_values
     from raftkv.service import resources
     from raftkv.system import watched_files
 

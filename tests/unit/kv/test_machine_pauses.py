@@ -23,7 +23,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, GetRange, Put
 from raftkv.kv.portions import Portion
 from raftkv.kv.table import BLOCK_KEYS_MAX, Table
-from raftkv.rest.ranges import export_lines
+from raftkv.rest.keyspace.ranges import export_lines
 from tests.unit.snapshot_samples import reloaded
 
 KEYS = 30_000

@@ -11,8 +11,8 @@ from raftkv.config.limits import Limits
 from raftkv.config.load import load
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.files import ApiFiles
-from raftkv.rest.batch_lines import parse_lines
-from raftkv.rest.transaction_body import parse_transaction
+from raftkv.rest.keyspace.batch_lines import parse_lines
+from raftkv.rest.keyspace.transaction_body import parse_transaction
 from raftkv.system.text_files import NotText, content_lines, decode_text, strip_json_comments
 from tests.certificates import Certificates
 

@@ -19,10 +19,9 @@ from raftkv.config.limits import LIMITS, Limits
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.kv.operations import Condition, Put
 from raftkv.kv.operations.parameter import Parameter
-from raftkv.rest.batch import cut_into_parts
-from raftkv.rest.batch_lines import Line, parse_line, parse_lines
-from raftkv.rest.line_splitting import TooLongLine, lines_of
-from raftkv.rest.transaction_body import parse_transaction
+from raftkv.rest.keyspace.batch import cut_into_parts
+from raftkv.rest.keyspace.batch_lines import Line, TooLongLine, lines_of, parse_line, parse_lines
+from raftkv.rest.keyspace.transaction_body import parse_transaction
 from raftkv.wire.conditions import entity_tags, read_conditions, write_conditions
 from raftkv.wire.headers import collect_headers, stored_content_type
 from raftkv.wire.parsing import decoded, parse_query, split_target
@@ -239,7 +238,7 @@ def test_parsing_lines_in_bulk_equals_parsing_them_individually(lines: list[byte
 
 
 def test_plain_puts_are_decoded_in_one_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.rest.batch_lines.parse_line", None)
+    monkeypatch.setattr("raftkv.rest.keyspace.batch_lines.parse_line", None)
     assert parse_lines([_PUT] * 3, DEFAULT_LIMITS) == [Line(Put(b"a", b"1"))] * 3
 
 

@@ -22,7 +22,7 @@ from raftkv.kv.operations import Command, Delete, DeletePrefix, KeepHistory, Put
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.table import TableView
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Refused
-from raftkv.rest.batch_lines import parse_line
+from raftkv.rest.keyspace.batch_lines import parse_line
 from raftkv.wire.responses import encode_json
 from tests.unit.backup_samples import CLUSTER, TERM, Source, log_time_ms
 

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 from raftkv.errors import BadRequest
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Delete, KeepHistory, Put
-from raftkv.rest.pages import Range
+from raftkv.rest.keyspace.ranges import ListedRange
 from raftkv.service.reads import scans
 
 KEYS = st.text("ab/", min_size=1, max_size=5).map(str.encode)
 RANGES = st.builds(
-    Range,
+    ListedRange,
     st.text("ab/", max_size=2).map(str.encode),
     st.text("ab/", max_size=3).map(str.encode),
     st.none() | KEYS,
@@ -106,4 +106,4 @@ def test_parts_cover_a_selection_within_their_limits(keys_only, sizes, bytes_max
 @example("AAAA")  # valid base64, so it reaches msgspec
 def test_arbitrary_text_is_rejected_as_a_cursor(text):
     with pytest.raises(BadRequest, match="cursor"):
-        Range().bounds(text)
+        ListedRange().bounds(text)

@@ -1,6 +1,6 @@
 """Lists, deletes and exports ranges of keys.
 
-A list is one page at one revision, and its cursor leads to the next (`pages.py`). An export has all keys at
+A list is one page at one revision, and its cursor leads to the next. An export has all keys at
 one revision, however long the client takes to read it. Both are built in small steps, between which other
 requests run.
 """
@@ -8,10 +8,14 @@ requests run.
 from __future__ import annotations
 
 import asyncio
+import base64
 import hashlib
 from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
+
+import msgspec
 
 from raftkv.api import turns
 from raftkv.api.reads import has_changed, not_changed, read_barrier
@@ -22,8 +26,8 @@ from raftkv.errors import BadRequest
 from raftkv.kv import record
 from raftkv.kv.operations import DeletePrefix, DeleteRange
 from raftkv.kv.operations.delete import Deleted, RangeDeleted
+from raftkv.kv.prefixes import prefix_end
 from raftkv.model import key_fields
-from raftkv.rest.pages import Range
 from raftkv.rest.schemas import keys as schemas
 from raftkv.service.reads.scans import FOLDED, Selection, scan
 from raftkv.values.resolver import stream_deadline
@@ -36,11 +40,13 @@ PART_BYTES = 64 << 10  # per part of a streamed list
 
 DEFAULT_LIMITS = Limits()
 
+_CURSOR_VERSION = 1
+
 
 async def list_keys(request: Request) -> Response | Streamed:
     query = request.query
     limit = bounded(request, "limit", "list_items_max")
-    key_range = Range(
+    key_range = ListedRange(
         prefix=query.get("prefix", b""),
         start=query.get("start", b""),
         end=query.get("end") or None,
@@ -66,6 +72,62 @@ async def list_keys(request: Request) -> Response | Streamed:
     if not keys_only:  # before the status is sent, so that a store that is down gives 503
         page = await page.resolved(service.resolver, request.deadline)
     return _page_response(request, page, cursor, keys_only=keys_only, folds=bool(key_range.delimiter))
+
+
+@dataclass(frozen=True, slots=True)
+class ListedRange:
+    """The keys that have `prefix` and satisfy `start <= key < end`. An `end` of None is unbounded.
+
+    A cursor holds all that the next page needs, so any node can serve that page. Its position can only narrow
+    the range, so a forged cursor reveals no other keys.
+    """
+
+    prefix: bytes = b""
+    start: bytes = b""
+    end: bytes | None = None
+    delimiter: bytes = b""
+
+    def bounds(self, cursor: str | None = None) -> tuple[bytes, bytes | None]:
+        """Returns the rest of the range after the cursor, as `lower <= key < upper`.
+
+        Raises BadRequest if the cursor is malformed or belongs to another range."""
+        upper = prefix_end(self.prefix)
+        if self.end is not None:
+            upper = self.end if upper is None else min(upper, self.end)
+        lower = max(self.prefix, self.start)
+        if cursor is not None:
+            lower = max(lower, self._position(cursor))
+        return lower, upper
+
+    def fold(self, key: bytes) -> bytes | None:
+        """Returns the key up to and including the first delimiter after the prefix, if it has one."""
+        cut = key.find(self.delimiter, len(self.prefix))
+        return None if cut < 0 else key[: cut + len(self.delimiter)]
+
+    def cursor(self, position: bytes) -> str:
+        """Returns an opaque cursor: the position to resume from, and a hash of this range."""
+        raw = msgspec.msgpack.encode((_CURSOR_VERSION, position, self._hash()))
+        return base64.urlsafe_b64encode(raw).rstrip(b"=").decode()
+
+    def _position(self, cursor: str) -> bytes:
+        try:
+            raw = base64.b64decode(cursor + "=" * (-len(cursor) % 4), altchars=b"-_", validate=True)
+            version, position, range_hash = msgspec.msgpack.decode(raw, type=tuple[int, bytes, bytes])
+        except (ValueError, msgspec.MsgspecError) as error:
+            raise BadRequest(
+                f"query parameter cursor: {cursor[:80]!r} is not a cursor; "
+                "use the next_cursor of the previous page"
+            ) from error
+        if version != _CURSOR_VERSION or range_hash != self._hash():
+            raise BadRequest(
+                "query parameter cursor: it belongs to another range; use the next_cursor of a page with "
+                "the same prefix, start, end and delimiter"
+            )
+        return position
+
+    def _hash(self) -> bytes:
+        parts = (self.prefix, self.start, self.end, self.delimiter)
+        return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=8).digest()
 
 
 def _page_response(

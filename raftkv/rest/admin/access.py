@@ -1,8 +1,11 @@
-"""Creates, lists and revokes tokens.
+"""Creates, lists and revokes tokens, and defines and deletes roles.
 
 A token appears only in the response that creates it. This node hashes it before proposing it, so the log and
 the other nodes get only the hash. The request therefore takes no idempotency key, since no stored outcome
 could return the token again. If the outcome is unknown, list the tokens and revoke any that nobody received.
+
+A *grant* is a built-in role on a prefix, such as write on `builds/`, or a role without one, such as operator.
+A custom role is a named list of grants. It can contain only built-in roles, so roles never nest.
 """
 
 from __future__ import annotations
@@ -11,38 +14,62 @@ import asyncio
 import re
 import secrets
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
+from typing import cast
 
 import msgspec
 
-from raftkv.access.caller import NEVER, Caller
+from raftkv.access.caller import FIRST_KEY, NEVER, Caller
 from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, split
 from raftkv.api.authorization import permit
 from raftkv.api.reads import leader_read, linearizable_read
 from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
-from raftkv.kv.operations import CreateIdentityToken, CreateToken, RevokeToken
+from raftkv.kv.operations import CreateIdentityToken, CreateToken, DeleteRole, RevokeToken, SetRole
 from raftkv.kv.operations.parameter import INTEGER_MAX
-from raftkv.kv.operations.tokens import TokenCreated, TokenRefused, TokenRevoked
-from raftkv.kv.tokens import ENDS_WITH_MAKER, TOKENS_MAX, IdentityToken, Token, User
-from raftkv.rest.roles import GrantBody, check_roles, described_grants, described_ranges, grants_of
+from raftkv.kv.operations.tokens import RoleChanged, TokenCreated, TokenRefused, TokenRevoked
+from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.tokens import (
+    BUILT_IN,
+    ENDS_WITH_MAKER,
+    GRANTS_MAX,
+    PREFIX_ROLES,
+    TOKENS_MAX,
+    Grant,
+    IdentityToken,
+    Permission,
+    Role,
+    Token,
+    User,
+)
+from raftkv.model import key_fields
 from raftkv.rest.schemas import access as schemas
 from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import refusal
 from raftkv.wire.responses import Response, json_response
 
-NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}", re.ASCII)
+TOKEN_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}", re.ASCII)
 RATE_MAX = 1_000_000
 EXPIRES_SECONDS_MAX = 100 * 366 * 86_400
 # Reserved for administrators of every key, so that prefix administrators can't use up `TOKENS_MAX`.
 TOKENS_KEPT = TOKENS_MAX // 4
 IDENTITY_CHARACTERS_MAX = 255  # OpenID Connect Core 1.0, section 2
-_ALLOWED = (
+_TOKEN_BODY = (
     '{"name": NAME, "grants": [{"role": "read|write|admin", "prefix": PREFIX}, {"role": ROLE}, …], "rate": '
     'OPERATIONS PER SECOND, "expires_in_seconds": SECONDS, "identity": {"issuer": URL, "subject": NAME}}'
 )
+
+ROLE_NAME = re.compile(r"[a-z][a-z0-9_.-]{0,62}", re.ASCII)
+_ROLE_BODY = '{"grants": [{"role": "read|write|admin", "prefix": PREFIX}, {"role": "operator"}, …]}'
+
+
+class GrantBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """`read`, `write` and `admin` need a prefix: a grant for every key must say so. Other roles take none."""
+
+    role: str
+    prefix: str | None = None
 
 
 class IdentityBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -60,13 +87,17 @@ class CreateBody(msgspec.Struct, forbid_unknown_fields=True):
     identity: IdentityBody | None = None
 
 
+class RoleBody(msgspec.Struct, forbid_unknown_fields=True):
+    grants: list[GrantBody]
+
+
 async def create_token(request: Request) -> Response:
     if "Idempotency-Key" in request.headers:
         raise BadRequest(
             "header Idempotency-Key: not supported here, because a new token is returned only once; "
             "omit the header, and check the token list if the outcome is unknown"
         )
-    body = await read_body(request, CreateBody, _ALLOWED)
+    body = await read_body(request, CreateBody, _TOKEN_BODY)
     token_id, text = new_token()
     token = _requested_token(body, token_id, request)
     request.name_audit_target(token_id)
@@ -80,7 +111,7 @@ async def _create_secret_token(text: str, token: Token, request: Request) -> Res
     permit(request, CreateToken(token))
     request.service.check_leads()
     _check_token_count(request)
-    await check_roles(request, token.grants)
+    await _check_roles(request, token.grants)
     parts = split(text)
     assert parts is not None
     _, secret = parts
@@ -88,13 +119,15 @@ async def _create_secret_token(text: str, token: Token, request: Request) -> Res
     token = msgspec.structs.replace(token, hash=hashed)
     result = await write(request, CreateToken(token))
     assert isinstance(result, TokenCreated)
-    return json_response(201, schemas.TokenCreated(**described(token), token=text, revision=result.revision))
+    return json_response(
+        201, schemas.TokenCreated(**_described_token(token), token=text, revision=result.revision)
+    )
 
 
 def _requested_token(body: CreateBody, token_id: str, request: Request) -> Token:
     """Returns the requested token, still without its hash. Unless a root token creates it, it ends with the
     token that does."""
-    if not NAME.fullmatch(body.name):
+    if not TOKEN_NAME.fullmatch(body.name):
         raise BadRequest(
             "body.name: must be 1 to 64 of A-Z a-z 0-9 _ . @ -, starting with a letter or digit, not "
             f"{quoted(body.name)}"
@@ -110,7 +143,7 @@ def _requested_token(body: CreateBody, token_id: str, request: Request) -> Token
     return Token(
         id=token_id,
         name=body.name,
-        grants=grants_of(body.grants, request),
+        grants=_grants_of(body.grants, request),
         salt=secrets.token_bytes(SALT_BYTES),
         hash=b"",
         cost=RANDOM_SECRET_COST,
@@ -155,25 +188,25 @@ async def _create_identity_token(identity: IdentityBody, token: Token, request: 
     record = msgspec.structs.replace(record, salt=b"", cost=(0, 0, 0))  # There is no secret to hash.
     permit(request, CreateIdentityToken(record))
     request.service.check_leads()
-    await check_roles(request, record.grants)
+    await _check_roles(request, record.grants)
     result = await write(request, CreateIdentityToken(record))
     assert isinstance(result, TokenCreated)
-    return json_response(201, {**described(record), "revision": result.revision})
+    return json_response(201, {**_described_token(record), "revision": result.revision})
 
 
 async def list_tokens(request: Request) -> Response:
     await no_body(request)
     machine = await linearizable_read(request)
-    visible = [described(token) for token in machine.tokens if request.caller.administers(token)]
+    visible = [_described_token(token) for token in machine.tokens if request.caller.administers(token)]
     return json_response(200, schemas.TokenList(revision=machine.revision, tokens=visible))
 
 
 async def get_own_token(request: Request) -> Response:
     await no_body(request)
     caller = request.caller
-    body = described(caller.token)
-    grants = body["grants"] = described_grants(caller.grants)
-    grants += [grant for grant in described_ranges(caller.ranges.permissions) if grant not in grants]
+    body = _described_token(caller.token)
+    grants = body["grants"] = _described_grants(caller.grants)
+    grants += [grant for grant in _described_ranges(caller.ranges.permissions) if grant not in grants]
     return json_response(200, body)
 
 
@@ -212,12 +245,12 @@ async def _remove_derived(request: Request, token_id: str) -> None:
     )
 
 
-def described(token: Token) -> schemas.Token:
+def _described_token(token: Token) -> schemas.Token:
     """Returns the public fields of a token, without its hash and salt."""
     body: schemas.Token = {
         "id": token.id,
         "name": token.name,
-        "grants": described_grants(token.grants),
+        "grants": _described_grants(token.grants),
         "rate": token.rate,
         "created": _time_text(token.created_ms),
         "created_by": token.maker or None,
@@ -234,3 +267,100 @@ def described(token: Token) -> schemas.Token:
 
 def _time_text(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
+
+
+async def list_roles(request: Request) -> Response:
+    await no_body(request)
+    machine = await linearizable_read(request)
+    roles = [_described_role(role) for role in machine.tokens.roles.values()]
+    return json_response(200, schemas.RoleList(revision=machine.revision, roles=roles))
+
+
+async def set_role(request: Request) -> Response:
+    name = path_parameter(request, "name")
+    if name in BUILT_IN or not ROLE_NAME.fullmatch(name):
+        raise BadRequest(
+            f"path: {quoted(name)} is not a valid role name; use 1 to 63 of a-z 0-9 _ . -, starting with a "
+            f"letter, other than {', '.join(BUILT_IN)}"
+        )
+    body = await read_body(request, RoleBody, _ROLE_BODY)
+    role = Role(name, _grants_of(body.grants, request))
+    for grant in role.grants:
+        if grant.role not in BUILT_IN:
+            raise BadRequest(f"body.grants: {quoted(grant.role)} is not one of {', '.join(BUILT_IN)}")
+    result = await write(request, SetRole(role))
+    assert isinstance(result, RoleChanged)
+    return json_response(200, schemas.RoleSet(**_described_role(role), revision=result.revision))
+
+
+async def delete_role(request: Request) -> Response:
+    name = path_parameter(request, "name")
+    await no_body(request)
+    result = await write(request, DeleteRole(name))
+    assert isinstance(result, RoleChanged)
+    return json_response(200, schemas.RoleDeleted(revision=result.revision, deleted=name))
+
+
+def _grants_of(bodies: Sequence[GrantBody], request: Request) -> tuple[Grant, ...]:
+    """Checks the form of the grants, but not that their roles exist (`_check_roles`). Raises BadRequest."""
+    if not 1 <= len(bodies) <= GRANTS_MAX:
+        raise BadRequest(f"body.grants: must have 1 to {GRANTS_MAX} grants, not {len(bodies)}")
+    return tuple(_grant(grant, f"body.grants[{number}]", request) for number, grant in enumerate(bodies))
+
+
+def _grant(body: GrantBody, where: str, request: Request) -> Grant:
+    if (body.role in PREFIX_ROLES) != (body.prefix is not None):
+        raise BadRequest(f"{where}: {', '.join(PREFIX_ROLES)} need a prefix, and other roles take none")
+    if body.prefix is None:
+        return Grant(body.role)
+    prefix = body.prefix.encode()
+    if len(prefix) > request.limits.key_bytes_max:
+        raise BadRequest(
+            f"{where}.prefix: it has {len(prefix)} bytes, and the limit is {request.limits.key_bytes_max}"
+        )
+    return Grant(body.role, prefix)
+
+
+async def _check_roles(request: Request, grants: Iterable[Grant]) -> None:
+    """Raises BadRequest if a role doesn't exist. Call it on the leader."""
+    names = [grant.role for grant in grants if grant.role not in BUILT_IN]
+    if not names:
+        return
+    defined = (await linearizable_read(request)).tokens.roles
+    for name in names:
+        if name not in defined:
+            raise BadRequest(f"body.grants: there is no role {quoted(name)}; see `raftkv role list`")
+
+
+def _described_grants(grants: Iterable[Grant]) -> list[schemas.Grant]:
+    return [
+        {"role": grant.role, "prefix": grant.prefix.decode()}
+        if grant.role in PREFIX_ROLES
+        else {"role": grant.role}
+        for grant in grants
+    ]
+
+
+def _described_ranges(permissions: Iterable[Permission]) -> list[schemas.Grant]:
+    """Returns etcd's permissions as grants, each with a key, a prefix, or a start and perhaps an end."""
+    return [
+        cast(schemas.Grant, {"role": role, **_key_fields(permission)})
+        for permission in permissions
+        for role, is_granted in (("read", permission.reads), ("write", permission.writes))
+        if is_granted
+    ]
+
+
+def _key_fields(permission: Permission) -> Mapping[str, str]:
+    key, end = permission.key, permission.end
+    if not permission.range_end:
+        return key_fields(key)
+    if (key, end) == (FIRST_KEY, None):
+        return {"prefix": ""}
+    if end == prefix_end(key):
+        return key_fields(key, "prefix")
+    return {**key_fields(key, "start"), **({} if end is None else key_fields(end, "end"))}
+
+
+def _described_role(role: Role) -> schemas.Role:
+    return {"name": role.name, "grants": _described_grants(role.grants) + _described_ranges(role.permissions)}

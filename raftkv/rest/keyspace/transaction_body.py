@@ -25,7 +25,7 @@ from raftkv.kv.operations.compare import Compare, CompareOperator, RangeCompare,
 from raftkv.kv.operations.operation import RangeOperation
 from raftkv.kv.operations.parameter import INTEGER_MAX
 from raftkv.kv.prefixes import prefix_end
-from raftkv.rest.bodies import (
+from raftkv.rest.keyspace.bodies import (
     ON_KEY,
     TOP_LEVEL,
     KeyBody,

@@ -9,7 +9,7 @@ from raftkv.api import turns
 from raftkv.api.request import Planned, Request, Write, refuse_conditions, refuse_media_type
 from raftkv.kv.operations import Transaction
 from raftkv.kv.operations.transaction import TransactionDone
-from raftkv.rest.transaction_body import parse_transaction
+from raftkv.rest.keyspace.transaction_body import parse_transaction
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire.parsing import body_too_large
 from raftkv.wire.responses import JSON, Response, encode_json, transaction_body

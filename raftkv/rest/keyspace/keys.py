@@ -42,7 +42,7 @@ from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.parameter import VALUE
 from raftkv.kv.operations.put import Written
 from raftkv.model import Item, Result
-from raftkv.rest import large_values
+from raftkv.rest.keyspace import large_values
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.reads.past import record_at
 from raftkv.values.resolver import blank

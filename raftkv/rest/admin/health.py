@@ -49,25 +49,27 @@ async def _check_ready(request: Request) -> None:
     """Raises unless a linearizable read succeeds.
 
     A node that is cut off should fail quickly, but one that is only slow should stay in service. So unless
-    the probe names a timeout, two checks start together. If the quick one fails, the patient one may take as
+    the probe names a timeout, two checks start together. If the quick one fails, the slow one may take as
     long as any read, provided that the node stays in contact with its cluster.
     """
     service = request.service
     if "timeout" in request.query:
         return await service.check_ready(deadline=deadline_in(request.query["timeout"]))
-    patient = asyncio.create_task(service.check_ready(deadline=deadline_in(request.limits.timeout_seconds)))
+    slow_check = asyncio.create_task(
+        service.check_ready(deadline=deadline_in(request.limits.timeout_seconds))
+    )
     try:
         await service.check_ready(deadline=deadline_in(READY_TIMEOUT_S))
     except NotReady:
-        while not patient.done() and _is_in_contact(service):
-            await asyncio.wait((patient,), timeout=CONTACT_POLL_S)
-        if not patient.done() or patient.exception():
+        while not slow_check.done() and _is_in_contact(service):
+            await asyncio.wait((slow_check,), timeout=CONTACT_POLL_S)
+        if not slow_check.done() or slow_check.exception():
             raise
     finally:
-        if patient.done():
-            patient.exception()  # Otherwise asyncio would log it.
+        if slow_check.done():
+            slow_check.exception()  # Otherwise asyncio would log it.
         else:
-            patient.cancel()
+            slow_check.cancel()
 
 
 def _is_in_contact(service: KVService) -> bool:

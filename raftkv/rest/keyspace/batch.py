@@ -9,19 +9,18 @@ Lines that arrive together are parsed, admitted and proposed together, because a
 much as a request. Each still has its own status, code and outcome, and an error in one doesn't affect the
 others. They share one `timeout`, however often they wait for earlier lines. A batch's `Idempotency-Key` and
 lock apply to each line that has none of its own.
-
-`batch_lines.py` decodes the lines, `batch_window.py` holds those in flight, and `batch_responses.py` encodes
-their responses.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
+from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from itertools import repeat
-from typing import cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -30,21 +29,21 @@ from raftkv.api.authorization import audit_operation, check_auditable, permit
 from raftkv.api.request import Request, Streamed, refuse_media_type
 from raftkv.api.writes import fence_of, prepare
 from raftkv.config.limits import Limits
-from raftkv.errors import BodyTooLarge, Overloaded, RaftkvError
+from raftkv.errors import BodyTooLarge, InternalErrorOnWrite, Overloaded, RaftkvError
 from raftkv.kv import record
 from raftkv.kv.operations import Command, Fenced, Get
-from raftkv.rest.batch_lines import Line, parse_lines
-from raftkv.rest.batch_responses import bug_line, encode_line, error_line, result_line
-from raftkv.rest.batch_window import Part, Window
-from raftkv.rest.line_splitting import RawLine, lines_of
+from raftkv.kv.operations.put import Written
+from raftkv.model import Applied
+from raftkv.rest.keyspace.batch_lines import Line, RawLine, lines_of, parse_lines
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.service.writes.cold_writes import may_be_overtaken
 from raftkv.service.writes.dispatch import Outcome
 from raftkv.system.clock import Deadline, seconds_until
+from raftkv.wire.body import Body
 from raftkv.wire.headers import parse_idempotency_key
 from raftkv.wire.parsing import over_limit, quoted
-from raftkv.wire.problems import KeyNotFound, refusal, status_of
-from raftkv.wire.responses import JSON, NDJSON, Response, envelope
+from raftkv.wire.problems import KeyNotFound, problem, refusal, status_of
+from raftkv.wire.responses import JSON, NDJSON, Response, encode_json, envelope, result_body
 
 # Limits on the lines that are proposed together: enough to amortize their shared cost, but few enough that
 # other work can run and several parts are in flight at once.
@@ -55,6 +54,12 @@ PART_BYTES_MAX = 256 << 10
 # accepted so that an export can be sent as a batch.
 NOT_WRITES = (Get, type(None))
 
+BYTES_IN_FLIGHT_MAX = 8 << 20  # lines and responses of one batch; the line count has its own limit
+OUTPUT_BYTES = 16 << 10  # responses are sent in pieces of about this size
+OVERHEAD_DIVISOR = 16  # An unfinished line was measured to take up to 3% more memory than its bytes.
+
+log = logging.getLogger("raftkv.http")
+
 
 async def batch(request: Request) -> Streamed:
     refuse_media_type(request, NDJSON, JSON, "application/jsonl", "application/octet-stream")
@@ -63,10 +68,10 @@ async def batch(request: Request) -> Streamed:
     fence_of(request)
     request.check_writable()
     request.body.send_continue()  # the response starts before the body is read
-    return Streamed(Response(200, content_type=NDJSON), Batch(request).responses())
+    return Streamed(Response(200, content_type=NDJSON), BatchRunner(request).responses())
 
 
-class Batch:
+class BatchRunner:
     """Executes one batch. A task reads the lines and starts them, their outcomes go to the window, and
     `responses` yields what leaves the window."""
 
@@ -74,7 +79,7 @@ class Batch:
         self._request = request
         self._service = request.service
         self._idempotency_key = parse_idempotency_key(request.headers)
-        self._window = Window(request.body, request.limits)
+        self._window = _LineWindow(request.body, request.limits)
 
     async def responses(self) -> AsyncIterator[bytes]:
         """Yields the responses. An error in a line becomes that line's response. An error in the body is
@@ -91,7 +96,7 @@ class Batch:
             self._window.end_output()
         failure = None if disconnected else reading.result()
         if failure is not None:
-            yield error_line(self._request, failure)
+            yield _error_line(self._request, failure)
             raise failure
 
     async def _read(self) -> RaftkvError | None:
@@ -159,7 +164,7 @@ class Batch:
         try:
             keys = await turns.range_turn(self._request, operation)
         except Overloaded as error:
-            self._window.add_response(error_line(self._request, error))
+            self._window.add_response(_error_line(self._request, error))
             return
         turns.charge(self._request, keys=keys)
         self._write([line])
@@ -199,9 +204,9 @@ class Batch:
     async def _respond_without_write(self, line: Line | RaftkvError) -> bytes:
         """Returns the response to an invalid line, a `get`, or the last line of an export."""
         if isinstance(line, RaftkvError):
-            return error_line(self._request, line)
+            return _error_line(self._request, line)
         if not isinstance(line.operation, Get):
-            return encode_line({"status": 200})
+            return _encode_line({"status": 200})
         window = self._window
         await window.wait_for_responses()
         if window.is_overfull:
@@ -218,11 +223,11 @@ class Batch:
             audit_operation(self._request, Get(key), 404 if stored is None else 200)
             if stored is None:
                 raise KeyNotFound(f"no key {quoted(key)} at revision {service.machine.revision}")
-            return encode_line({"status": 200, **envelope(record.item(key, stored))})
+            return _encode_line({"status": 200, **envelope(record.item(key, stored))})
         except RaftkvError as error:
-            return error_line(self._request, error)
+            return _error_line(self._request, error)
         except Exception as bug:  # noqa: BLE001  # a bug must not end the other lines
-            return bug_line(self._request, bug, number)
+            return _bug_line(self._request, bug, number)
 
     def _write(self, lines: list[Line], *, pipelined: bool = True) -> None:
         """Proposes or forwards the lines, all together if possible."""
@@ -248,7 +253,7 @@ class Batch:
         )
 
     def _on_written(
-        self, part: Part, part_lines: list[Line], start: int, count: int, outcome: Outcome
+        self, part: _Part, part_lines: list[Line], start: int, count: int, outcome: Outcome
     ) -> None:
         """Records the outcome of `count` lines of the part, from the index `start` on."""
         lines = part_lines[start : start + count]
@@ -261,12 +266,159 @@ class Batch:
                 )
         try:
             if isinstance(outcome, RaftkvError):
-                responses = error_line(self._request, outcome) * count
+                responses = _error_line(self._request, outcome) * count
             else:
-                responses = b"".join(map(result_line, repeat(self._request), lines, outcome))
+                responses = b"".join(map(_result_line, repeat(self._request), lines, outcome))
         except Exception as bug:  # noqa: BLE001  # a bug must not end the other lines
-            responses = bug_line(self._request, bug, part.first_line_number + start) * count
+            responses = _bug_line(self._request, bug, part.first_line_number + start) * count
         self._window.respond(part, start, count, responses)
+
+
+class _LineWindow:
+    """A queue of parts between the task that reads a batch and the one that sends its responses.
+
+    A part is *pending* until each of its lines has a response. Parts may complete in any order, but leave the
+    window in the order of the request. The window is bounded in lines and bytes, so a batch of any length
+    needs only bounded memory.
+
+    Its memory is charged to the request's `body`, together with that of a line that is still arriving.
+
+    """
+
+    def __init__(self, body: Body, limits: Limits) -> None:
+        self._body = body
+        self._limits = limits
+        self.lines_added = 0  # since the batch began
+        self._parts: deque[_Part] = deque()  # oldest first
+        self._parts_pending = 0
+        self._lines = 0  # in all parts
+        self._bytes = 0  # the sum of the parts' `held_bytes`
+        self._unfinished_bytes = 0  # of the body, after its last newline
+        # Either side may end first.
+        self._input_ended = False
+        self._output_ended = False
+        self._output_ready = asyncio.Event()  # wakes the sender: there may be responses
+        self._progressed = asyncio.Event()  # wakes the reader: a part has completed or left
+
+    def note_received(self, piece: bytes) -> None:
+        """Charges for the incomplete line at the end of this piece of the body."""
+        end = piece.rfind(b"\n") + 1
+        if end:
+            self._unfinished_bytes = 0
+        self._unfinished_bytes += len(piece) - end
+        self._account_memory()
+
+    async def wait_for_room(self, lines: int, size: int) -> None:
+        """Waits until so many lines and bytes fit. Anything fits an empty window, or a very long line could
+        never start."""
+        lines_max = self._limits.batch_in_flight_max
+        while self._parts and (self._lines + lines > lines_max or self._bytes + size > BYTES_IN_FLIGHT_MAX):
+            await self._wait_for_progress()
+
+    @property
+    def is_overfull(self) -> bool:
+        """Whether the byte limit is exceeded, as it can be if short lines have long responses."""
+        return self._bytes > BYTES_IN_FLIGHT_MAX
+
+    async def wait_while_overfull(self) -> None:
+        while self.is_overfull:
+            await self._wait_for_progress()
+
+    async def wait_for_responses(self) -> None:
+        """Waits until every line in the window has its response, which need not have been sent."""
+        while self._parts_pending:
+            await self._wait_for_progress()
+
+    def add(self, line_count: int, size: int) -> _Part:
+        """Appends a pending part. Each of its lines must be passed to `respond` once."""
+        part = _Part(line_count, self.lines_added + 1, size)
+        self.lines_added += line_count
+        self._lines += line_count
+        self._bytes += size
+        self._parts_pending += 1
+        self._parts.append(part)
+        return part
+
+    def respond(self, part: _Part, start: int, count: int, responses: bytes) -> None:
+        """Records the responses to `count` lines of the part, from the index `start` on."""
+        held_before = part.held_bytes
+        part.respond(start, count, responses)
+        if part.unanswered:
+            return
+        self._bytes += part.held_bytes - held_before
+        self._account_memory()
+        self._parts_pending -= 1
+        self._output_ready.set()
+        self._progressed.set()
+
+    def add_response(self, response: bytes) -> None:
+        """Appends one line whose response is known already."""
+        part = self.add(line_count=1, size=0)
+        self.respond(part, start=0, count=1, responses=response)
+
+    def end_input(self) -> None:
+        """Announces that no more parts will be added."""
+        self._input_ended = True
+        self._output_ready.set()
+
+    async def take(self) -> bytes:
+        """Waits for the next responses and removes their parts. Returns b"" after the last one."""
+        while self._parts or not self._input_ended:
+            responses = self._take_complete()
+            if responses:
+                return responses
+            self._output_ready.clear()
+            await self._output_ready.wait()
+        return b""
+
+    def end_output(self) -> None:
+        """Announces that the request is over. Writes that are in flight may still `respond`."""
+        self._output_ended = True
+
+    def _take_complete(self) -> bytes:
+        """Takes the responses that are ready, in order, up to the first missing one."""
+        parts, size = self._parts, 0
+        out: list[bytes] = []
+        while parts and not parts[0].unanswered and size < OUTPUT_BYTES:
+            part = parts.popleft()
+            self._lines -= part.line_count
+            self._bytes -= part.held_bytes
+            out.append(part.responses)
+            size += len(part.responses)
+        self._progressed.set()
+        return b"".join(out)
+
+    async def _wait_for_progress(self) -> None:
+        self._progressed.clear()
+        await self._progressed.wait()
+
+    def _account_memory(self) -> None:
+        if self._output_ended:  # the request is over, so these bytes would never be released
+            return
+        unfinished = min(self._unfinished_bytes, self._limits.batch_line_bytes_max)
+        self._body.keep(self._bytes + unfinished + unfinished // OVERHEAD_DIVISOR)
+
+
+class _Part:
+    """Consecutive lines that are handled together, and the responses that they have so far."""
+
+    __slots__ = ("_groups", "first_line_number", "held_bytes", "line_count", "responses", "unanswered")
+
+    def __init__(self, line_count: int, first_line_number: int, size: int) -> None:
+        self.line_count = line_count
+        self.first_line_number = first_line_number  # in the batch, from 1
+        self.held_bytes = size  # the memory that it is charged: for its commands, and later its responses
+        self.unanswered = line_count
+        # Outcomes may arrive for a few lines at a time. These are their responses, by index in the part.
+        self._groups: dict[int, bytes] = {}
+        self.responses = b""  # all groups joined, once no line is unanswered
+
+    def respond(self, start: int, count: int, responses: bytes) -> None:
+        self._groups[start] = responses
+        self.unanswered -= count
+        if not self.unanswered:
+            self.responses = b"".join([self._groups.pop(index) for index in sorted(self._groups)])
+            self.held_bytes = len(self.responses)
 
 
 def _key_of_line(batch_key: bytes, number: int) -> bytes:
@@ -298,3 +450,54 @@ def _parse(lines: Sequence[RawLine], limits: Limits) -> Sequence[Line | RaftkvEr
     too_long = over_limit(BodyTooLarge, "line: it has", None, limits, "batch_line_bytes_max")
     rest = iter(results)
     return [next(rest) if isinstance(line, bytes) else too_long for line in lines]
+
+
+def _result_line(request: Request, line: Line, applied: Applied) -> bytes:
+    """Returns the response to a write that has gone through the log, and may have been refused there."""
+    result = applied.result
+    if isinstance(result, Written) and not line.prev and not applied.replayed:
+        # Most lines are plain puts, which are formatted without the JSON encoder.
+        return b'{"status":%d,"revision":%d}\n' % (201 if result.created else 200, result.revision)
+    replayed = {"replayed": True} if applied.replayed else {}
+    error = refusal(result)
+    if error is not None:
+        return _error_line(request, error, **replayed)
+    status = 201 if isinstance(result, Written) and result.created else 200
+    body = result_body(result, prev=line.prev)
+    assert body is not None
+    return _encode_line({"status": status, **body, **replayed})
+
+
+def _bug_line(request: Request, bug: Exception, number: int) -> bytes:
+    """Logs an unexpected exception in the line of this number, and returns its response."""
+    request_id = request.request_id
+    log.error("internal_error request_id=%s route=/v1/batch line=%d", request_id, number, exc_info=bug)
+    return _error_line(
+        request, InternalErrorOnWrite(f"internal error; see request id {request_id} in this node's log")
+    )
+
+
+def _error_line(request: Request, error: RaftkvError, **more: Any) -> bytes:
+    """Returns a short form of the error's problem document, with `more` as further members."""
+    body = problem(
+        error,
+        request_id=request.request_id,
+        leader_url=request.service.leadership.leader_url,
+        write=True,
+    )
+    fields: dict[str, Any] = {
+        "status": body.status,
+        "code": body.code,
+        "outcome": body.outcome,
+        "retryable": body.retryable,
+        "detail": body.detail,
+    }
+    for name in ("settled", "limit", "size", "flag", "current", "token"):
+        if getattr(body, name) is not None:
+            fields[name] = getattr(body, name)
+    return _encode_line({**fields, **more})
+
+
+def _encode_line(body: dict[str, Any]) -> bytes:
+    """The response to each line is a JSON object with a `status`, and a newline."""
+    return encode_json(body) + b"\n"

@@ -83,8 +83,6 @@ class Downloads:
 class Operations:
     """Long-running operations. Their kind is "snapshot", or "verify-" and a snapshot's id. Only one of each
     kind runs at a time, and a second request joins it.
-
-    Each is a task on the event loop, like the handlers that report on it, so no lock is needed.
     """
 
     def __init__(self) -> None:

@@ -1,0 +1,399 @@
+"""`GET /v1/watch`: a stream of changes, as server-sent events or as NDJSON.
+
+The request is authorized and passes the read barrier like any other. Its task sends the current items, if the
+client wants them. Then the connection is handed to a `WatchStream`, which sends the changes after the
+revision of those items. So the client misses no change, and sees none twice.
+
+    text/event-stream                        application/x-ndjson: the same objects, one a line
+      id: 58
+      event: change
+      data: {"revision":58,"changes":[…]}    {"revision":58,"changes":[…]}
+
+The other events are `items` (the initial items, in pages), `ready`, `progress`, and errors such as
+`compacted` or `no_leader`. An id is a revision: everything up to it has been sent, and any node can resume
+after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final, Literal, Protocol, cast
+
+from msgspec import Raw
+
+from raftkv.api.reads import read_barrier
+from raftkv.api.request import Request, Streamed, no_body
+from raftkv.budget import Budget, Part
+from raftkv.errors import BadRequest, Compacted, RaftkvError
+from raftkv.kv import record
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.history.history import Change
+from raftkv.kv.machine import Machine
+from raftkv.kv.record import Record
+from raftkv.net.tls.transports import secured
+from raftkv.rest.keyspace.history import change_body, range_of
+from raftkv.service.kv_service import KVService
+from raftkv.service.reads.past import check_after, check_kept
+from raftkv.service.watch_feeds import Feed, Range, Revision
+from raftkv.service.watchers import Taken
+from raftkv.values.resolver import records_of, stream_deadline
+from raftkv.wire.conditions import REVISION
+from raftkv.wire.headers import wants_ndjson
+from raftkv.wire.parsing import quoted
+from raftkv.wire.responses import EVENTS, NDJSON, Response, encode_json, envelope
+
+PAGE_ITEMS: Final = 250  # per page of initial items; a page takes half a millisecond
+PAGE_BYTES: Final = 256 << 10
+
+log = logging.getLogger("raftkv.http")
+
+SECOND_PROBE_S: Final = 1.0  # time for a closed socket to answer the first probe with a reset
+_LAST_CHUNK = b"0\r\n\r\n"
+
+
+class Server(Protocol):
+    """What a `WatchStream` needs from its server."""
+
+    service: KVService
+    slots: Budget
+    memory: Budget
+    bytes_sent: int
+    watch_streams: set[WatchStream]
+
+
+async def watch(server: Server, request: Request) -> Streamed:
+    """Sends the changes from now on, those after a revision, or first the current items."""
+    start, end = range_of(request)
+    after = _requested_position(request)
+    await no_body(request)
+    await read_barrier(request)
+    machine = request.service.machine
+    check_kept(machine)
+    opening = _Opening(server, request, start, end)
+    can_resume = after is not None and machine.history.has(after) and after <= machine.revision
+    if request.query.get("initial", False) and not can_resume:
+        # A client that has missed too much gets the items again, instead of an error.
+        response = opening.with_items()
+    elif after is None:
+        response = opening.after(machine.revision)
+    else:
+        linearizable = request.parsed.freshness.consistency == "linearizable"
+        response = opening.after(check_after(machine, after, linearizable=linearizable))
+    request.revision = machine.revision  # an NDJSON client that names no position resumes from there
+    return response
+
+
+def _requested_position(request: Request) -> int | None:
+    """Returns the revision to resume after, if the client names one. A browser reconnects to the original
+    URL, so its Last-Event-ID takes precedence over the query."""
+    last_event = request.headers.get("Last-Event-ID")
+    if last_event is None:
+        return request.query.get("after")
+    if not REVISION.fullmatch(last_event):
+        raise BadRequest(f"header Last-Event-ID: must be a revision, such as 57, not {quoted(last_event)}")
+    return int(last_event)
+
+
+class _Opening:
+    """The part of a watch on `start <= key < end` that precedes its changes."""
+
+    def __init__(self, server: Server, request: Request, start: bytes, end: bytes | None) -> None:
+        self._server = server
+        self._request = request
+        self._start = start
+        self._end = end
+        self._form = Form(
+            events=not wants_ndjson(request.headers),
+            chunked=False,  # Until the handover, the connection frames the chunks itself.
+            previous=request.query.get("previous", False),
+            only=request.query.get("types"),
+        )
+        self._position = request.service.machine.revision  # The changes begin after this revision.
+
+    def after(self, revision: int) -> Streamed:
+        """Returns a response with the changes after `revision`."""
+        self._position = revision
+        return self._response(self._announce_position())
+
+    def with_items(self) -> Streamed:
+        """Returns a response with the current items, and the changes after them.
+
+        More than a page of items counts as an export. Raises Overloaded if there are too many of those."""
+        service, connection = self._request.service, self._request.connection
+        is_long = _exceeds_page(service.machine, self._start, self._end)
+        if is_long:
+            service.exports.check_count(connection.who, connection)
+        return self._response(self._list_items(is_long=is_long))
+
+    def _response(self, messages: AsyncIterator[bytes]) -> Streamed:
+        head = Response(200, content_type=EVENTS if self._form.events else NDJSON)
+        return Streamed(head, messages, then=self._stream_of_changes)
+
+    async def _announce_position(self) -> AsyncIterator[bytes]:
+        if self._form.events:  # Browsers don't deliver an event without data, but remember its id.
+            yield b": changes follow\nid: %d\n\n" % self._position
+
+    async def _list_items(self, *, is_long: bool) -> AsyncIterator[bytes]:
+        """Yields the items as of one revision, and moves the position there. Writes may have been applied
+        while the response's head was being sent."""
+        if self._form.events:
+            yield b": changes follow\n\n"
+        service, connection = self._request.service, self._request.connection
+        with service.exports.view(
+            self._start, self._end, connection.who, connection, is_long=is_long
+        ) as view:
+            self._position = service.machine.revision
+            keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
+            while not view.is_over:
+                yield await self._page(keys, records, cache_values=not is_long)
+                await asyncio.sleep(0)  # lets other requests run
+                keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
+        if keys:  # The view is released before the last page, which may wait for the client.
+            yield await self._page(keys, records, cache_values=not is_long)
+        yield self._form.message("ready", {"revision": self._position, "ready": True})
+
+    async def _page(self, keys: Sequence[bytes], records: list[Record], *, cache_values: bool) -> bytes:
+        """Returns one message of items, for which it fetches any cold values from the store."""
+        request = self._request
+        resolved = await request.service.resolver.records(records, stream_deadline(), keep=cache_values)
+        request.admission.recheck_token(request.caller)
+        items = [envelope(item) for item in map(record.item, keys, resolved)]
+        return self._form.message("items", {"revision": self._position, "items": items}, resumable=False)
+
+    def _stream_of_changes(self, chunked: bool) -> WatchStream:
+        request = self._request
+        return WatchStream(
+            self._server,
+            ranges=((self._start, self._end),),
+            form=replace(self._form, chunked=chunked),
+            position=self._position,
+            check_access=partial(request.admission.recheck_token, request.caller),
+            who=request.connection.who,
+        )
+
+
+def _exceeds_page(machine: Machine, start: bytes, end: bytes | None) -> bool:
+    page = machine.scan_page(start, end, PAGE_ITEMS, PAGE_BYTES)
+    if not page:
+        return False
+    next_key = page.keys[-1] + b"\0"
+    return len(machine.scan_page(next_key, end, 1)) > 0
+
+
+class WatchStream(asyncio.Protocol):
+    """One watch: a `Watcher` to its feed of changes, and a protocol to its transport.
+
+    It has no task, parser or timer, so an idle watch costs only its socket. It has no queue either, only a
+    position in the history. `service/watches.py` calls `take` when there are changes after it. While the
+    client does not read, the position stays where it is.
+
+    `check_access` raises once the caller may no longer read. The budgets charge `who`.
+
+    """
+
+    __slots__ = (
+        "_check_access",
+        "_ended",
+        "_feed",
+        "_memory",
+        "_paused",
+        "_server",
+        "_share_bytes",
+        "_slot",
+        "_transport",
+        "form",
+        "position",
+        "ranges",
+    )
+    is_idle = False  # Budgets evict idle holders first, but waiting is what a watch is for.
+
+    def __init__(
+        self,
+        server: Server,
+        ranges: tuple[Range, ...],
+        form: Form,
+        *,
+        position: int,
+        check_access: Callable[[], None],
+        who: str,
+    ) -> None:
+        self.position = position  # Every change up to this revision has been written.
+        self._server = server
+        self.ranges = ranges
+        self.form = form
+        self._check_access = check_access
+        self._slot = Part(server.slots, who, self)
+        self._memory = Part(server.memory, who, self)  # charged while the client is not reading
+        self._share_bytes = 0  # its part of the last message, which all watchers of the feed share
+        self._paused = False  # The transport's buffer is full. This may still change after the end.
+        self._ended = False  # Set once, when the watch leaves its feed and releases its slot.
+        # `connection_made` sets these two.
+        self._transport: asyncio.Transport
+        self._feed: Feed
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        server = self._server
+        self._slot.resize(1)  # takes over the request's connection slot
+        server.watch_streams.add(self)
+        self._feed = server.service.watches.follow(self, self.ranges, self.form)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._end()
+
+    def data_received(self, data: bytes) -> None:
+        """Ignores all data. The response never ends, so no request can follow."""
+
+    def eof_received(self) -> bool:
+        """The client has half-closed the connection, and may still be reading. If it isn't, the second of two
+        probes fails. With TLS, EOF closes both directions."""
+        self._probe()
+        asyncio.get_running_loop().call_later(SECOND_PROBE_S, self._probe)
+        return not secured(self._transport)
+
+    def pause_writing(self) -> None:
+        self._paused = True
+        # One large message must get through, even when the memory limit is low.
+        size = min(self._share_bytes, self._server.memory.capacity // 2)
+        if not self._ended and not self._memory.resize(size):
+            asyncio.get_running_loop().call_soon(self.abort)
+
+    def resume_writing(self) -> None:
+        self._paused = False
+        self._memory.release()
+        if not self._ended:
+            self._server.service.watches.resume(self._feed, self)
+
+    def take(self, *, last: bool) -> Taken:
+        """Sends the next batch of changes. With `last`, the watch ends once it has caught up."""
+        if self._ended or self._paused:
+            return Taken.NOT_READING
+        try:
+            self._check_access()
+            batch = self._feed.after(self.position)
+        except RaftkvError as error:
+            self.fail(error)
+            return Taken.NOT_READING
+        except Exception:  # the edge: the client will reconnect, and other watches must continue
+            log.exception("watch_failed position=%d", self.position)
+            self.abort()
+            return Taken.NOT_READING
+        self.position = batch.position
+        if batch.message:
+            self._write(batch.message)
+        if self._paused:
+            return Taken.NOT_READING  # type: ignore[unreachable]  # writing may have paused it
+        caught_up = self._feed.is_caught_up(batch.position)
+        if last and caught_up:
+            self._finish()
+            return Taken.NOT_READING
+        return Taken.CAUGHT_UP if caught_up else Taken.MORE
+
+    def progress(self, revision: int) -> None:
+        """Tells the client that it has every change up to `revision`. If the client came from a node that
+        was ahead, its own position is reported instead, so that it never resumes from an older one."""
+        if self._ended or self._paused:
+            return
+        try:
+            self._check_access()
+        except RaftkvError as error:
+            self.fail(error)
+            return
+        self._write(self.form.progress(max(revision, self.position)))
+
+    def fail(self, error: RaftkvError) -> None:
+        """Ends the watch with a message that tells the client why."""
+        self._finish(self._error_message(error))
+
+    def _probe(self) -> None:
+        """Writes to the client, to find out whether it is still there."""
+        revision = None if self._ended else self._server.service.watches.reached(self._feed, self)
+        if revision is not None:
+            self.progress(revision)
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    def evict(self) -> bool:
+        """Evicts the watch. The client can resume on another node without missing anything."""
+        self.abort()
+        return True
+
+    def _error_message(self, error: RaftkvError) -> bytes:
+        body: dict[str, Any] = {"code": error.code, "detail": str(error)}
+        if isinstance(error, Compacted):
+            body["oldest_revision"] = error.oldest_revision
+        return self.form.message(error.code, body, resumable=False)
+
+    def _write(self, data: bytes) -> None:
+        self._server.bytes_sent += len(data)
+        self._share_bytes = len(data) // max(1, len(self._feed.watchers))
+        self._transport.write(data)
+
+    def _finish(self, last_message: bytes = b"") -> None:
+        """Ends the response and closes the connection, after what has been written is delivered."""
+        self._write(last_message + (_LAST_CHUNK if self.form.chunked else b""))
+        self._transport.close()
+        self._end()
+
+    def _end(self) -> None:
+        if self._ended:
+            return
+        self._ended = True
+        server = self._server
+        self._slot.release()
+        self._memory.release()
+        server.watch_streams.discard(self)
+        server.service.watches.leave(self._feed, self)
+
+
+@dataclass(frozen=True, slots=True)
+class Form:
+    """A client's message format. Watches with equal forms and ranges share their encoded messages."""
+
+    events: bool  # server-sent events, or else NDJSON
+    chunked: bool  # Messages are framed as HTTP/1.1 chunks.
+    previous: bool = False  # A change includes the item that it replaced.
+    only: Literal["put", "delete"] | None = None  # leaves out changes of the other type
+
+    def encode(self, changes: Sequence[Change]) -> bytes:
+        """Returns the changes as the members of a JSON array, without its brackets. `changes` joins such
+        parts."""
+        matching = changes if self.only is None else filter(self._wants, changes)
+        return encode_json([change_body(change, previous=self.previous) for change in matching])[1:-1]
+
+    def records(self, change: Change) -> tuple[Record, ...]:
+        """Returns the records whose values `encode` will need."""
+        return records_of(change, previous=self.previous) if self._wants(change) else ()
+
+    def _wants(self, change: Change) -> bool:
+        return self.only is None or self.only == ("delete" if is_gone(change.new) else "put")
+
+    def changes(self, revisions: Sequence[Revision]) -> bytes:
+        """Returns one message for each revision."""
+        messages = [
+            self._message("change", {"revision": revision, "changes": Raw(b"[%b]" % b",".join(parts))})
+            for revision, parts in revisions
+        ]
+        return self._framed(b"".join(messages))
+
+    def progress(self, revision: int) -> bytes:
+        """Returns the message that tells a client that it is up to date and that this node is alive."""
+        return self.message("progress", {"revision": revision})
+
+    def message(self, event: str, body: dict[str, Any], *, resumable: bool = True) -> bytes:
+        """A message is `resumable` if a client that has it has everything up to its revision."""
+        return self._framed(self._message(event, body, resumable=resumable))
+
+    def _message(self, event: str, body: dict[str, Any], *, resumable: bool = True) -> bytes:
+        if not self.events:
+            return encode_json(body) + b"\n"
+        event_id = b"id: %d\n" % body["revision"] if resumable else b""
+        return b"%bevent: %b\ndata: %b\n\n" % (event_id, event.encode(), encode_json(body))
+
+    def _framed(self, data: bytes) -> bytes:
+        return b"%x\r\n%b\r\n" % (len(data), data) if self.chunked and data else data
