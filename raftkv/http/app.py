@@ -32,8 +32,8 @@ from raftkv.budget import Budget
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady
 from raftkv.http.connection import RETIRED, SERVING, STOP_ANNOUNCED, AnyConnection, Flusher
-from raftkv.http.http1_connection import Connection
-from raftkv.http.http2_connection import Http2Connection
+from raftkv.http.http1 import Http1Connection
+from raftkv.http.http2 import Http2Connection
 from raftkv.http.listeners import Listeners, explain_bind_errors
 from raftkv.http.response_heads import ResponseHeads
 from raftkv.metrics import Metrics, Source
@@ -75,8 +75,6 @@ class ApiServer:
         close           whatever is left is cut off
 
     Each of the last three calls `retire`, so a caller in a hurry may skip the steps before it.
-
-    The server and its connections run on the node's event loop, so the state that they share needs no lock.
     """
 
     __slots__ = (  # Connections use several of these for each request.
@@ -259,7 +257,7 @@ class ApiServer:
         """Returns the protocol for a newly accepted connection. It has the methods of `asyncio.Protocol`
         without being one, because a compiled class can't extend an interpreted one."""
         self.connections_accepted += 1
-        return cast(asyncio.Protocol, Connection(self, ops=ops))
+        return cast(asyncio.Protocol, Http1Connection(self, ops=ops))
 
     def speak_http2(self, *, ops: bool) -> asyncio.Protocol:
         """Returns the protocol for a connection that has switched to HTTP/2."""

@@ -47,6 +47,9 @@ class AnyConnection(Protocol):
     def check_timeouts(self, now: float) -> None:
         """Called once a second, with the monotonic time."""
 
+    def flush(self) -> None:
+        """Writes the output that is ready."""
+
     def leave(self) -> None:
         """Asks the client to send further requests elsewhere, if the protocol can."""
 
@@ -81,11 +84,6 @@ class Server(BodyServer, Protocol):
     def speak_http2(self, *, ops: bool) -> asyncio.Protocol: ...
 
 
-class Flushable(Protocol):
-    def flush(self) -> None:
-        """Writes the output that is ready."""
-
-
 class Flusher:
     """Delays the output of connections until the loop's next iteration, so that responses share a write."""
 
@@ -93,15 +91,15 @@ class Flusher:
 
     def __init__(self) -> None:
         self._last_immediate: int | None = None  # the `id` of the connection with the last immediate response
-        self._flushes: dict[Flushable, None] = {}  # an ordered set; `_flush` is scheduled if it has any
+        self._flushes: dict[AnyConnection, None] = {}  # an ordered set; `_flush` is scheduled if it has any
 
-    def flush_soon(self, connection: Flushable) -> None:
+    def flush_soon(self, connection: AnyConnection) -> None:
         """Flushes after the callbacks that are ready now, so that many responses share one write."""
         if not self._flushes:
             asyncio.get_running_loop().call_soon(self._flush)
         self._flushes[connection] = None
 
-    def flush_immediate_response(self, connection: Flushable) -> None:
+    def flush_immediate_response(self, connection: AnyConnection) -> None:
         """Flushes a response that needed no waiting, such as a stale read. With several active clients, all
         pending requests are read first, which saves a quarter of the time per request. A lone client gets its
         response at once."""

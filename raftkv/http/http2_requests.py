@@ -81,7 +81,7 @@ class RequestStream(Stream):
             self.reset(INTERNAL_ERROR)
         finally:
             body.release()
-            request.body_reader = request.head.refusal = None  # see `http1_responder.py`
+            request.body_reader = request.head.refusal = None  # see `http1.py`
 
     def responded(self, request: Request) -> None:
         response = request.response
@@ -177,7 +177,7 @@ class RequestStream(Stream):
         self.give_back(unconsumed)
 
     def identified(self, request: Request) -> None:
-        """See `http1_responder.py`. Each stream of a connection may have another token."""
+        """See `http1.py`. Each stream of a connection may have another token."""
         self.caller = request.caller
         if "Raftkv-Forwarded-By" not in request.headers:
             self.who = request.caller.id

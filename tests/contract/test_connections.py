@@ -24,8 +24,8 @@ import pytest
 from raftkv.api.request import Request, Streamed
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, NotLeader, Overloaded, RaftkvError
-from raftkv.http import http1_parser, http1_responder
-from raftkv.http.http1_states import MAY_FOLLOW, State
+from raftkv.http import http1
+from raftkv.http.http1 import MAY_FOLLOW, State
 from raftkv.kv.operations import Append, Command, Put
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
@@ -199,10 +199,10 @@ def tasks(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
     def recording_body(length, connection, **options) -> Body:
         """A connection makes a `Body` for each task. Unlike the pipeline, both builds let us patch it."""
-        targets.append(connection.pending[-1].target)
+        targets.append(connection._pending[-1].target)
         return Body(length, connection, **options)
 
-    monkeypatch.setattr(http1_parser, "Body", recording_body)
+    monkeypatch.setattr(http1, "Body", recording_body)
     return targets
 
 
@@ -366,14 +366,14 @@ async def test_writes_of_one_connection_are_proposed_together(node: Node) -> Non
     node.consensus.hold()
     async with node.http.connect() as connection:
         connection.send(
-            b"".join(request("PUT", f"/v1/kv/{n}", [], b"v") for n in range(http1_parser.PENDING_MAX + 10))
+            b"".join(request("PUT", f"/v1/kv/{n}", [], b"v") for n in range(http1.PENDING_MAX + 10))
         )
-        await until(lambda: len(node.consensus.proposed) == http1_parser.PENDING_MAX)
+        await until(lambda: len(node.consensus.proposed) == http1.PENDING_MAX)
         connection.send(request("GET", "/v1/kv/0"))
         await asyncio.sleep(0)
-        assert len(node.consensus.proposed) == http1_parser.PENDING_MAX  # the concurrency limit
+        assert len(node.consensus.proposed) == http1.PENDING_MAX  # the concurrency limit
         node.consensus.release()
-        for _ in range(http1_parser.PENDING_MAX + 10):
+        for _ in range(http1.PENDING_MAX + 10):
             assert (await connection.reply()).status == 201
         assert (await connection.reply()).body == b"v"
 
@@ -385,7 +385,7 @@ async def test_a_request_may_be_split_anywhere(node: Node, method: str, tasks: l
     for cut in range(1, len(data)):
         async with node.http.connect() as connection:
             connection.send(data[:cut])
-            while not any(server_side._socket.unparsed for server_side in node.api.connections):  # noqa: ASYNC110  # until it has arrived
+            while not any(server_side._unparsed for server_side in node.api.connections):  # noqa: ASYNC110  # until it has arrived
                 await asyncio.sleep(0)
             connection.send(data[cut:])
             assert (await connection.reply()).status == 200
@@ -396,7 +396,7 @@ async def test_a_late_body_is_read_by_a_task(
     node: Node, monkeypatch: pytest.MonkeyPatch, tasks: list[bytes]
 ) -> None:
     """The task enforces the body's deadlines, and earlier requests get their responses first."""
-    monkeypatch.setattr(http1_parser, "UNFINISHED_S", 0.0)
+    monkeypatch.setattr(http1, "UNFINISHED_S", 0.0)
     node.consensus.hold()
     async with node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [], b"v") + request("PUT", "/v1/kv/b", [], b"value")[:-2])
@@ -411,19 +411,19 @@ async def test_a_late_body_is_read_by_a_task(
 
 
 def connection_state(node: Node) -> State | None:
-    return next((connection._responder.state for connection in node.api.connections), None)
+    return next((connection._state for connection in node.api.connections), None)
 
 
 async def test_a_full_queue_throttles_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that retries immediately cannot keep an overloaded node busy with rejections."""
     node = await start_node(replace(Limits(), writes_in_flight_max=10))
-    monkeypatch.setattr(http1_responder, "THROTTLE_S", 3600.0)
+    monkeypatch.setattr(http1, "THROTTLE_S", 3600.0)
     node.consensus.hold()
     async with node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [], b"v") * 15)
         await until(lambda: node.api.requests_in_flight == 11)
         (server_side,) = node.api.connections
-        assert server_side._responder.state is State.THROTTLED
+        assert server_side._state is State.THROTTLED
         node.consensus.release()
         statuses = [(await connection.reply("PUT")).status for _ in range(11)]
         assert statuses == [201] + [200] * 9 + [429]
@@ -431,7 +431,7 @@ async def test_a_full_queue_throttles_the_connection(monkeypatch: pytest.MonkeyP
         for _ in range(100):
             await asyncio.sleep(0)
         assert (len(node.consensus.proposed), node.api.requests_in_flight) == (10, 0)
-        server_side._responder.unthrottle()
+        server_side._unthrottle()
         assert [(await connection.reply("PUT")).status for _ in range(5)] == [200] * 5
     await until(lambda: node.api.connections_open == 0)
     await node.api.close()
@@ -442,7 +442,7 @@ async def test_a_rejection_does_not_delay_other_forwarded_requests(
 ) -> None:
     """A member's connection to the leader multiplexes the requests of many clients."""
     node = await start_node(replace(Limits(), writes_in_flight_max=10))
-    monkeypatch.setattr(http1_responder, "THROTTLE_S", 3600.0)
+    monkeypatch.setattr(http1, "THROTTLE_S", 3600.0)
     node.consensus.hold()
     async with node.http.connect() as connection:
         forwarded = request("PUT", "/v1/kv/a", [("Raftkv-Forwarded-By", "n2")], b"v")
@@ -535,8 +535,8 @@ async def run_connection(node: Node, rng: random.Random) -> None:
         receive: 40,
         server_side.pause_writing: 5,
         server_side.resume_writing: 10,
-        server_side._responder.throttle: 2,
-        server_side._responder.unthrottle: 4,
+        server_side.throttle: 2,
+        server_side._unthrottle: 4,
         lambda: server_side.check_timeouts(monotonic() + 6): 2,
         node.consensus.release: 4,
     }
@@ -552,8 +552,8 @@ async def run_connection(node: Node, rng: random.Random) -> None:
         )()
     node.consensus.release()
     server_side.resume_writing()
-    server_side._responder.unthrottle()
-    await until(lambda: not server_side._responder.pending)
+    server_side._unthrottle()
+    await until(lambda: not server_side._pending)
     wire.close()
     await until(lambda: node.api.connections_open == node.api.requests_in_flight == 0)
 
@@ -562,9 +562,9 @@ async def test_reading_pauses_when_the_client_reads_no_responses(node: Node) -> 
     await node.http("PUT", "/v1/kv/a", b"v" * 500_000)
     async with node.http.connect() as connection:
         connection.send(request("GET", "/v1/kv/a") * 200)
-        await until(lambda: any(server_side._socket.stalled for server_side in node.api.connections))
+        await until(lambda: any(server_side._stalled for server_side in node.api.connections))
         (server_side,) = node.api.connections
-        assert server_side._socket.transport.get_write_buffer_size() < 4_000_000
+        assert server_side._transport.get_write_buffer_size() < 4_000_000
         for _ in range(200):
             assert len((await connection.reply()).body) == 500_000
 
@@ -575,10 +575,10 @@ async def test_large_responses_are_built_as_the_client_reads(node: Node) -> None
     assert (await node.http("PUT", "/v1/kv/a", large)).status == 201
     async with node.http.connect() as connection:
         connection.send(request("GET", "/v1/kv/a") * 60)
-        await until(lambda: any(server_side._socket.stalled for server_side in node.api.connections))
+        await until(lambda: any(server_side._stalled for server_side in node.api.connections))
         (server_side,) = node.api.connections
-        assert len(server_side._responder.pending) > 10
-        assert all(request.response is None for request in server_side._responder.pending)
+        assert len(server_side._pending) > 10
+        assert all(request.response is None for request in server_side._pending)
         for _ in range(60):
             assert (await connection.reply()).body == large
 
@@ -639,7 +639,7 @@ async def test_idle_time_starts_at_the_last_response(node: Node) -> None:
         connection.send(request("PUT", "/v1/kv/a", [], b"v"))
         await until(lambda: node.api.requests_in_flight == 1)
         (server_side,) = node.api.connections
-        server_side._socket.active_at -= 1000
+        server_side._active_at -= 1000
         node.consensus.release()
         for status in (201, 200):
             assert (await connection.reply()).status == status
@@ -727,9 +727,9 @@ async def test_bytes_after_a_malformed_body_are_not_parsed_as_a_request(
             await until(lambda: node.api.bytes_sent)
         connection.send(b"no chunk\r\n")
         (server_side,) = node.api.connections
-        await until(lambda: server_side._responder.body is not None and server_side._responder.body.failed)
+        await until(lambda: server_side._body is not None and server_side._body.failed)
         connection.send(request("PUT", "/v1/kv/a", [], b"v"))
-        await until(lambda: server_side._socket.unparsed)
+        await until(lambda: server_side._unparsed)
         broken.set()
         assert (await connection.reply()).body == b"onetwo"
         assert await connection.closed()
@@ -864,7 +864,7 @@ async def test_a_body_that_arrives_while_its_response_waits_keeps_no_memory(node
         (server_side,) = node.api.connections
         server_side.data_received(rejected[:-60_000])
         server_side.pause_writing()
-        await until(lambda: server_side._responder.pending[0].response)
+        await until(lambda: server_side._pending[0].response)
         server_side.data_received(rejected[-60_000:])
         server_side.resume_writing()
         assert (await connection.reply()).status == 400

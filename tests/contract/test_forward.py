@@ -144,7 +144,7 @@ async def test_a_relay_ends_at_the_deadline_however_long_the_timeout(
 ) -> None:
     def use_up_the_time(_: Request) -> Drop | Silence:
         (server_side,) = follower.api.connections
-        server_side._responder.pending[0].base_deadline -= 600
+        server_side._pending[0].base_deadline -= 600
         return failure
 
     async with FakeNode(use_up_the_time) as leader:
@@ -473,7 +473,7 @@ async def test_a_write_that_times_out_in_the_queue_is_not_forwarded(follower: No
 
     def respond_slowly(_: Request) -> Reply:
         (server_side,) = follower.api.connections
-        server_side._responder.pending[1].base_deadline -= 60
+        server_side._pending[1].base_deadline -= 60
         return written()
 
     async with FakeNode(respond_slowly, written(2)) as leader:

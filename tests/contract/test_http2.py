@@ -17,9 +17,7 @@ from h2.settings import SettingCodes
 from hpack import Encoder
 
 from raftkv.config.limits import Limits
-from raftkv.http.http2_connection import Http2Connection
-from raftkv.http.http2_dispatcher import FREE_CALLS_MAX
-from raftkv.http.http2_states import CLOSED
+from raftkv.http.http2 import CLOSED, FREE_CALLS_MAX, Http2Connection
 from raftkv.net.tls.credentials import Security
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.grpc_calls import Grpc
@@ -311,9 +309,9 @@ async def server_connection(node: Node) -> Http2Connection:
 async def test_incomplete_input_times_out(node: Node, client: Client, started: bytes) -> None:
     server_side = await server_connection(node)
     client.writer.write(started)
-    await until(lambda: bool(server_side._unparsed or server_side._receiver._block))
+    await until(lambda: bool(server_side._unparsed or server_side._block))
     server_side.check_timeouts(monotonic() + 5)
-    assert server_side._session.state is not CLOSED
+    assert server_side._state is not CLOSED
     server_side.check_timeouts(monotonic() + PAST_ALL_TIMEOUTS_S)
     assert await client.closed() == ENHANCE_YOUR_CALM
 
@@ -336,7 +334,7 @@ async def test_a_response_blocked_by_flow_control_is_reset(node: Node, client: C
     await client.event(DataReceived, stream)
     server_side = await server_connection(node)
     server_side.check_timeouts(monotonic())
-    assert len(server_side._session.streams) == 1
+    assert len(server_side._streams) == 1
     server_side.check_timeouts(monotonic() + PAST_ALL_TIMEOUTS_S)
     with pytest.raises(ConnectionResetError):
         await client.response(stream)
@@ -358,7 +356,7 @@ async def test_an_idle_connection_gets_goaway_and_is_closed(node: Node, client: 
     server_side.check_timeouts(monotonic() + PAST_ALL_TIMEOUTS_S)
     client.open(request_headers("PUT", "/v1/kv/a"))  # before the client sees the GOAWAY
     assert (await client.event(ConnectionTerminated)).last_stream_id == 0  # so it may retry elsewhere
-    await until(lambda: server_side._session.newest == 1)
+    await until(lambda: server_side._newest == 1)
     server_side.check_timeouts(monotonic())
     assert await client.closed() is None
     assert node.consensus.proposed == []
@@ -506,8 +504,8 @@ async def test_clients_queue_behind_slow_calls_but_not_behind_lasting_streams(
         b"".join(frames.header_frames(n, block, ends=kind != "silent") for n in numbers)
     )
     assert opened == 1000 + (lasting if kind == "stream" else 0)
-    server_side.check_timeouts(server_side._session.active_at + 3)
+    server_side.check_timeouts(server_side.active_at + 3)
     assert await streams_max_after(b"") == 1000 + lasting
     await streams_max_after(b"".join(frames.reset(number, frames.CANCEL) for number in numbers))
-    server_side.check_timeouts(server_side._session.active_at)
+    server_side.check_timeouts(server_side.active_at)
     assert await streams_max_after(b"") == 1000

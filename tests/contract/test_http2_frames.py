@@ -14,10 +14,7 @@ from hypothesis import strategies as st
 
 from raftkv.config.limits import Limits
 from raftkv.http.app import ApiServer
-from raftkv.http.http2_connection import Http2Connection
-from raftkv.http.http2_dispatcher import FREE_CALLS_MAX
-from raftkv.http.http2_session import CONNECTION_WINDOW_BYTES
-from raftkv.http.http2_states import WAITING
+from raftkv.http.http2 import CONNECTION_WINDOW_BYTES, FREE_CALLS_MAX, WAITING, Http2Connection
 from raftkv.kv.operations import Put
 from raftkv.service.kv_service import KVService
 from raftkv.wire.http2 import frames
@@ -155,16 +152,16 @@ def test_a_connection_continues_or_closes_on_any_frames(
             if isinstance(step, bytes):
                 for offset in range(0, len(step), size):
                     if (
-                        server_side._session.state is WAITING
+                        server_side._state is WAITING
                     ):  # it has paused reading, so a real transport would deliver nothing
                         await asyncio.sleep(0)
-                    if not harness.wire.is_closing() and server_side._session.state is not WAITING:
+                    if not harness.wire.is_closing() and server_side._state is not WAITING:
                         server_side.data_received(step[offset : offset + size])
             else:
                 await inject(harness, server_side, step)
             assert len(server_side._unparsed) <= HEAD_BYTES + frames.PAYLOAD_BYTES_MAX + size
-            assert len(server_side._session.streams) <= Limits().connections_max + FREE_CALLS_MAX
-            unread = sum(sum(map(len, stream._incoming)) for stream in server_side._session.streams.values())
+            assert len(server_side._streams) <= Limits().connections_max + FREE_CALLS_MAX
+            unread = sum(sum(map(len, stream._incoming)) for stream in server_side._streams.values())
             assert unread <= CONNECTION_WINDOW_BYTES
         await harness.end()
         assert all(kind <= frames.CONTINUATION for kind, *_ in harness.sent_frames())
@@ -268,7 +265,7 @@ def test_a_conforming_client_gets_every_response(harness: Harness, steps: list[A
         async with asyncio.timeout(60):
             while not completed_streams(harness.sent_frames()) >= set(client.waiting):  # noqa: ASYNC110
                 await asyncio.sleep(0)
-        assert not client.served._session.streams
+        assert not client.served._streams
         assert not [
             frame for frame in harness.sent_frames() if frame[0] in (frames.GOAWAY, frames.RST_STREAM)
         ]

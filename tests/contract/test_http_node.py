@@ -519,7 +519,7 @@ async def test_slow_headers_time_out_from_their_first_byte(node: Node) -> None:
     async with node.http.connect() as connection:
         started_at = loop.time()
         connection.send(b"P")
-        await until(lambda: any(server_side._socket.unparsed for server_side in node.api.connections))
+        await until(lambda: any(server_side._unparsed for server_side in node.api.connections))
         reply = asyncio.create_task(connection.reply())
         for byte in b"UT /v1/kv/a HTTP/1.1\r\nHost: a-host-with-a-long-name":
             connection.send(bytes([byte]))

@@ -259,7 +259,7 @@ async def test_a_slow_reader_gets_the_complete_response(node: Node, ending: str)
         remaining = int(length) - len(body)
         for _ in range(4):
             for connection in node.api.connections:
-                connection._socket.active_at = -math.inf  # its idle timeout has expired
+                connection._active_at = -math.inf  # its idle timeout has expired
             node.api.check_timeouts()
             remaining -= len(await asyncio.to_thread(receive, 500_000))
         await asyncio.to_thread(receive, remaining)

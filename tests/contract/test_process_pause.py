@@ -139,7 +139,7 @@ async def test_a_connection_that_was_idle_for_too_long_is_not_served(node: Node)
         connection.send(PROBE)
         assert (await connection.reply()).status == 404
         for server_side in node.api.connections:
-            server_side._socket.active_at -= too_long_s
+            server_side._active_at -= too_long_s
         connection.send(WRITE)
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await connection.reply()

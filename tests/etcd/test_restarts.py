@@ -202,7 +202,7 @@ async def test_a_connection_with_a_stream_of_keepalives_is_told_to_leave_before_
     await until(lambda: node.service.writes.in_flight)
     (connection,) = node.api.connections
     seeing_off = asyncio.create_task(node.api.see_off(HANG_S))
-    await until(lambda: connection._session.goaway_sent)
+    await until(lambda: connection._goaway_sent)
     assert not seeing_off.done()
     node.consensus.release()
     assert isinstance(await put, etcd.PutResponse)

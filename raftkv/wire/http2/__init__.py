@@ -1,4 +1,4 @@
-"""The HTTP/2 wire format (RFC 9113). `raftkv/http/http2_connection.py` runs a connection with it.
+"""The HTTP/2 wire format (RFC 9113). `raftkv/http/http2.py` runs a connection with it.
 
 frames.py         the format of frames
 header_blocks.py  the headers of requests and responses

@@ -67,7 +67,7 @@ LOST: Final = ResponseState.LOST
 
 
 class Link(Protocol):
-    """What a stream needs of its connection, `http.http2_session.Session`."""
+    """What a stream needs of its connection, `http.http2.Http2Connection`."""
 
     who: str  # the client's address
     certificate: Certificate | None

@@ -16,7 +16,7 @@ from raftkv.disk import history_cut
 from raftkv.disk.space import DiskSpace
 from raftkv.etcd.services import keys, ranges, watch
 from raftkv.etcd.transport import grpc_streams
-from raftkv.http import http1_connection
+from raftkv.http import http1
 from raftkv.journal import reserve
 from raftkv.kv.history import history
 from raftkv.kv.operations import transaction
@@ -269,12 +269,12 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             Edit(pause_detector.PauseDetector, "period", "away_s > self.away_s", "False"),
             Edit(
-                http1_connection.Connection,
+                http1.Http1Connection,
                 "connection_made",
                 "server.pauses.missed(waited_s(transport))",
                 "False",
             ),
-            Edit(http1_connection.Connection, "data_received", "late or ", ""),
+            Edit(http1.Http1Connection, "data_received", "late or ", ""),
         ),
         exposed_by=scenario("absence"),
     ),
