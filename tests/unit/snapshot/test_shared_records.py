@@ -22,7 +22,7 @@ from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine, verify
 from raftkv.snapshot.store import manifest_like, write_snapshot
 from tests.releases.random_log import Commands
-from tests.unit.kv.test_history_window import run
+from tests.unit.kv.history.test_window import run
 from tests.unit.raft.test_engine_level_5 import cluster
 from tests.unit.snapshot_samples import MEMBERSHIP, dump, pages_of, publish, reloaded
 

@@ -1,0 +1,1 @@
+"""The history of changes: its window, and reads of the past."""
