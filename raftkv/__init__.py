@@ -45,7 +45,8 @@ Life of a PUT
     1. http/ parses the request, and rest/ or etcd/ decodes it to an operation (`kv/operations/`). The
        pipeline (`api/pipeline.py`) authenticates and authorizes it.
     2. service/ admits or rejects it at once. If its idempotency key is known, the response comes from memory.
-       A follower forwards it to the leader, and responds when it has applied it (`raft/forwarding.py`).
+       A follower forwards it to the leader, and responds once it has applied it
+       (`raft/requests/forwarding.py`).
     3. The engine (`raft/engine.py`) puts the command into the next batch. Commands that arrive while the disk
        is busy share one log entry and one fdatasync.
     4. The entry goes to the followers and to the leader's disk at the same time. A follower acknowledges it
@@ -57,7 +58,8 @@ Life of a PUT
 Life of a GET
     1. The request passes through the same pipeline, and waits for a read barrier (`service/reads/`).
     2. The leader confirms that a majority still follows it, and notes its commit index
-       (`raft/read_index.py`). A follower requests that index from the leader. Concurrent reads share a round.
+       (`raft/requests/read_index.py`). A follower requests that index from the leader. Concurrent reads
+       share a round.
     3. Once this node has applied that index, it responds from its own memory. A cold value comes from its
        cache or from the store (`values/resolver.py`).
     With `consistency=stale` it responds at once, and reports the revision that it has applied.
@@ -70,7 +72,7 @@ Life of a watch
 Life of a lease
     1. The log says which leases exist and which keys belong to them (`kv/leases.py`).
     2. Keepalives are batched into log entries (`service/leases.py`). The leader runs the timers, and a new
-       one continues from the log (`raft/lease_deadlines.py`). A lease may end late, but never early.
+       one continues from the log (`raft/requests/lease_deadlines.py`). A lease may end late, but never early.
     3. A log entry ends the lease and deletes its keys.
 
 Life of a restart

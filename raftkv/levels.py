@@ -22,7 +22,7 @@ WITH_ROLES: Final = 4  # roles, and tokens for identities (`kv.tokens`)
 WITH_SHARED_CHUNKS: Final = 4  # snapshots share chunks in the store (`backup.layout.store`)
 
 WITH_ANNOUNCEMENTS: Final = 5  # the log announces the level to the state machine (`Machine.level`)
-WITH_FORWARDING: Final = 5  # followers forward operations to the leader (`raft.forwarding`)
+WITH_FORWARDING: Final = 5  # followers forward operations to the leader (`raft.requests.forwarding`)
 WITH_LOGGED_LEASES: Final = 5  # lease renewals are logged (`kv.leases`)
 WITH_LOCK_CLAIMS: Final = 5  # a lock is claimed in one write, which names its request
 WITH_UNLIMITED_KEYS: Final = 5  # transactions and leases may have any number of keys
@@ -34,9 +34,9 @@ WITH_STORED_VALUES: Final = 5  # values in the store (`kv.objects`)
 WITH_DECODED_SECRET: Final = 5  # no member reads the secret file the old way (`node.links`)
 
 WITH_TUNNEL: Final = 6  # requests that need the leader travel over the Raft connection (`peers.tunnel`)
-WITH_FITNESS: Final = 6  # members report their fitness (`raft.fitness_monitor`)
+WITH_FITNESS: Final = 6  # members report their fitness (`raft.health.fitness_monitor`)
 WITH_MARKS: Final = 6  # members remember how far each other's logs have reached (`node.rollback_detection`)
-WITH_DEPARTURES: Final = 6  # a member that is removed stops gracefully (`raft.departures`)
+WITH_DEPARTURES: Final = 6  # a member that is removed stops gracefully (`raft.membership_changes`)
 WITH_EXPIRING_SIGN_INS: Final = 6  # tokens of users that expire (`access.sign_ins`)
 WITH_REPEATABLE_CLAIMS: Final = 6  # lock claims that may be repeated, and releases in one step
 WITH_UNIQUE_OBJECTS: Final = 6  # object numbers that never repeat, and uploads that can be abandoned

@@ -1,6 +1,7 @@
 """Counts what a restored cluster will serve, which is less than the state that was read if locks were held.
 
-Its first leader revokes every lease that holds a lock or waits for one (`raftkv/raft/first_commands.py`).
+Its first leader revokes every lease that holds a lock or waits for one
+(`raftkv/raft/requests/first_commands.py`).
 """
 
 from __future__ import annotations

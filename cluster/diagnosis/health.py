@@ -3,8 +3,8 @@
 `raftkv status`, `member list`, `cluster health`, `doctor` and `top` all report the result of `assess_health`.
 Of these, only `cluster health` tries a linearizable read. The others trust a node that says it is ready.
 
-The count of responding voters is the cluster's own (`raftkv/raft/quorum.py`), because a voter that only this
-machine can't reach, as behind a port forward, still votes.
+The count of responding voters is the cluster's own (`raftkv/raft/core/quorum.py`), because a voter that only
+this machine can't reach, as behind a port forward, still votes.
 
 - healthy: every member serves linearizable reads, all peer links are up, and no alarm is raised.
 - degraded: the cluster works, but is not healthy.
@@ -76,7 +76,7 @@ def _why_nothing_is_known(nodes: Sequence[Node]) -> str:
 
 
 def _reported_quorum(node: Node | None) -> Mapping[str, Any]:
-    """Returns the `Quorum` of `raft/quorum.py` from a node's status, or an empty one if there is none."""
+    """Returns the `Quorum` of `raft/core/quorum.py` from a node's status, or an empty one without it."""
     status = {} if node is None else node.status
     return status.get("quorum") or {"voters": [], "quorum": 0, "reachable": 0, "tolerance": 0}
 

@@ -26,7 +26,7 @@ from raftkv.kv.operations import Command
 from raftkv.kv.operations.put import Written
 from raftkv.kv.tokens import TokenTable
 from raftkv.model import DEFAULT_CONTENT_TYPE, Applied
-from raftkv.raft.proposals import Done
+from raftkv.raft.requests.proposals import Done
 from raftkv.raft.status import Leadership
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import Freshness

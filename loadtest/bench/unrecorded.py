@@ -6,8 +6,8 @@ python -m loadtest.bench.unrecorded serve …        like python -m raftkv
 from __future__ import annotations
 
 from raftkv.node import running_member
-from raftkv.raft.first_commands import FirstCommands
 from raftkv.raft.protocol import PROTOCOL
+from raftkv.raft.requests.first_commands import FirstCommands
 
 # A leader's first command is what starts the history.
 FirstCommands.entries = lambda *_: iter(())  # type: ignore[method-assign]

@@ -22,5 +22,6 @@ here. Consistency and the outcome of writes are the job of `service/`.
 
 All state here belongs to the node's event loop, so no entry is applied in the middle of a step.
 
-From protocol level 5 on, ordinary writes are not relayed: `raft/forwarding.py` sends them as operations.
+From protocol level 5 on, ordinary writes are not relayed: `raft/requests/forwarding.py` sends them as
+operations.
 """

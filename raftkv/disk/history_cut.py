@@ -15,7 +15,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Compact
 from raftkv.kv.operations.values import TrimHistory
 from raftkv.levels import WITH_LASTING_HISTORY
-from raftkv.raft.proposals import Done
+from raftkv.raft.requests.proposals import Done
 
 log = logging.getLogger("raftkv.service.capacity")
 

@@ -8,8 +8,8 @@ room it has itself. The figures come from the members' fitness reports.
 from __future__ import annotations
 
 from raftkv.disk.stages import Stage
+from raftkv.raft.core.quorum import is_majority
 from raftkv.raft.engine import Engine
-from raftkv.raft.quorum import is_majority
 
 
 class PeerRooms:

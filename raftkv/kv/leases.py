@@ -1,7 +1,7 @@
 """Leases, whose keys are deleted together when nobody keeps them alive, and the locks built on them.
 
 The replicated state has the leases, their TTLs and their keys. From level 5 on it also has the log time of
-each lease's last renewal. The leader's timers (`raft/lease_deadlines.py`) end a lease by a command.
+each lease's last renewal. The leader's timers (`raft/requests/lease_deadlines.py`) end a lease by a command.
 
     leases      id u64 big endian       -> ttl_ms u64 | granted u64 | keys u32 | own u8       little endian
                                            | renewed_ms u64, if it was granted or renewed at level 5

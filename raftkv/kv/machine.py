@@ -6,7 +6,7 @@
   `NotANumber`.
 - Every write that changes a key gets the next revision. All writes of a transaction share one. Failed
   conditions and deletions of missing keys get none.
-- A command's cost depends only on the keys that it touches. `raft/long_entries.py` handles those with many.
+- A command's cost depends only on the keys that it touches. `raft/applier.py` handles those with many.
 - `state_hash` covers every change to the data (`state_hash.py`), so that nodes can compare it.
 
 A command takes three steps:

@@ -121,7 +121,7 @@ _COUNTERS = (
     _Metric(
         "campaigns",
         "Elections in which this node was a candidate.",
-        lambda engine: engine.transitions.campaigns,
+        lambda engine: engine.core.campaigns,
     ),
     _Metric("commands_applied", "Client commands applied.", lambda engine: engine.applier.commands),
     _Metric("writes_forwarded", "Writes forwarded to the leader.", lambda engine: engine.forwarder.writes),

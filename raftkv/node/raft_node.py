@@ -46,11 +46,11 @@ from raftkv.node.ticker import Ticker
 from raftkv.node.waiting import Waiting
 from raftkv.peers.tunnel import Accept
 from raftkv.raft.engine import Engine
-from raftkv.raft.fitness import Condition
-from raftkv.raft.forward_receiver import ForwardedWrites
-from raftkv.raft.hooks import Hooks
+from raftkv.raft.health.fitness import Condition
 from raftkv.raft.membership import Change, Plan
-from raftkv.raft.proposals import Done
+from raftkv.raft.ports import Hooks
+from raftkv.raft.requests.forwarding import ForwardedWrites
+from raftkv.raft.requests.proposals import Done
 from raftkv.raft.status import NodeStatus
 from raftkv.system.clock import Deadline, seconds_until
 from raftkv.system.supervisor import Supervisor

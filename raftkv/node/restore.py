@@ -47,7 +47,7 @@ from raftkv.levels import (
 from raftkv.model import Member, Membership
 from raftkv.node import startup
 from raftkv.peers.identity import UNFINISHED, adopt, begin_restore, draw_id, end_restore
-from raftkv.raft.entries import NO_OP
+from raftkv.raft.messages import NO_OP
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.store import write_snapshot

@@ -32,7 +32,7 @@ from raftkv.errors import JournalDamaged, older_copy
 from raftkv.levels import WITH_MARKS
 from raftkv.model import Membership
 from raftkv.node.threads import Executors
-from raftkv.raft.core import Core
+from raftkv.raft.core.core import Core
 from raftkv.raft.messages import Marks, Message
 
 FILE: Final = "witness"

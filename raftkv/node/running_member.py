@@ -34,9 +34,9 @@ from raftkv.node.threads import Executors
 from raftkv.node.waiting import Waiting
 from raftkv.raft.engine import Engine
 from raftkv.raft.engine_setup import EngineSettings
-from raftkv.raft.fitness import Condition
-from raftkv.raft.hooks import Hooks
+from raftkv.raft.health.fitness import Condition
 from raftkv.raft.membership import Change, Plan, Remove
+from raftkv.raft.ports import Hooks
 from raftkv.raft.status import Leadership, NodeStatus
 from raftkv.system.clock import Deadline, deadline_in, now_s, seconds_until
 from raftkv.system.futures import callback_for
@@ -219,7 +219,7 @@ class RunningMember:
 
     @property
     def expects_leader(self) -> bool:
-        return self.engine.core.standing.expects_leader
+        return self.engine.core.expects_leader
 
     def log_time_ms(self) -> int:
         """Returns the current log time, or 0 unless this member is leading."""

@@ -26,8 +26,8 @@ from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL
 from raftkv.model import FOUNDED_INDEX
 from raftkv.node.startup import reconcile_log
-from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.membership import decode_membership
+from raftkv.raft.messages import MEMBERSHIP
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine

@@ -11,9 +11,9 @@ from raftkv.kv.history.bounds import Window
 from raftkv.model import Member
 from raftkv.node.drill_schedule import DrillSettings
 from raftkv.peers.transport import Limits
-from raftkv.raft.election_timer import Timing
+from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.engine_setup import HISTORY
-from raftkv.raft.log_trimming import CompactionLimits
+from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.replicas.maintenance import MaintenanceSettings
 
 

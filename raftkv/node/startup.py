@@ -33,9 +33,9 @@ from raftkv.kv.machine import Machine
 from raftkv.model import FOUNDED_INDEX, Membership
 from raftkv.raft import protocol
 from raftkv.raft.engine_setup import InitialState
-from raftkv.raft.entries import MEMBERSHIP, NO_OP
-from raftkv.raft.local_snapshots import SNAPSHOTS_KEPT
 from raftkv.raft.membership import decode_membership, encode_membership
+from raftkv.raft.messages import MEMBERSHIP, NO_OP
+from raftkv.raft.snapshots.retention import SNAPSHOTS_KEPT
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine

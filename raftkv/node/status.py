@@ -17,8 +17,8 @@ from raftkv.model import Member
 from raftkv.node import measures
 from raftkv.node.links import Links
 from raftkv.node.settings import NodeSettings
+from raftkv.raft.core.quorum import Quorum, quorum_of
 from raftkv.raft.engine import Engine
-from raftkv.raft.quorum import Quorum, quorum_of
 from raftkv.raft.status import JournalStatus, Leadership, NodeStatus, PeerStatus, Role, SnapshotStatus
 from raftkv.system.clock import now_s
 

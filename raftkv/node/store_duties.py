@@ -26,7 +26,7 @@ from raftkv.model import Membership
 from raftkv.node.settings import NodeSettings
 from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
-from raftkv.raft.fitness import Condition
+from raftkv.raft.health.fitness import Condition
 from raftkv.raft.status import NodeStatus
 from raftkv.replicas.maintenance import Maintenance
 from raftkv.snapshot.directory import DirectoryStore

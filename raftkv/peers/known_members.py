@@ -13,7 +13,7 @@ The node's own log cannot decide this, because the entry that removes it may be 
 again. The node then continues with its disk, like any member that was away. It could not safely give that
 disk up, because a member that was removed together with it may still count on it.
 
-Votes and acknowledgements are always counted by the membership in the log (`raft/core.py`).
+Votes and acknowledgements are always counted by the membership in the log (`raft/core/core.py`).
 
 The handshakes also show each member's name, disk and addresses. Where the membership lacks those, `reconcile`
 gives the leader a change to propose.
@@ -28,8 +28,8 @@ from raftkv.model import Identity, Member, Membership
 from raftkv.peers.admission import UNRECORDED_DISK, AdmissionState, Hello, accepts_disk
 from raftkv.peers.handshake import Refused
 from raftkv.raft import protocol
+from raftkv.raft.core.quorum import majority
 from raftkv.raft.membership import Bind, Change, Introduce, Move
-from raftkv.raft.quorum import majority
 
 # These refusals are permanent: this disk is not the one that the cluster knows under this name.
 IDENTITY_REFUSALS = frozenset({"empty_disk", "other_instance", "other_cluster", "unknown_name"})

@@ -30,7 +30,7 @@ from collections import deque
 from typing import Final, NamedTuple
 
 from raftkv.peers.frames import KIND_PING, FrameError
-from raftkv.raft.link_window import ROUND_TRIP_S_MAX
+from raftkv.raft.core.flow_control import ROUND_TRIP_S_MAX
 
 PING: Final = bytes([KIND_PING])
 PONG: Final = b"\x00"

@@ -12,7 +12,7 @@ connection, which gives a relayed request the same limits, streaming and cancell
 
 An end sends only as many bytes as it has credit for. So a slow reader holds up neither the other streams nor
 Raft's messages, and a heartbeat never waits behind more than one window of each stream. The reader widens the
-window if the distance requires it (`raft/link_window.py`).
+window if the distance requires it (`raft/core/flow_control.py`).
 
 Segments can be lost only when a connection between the two members breaks. Then all their streams end.
 """
@@ -29,7 +29,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from raftkv.raft.link_window import LinkWindow
+from raftkv.raft.core.flow_control import LinkWindow
 from raftkv.system.futures import callback_for
 
 WINDOW_BYTES: Final = 64 << 10  # at first, and the most credit that one segment can carry

@@ -10,23 +10,27 @@ I/O: a message, a tick and a finished disk write each arrive as a method call, a
 leave through `Ports`. A running node and the simulation in `tests/sim` use the same engine, and the
 simulation replays any failure from its seed.
 
-**Where to start.**
+**Threads.** Only the event loop calls this package, one input at a time, so nothing in it has a lock. A job
+that is given to `Ports.run` runs on an executor thread, and its result returns to the loop as a callback.
 
-    core.py               one member: passes each input to `election.py`, `follower.py` or `replication.py`
-    election_timer.py     when a member campaigns, and when it helps another one to
-    guards.py             a small function for each bug of PySyncObj that must not fire
-    pysyncobj_adapter.py  PySyncObj behind a typed interface; the only module that knows its private names
-    engine.py             the core with its journal, state machine and snapshots; also `tenure.py`
-    messages.py           the messages between members
-    durability_gate.py    holds votes and acknowledgements back until they are on disk
-    membership.py         who is a member, and the effect of each change
-    read_index.py         linearizable reads without a log entry; `read_lease.py` without any message
-    fitness.py            whether a node that is alive is fit to lead; `fitness_monitor.py` acts on it
-    lease_deadlines.py    the timers that end leases
-    applier.py            applies committed entries; `long_entries.py` those with very many keys
-    compaction.py         takes snapshots, and drops the entries before them; `snapshot_schedule.py` says when
-    log_catch_up.py       entries from the journal, for a follower that is behind the log in memory
-    catch_up.py           a snapshot for one that is further behind; see also `snapshot_sender.py`
+**Where to start.** Read `core/core.py` for the algorithm, and then `engine.py` for a complete member.
+
+    core/                   the Raft algorithm: elections, replication and commits
+    requests/               clients' writes and reads, and the timers that end leases
+    snapshots/              keeps the log short, and brings a follower that is far behind up to date
+    health/                 which member should lead, and whether all have the same state
+
+    engine.py               passes each input to these parts, and then does what has become possible
+    engine_setup.py         the engine's settings, and the state from which it starts
+    ports.py                the engine's interface to the node that runs it
+    journal_syncs.py        group commit; holds votes and acknowledgements back until they are on disk
+    full_journal.py         repeats a write of the journal that found no space
+    applier.py              applies committed entries to the state machine
+    membership.py           the effect of each membership change, and whether it is safe
+    membership_changes.py   when a leader may begin one, and how a removed member leaves
+    messages.py             the messages between members, and the types of log entries
+    protocol.py             the protocol levels that this release supports
+    status.py               what a node reports about itself and its cluster
 
 **Concepts.**
 

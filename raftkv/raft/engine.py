@@ -22,11 +22,9 @@ through `Hooks`, and may query a public part directly.
     compaction, catch_up    takes this member's snapshots, and installs the leader's
     log_catch_up            sends a lagging follower the entries that are only in the journal
     snapshot_sender         sends a snapshot to a follower that is further behind
-    tenure                  starts and ends a leader's writes and lease timers
     first_commands          logs a new leader's settings and clock
     changes                 changes the membership
     fitness, transfer       judges who should lead, and hands over
-    transitions             logs changes of the role, the quorum and the membership
 """
 
 from __future__ import annotations
@@ -36,31 +34,21 @@ import math
 import random
 from collections.abc import Callable, Sequence
 
-from raftkv.errors import Draining, Fatal, NotReady, RaftkvError
+from raftkv.errors import Draining, Fatal, NoLeader, NotLeader, NotReady, RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL, WITH_ANNOUNCEMENTS, WITH_FORWARDING
 from raftkv.model import FOUNDED_INDEX, Membership, StoreList
-from raftkv.raft.agreement import Agreement
 from raftkv.raft.applier import Applier
-from raftkv.raft.catch_up import CatchUp
-from raftkv.raft.compaction import Compaction
-from raftkv.raft.core import Core
-from raftkv.raft.durability_gate import DurabilityGate
+from raftkv.raft.core.core import Core
 from raftkv.raft.engine_setup import EngineSettings, InitialState
-from raftkv.raft.entries import MEMBERSHIP, NO_OP
-from raftkv.raft.first_commands import FirstCommands
-from raftkv.raft.fitness_monitor import FitnessMonitor
-from raftkv.raft.forward_receiver import Receiver
-from raftkv.raft.forwarding import Forwarder
-from raftkv.raft.hooks import NO_HOOKS, Hooks
-from raftkv.raft.journal_syncs import JournalSyncs
-from raftkv.raft.lease_deadlines import Deadlines
-from raftkv.raft.local_snapshots import LocalSnapshots
-from raftkv.raft.log_catch_up import LogCatchUp
-from raftkv.raft.log_trimming import LogTrimmer
+from raftkv.raft.health.agreement import Agreement
+from raftkv.raft.health.fitness_monitor import FitnessMonitor
+from raftkv.raft.health.transfer import Transfer
+from raftkv.raft.journal_syncs import DurabilityGate, JournalSyncs
 from raftkv.raft.membership import Change
 from raftkv.raft.membership_changes import MembershipChanges
 from raftkv.raft.messages import (
+    NO_OP,
     AppendEntries,
     AppendReply,
     Commit,
@@ -78,15 +66,16 @@ from raftkv.raft.messages import (
     SnapshotPart,
     StateHash,
 )
-from raftkv.raft.ports import Ports
-from raftkv.raft.proposals import Done, Proposals
-from raftkv.raft.read_index import ReadIndex
-from raftkv.raft.snapshot_fetch import ChunkSource
-from raftkv.raft.snapshot_schedule import SnapshotSchedule
-from raftkv.raft.snapshot_sender import SnapshotSender
-from raftkv.raft.tenure import Tenure
-from raftkv.raft.transfer import Transfer
-from raftkv.raft.transitions import Transitions
+from raftkv.raft.ports import Hooks, Ports
+from raftkv.raft.requests.first_commands import FirstCommands
+from raftkv.raft.requests.forwarding import Forwarder, ForwardReceiver
+from raftkv.raft.requests.lease_deadlines import Deadlines
+from raftkv.raft.requests.proposals import Done, Proposals
+from raftkv.raft.requests.read_index import ReadIndex
+from raftkv.raft.snapshots.compaction import Compaction, SnapshotSchedule
+from raftkv.raft.snapshots.receiving import CatchUp, ChunkSource
+from raftkv.raft.snapshots.retention import LocalSnapshots, LogTrimmer
+from raftkv.raft.snapshots.sending import LogCatchUp, SnapshotSender
 from raftkv.snapshot.codec import Manifest
 
 log = logging.getLogger("raftkv.raft")
@@ -96,7 +85,7 @@ _REPLICATION = frozenset((AppendEntries, AppendReply, Commit, Echo, Heartbeat))
 
 
 class Engine:
-    """The member `name` on the disk `instance`. Only the event loop may call it, so it needs no lock.
+    """The member `name` on the disk `instance`.
 
     An *input* is a message, a tick or a finished job, and runs through `handle`. A client's request is only
     queued, and `_advance` follows in the loop's next round, so that requests which arrive together share it.
@@ -104,6 +93,11 @@ class Engine:
     A member *is the leader* once it has won an election. It is *leading* once it has also applied the no-op
     with which its term begins, and so every earlier write. During a *handover*, `transfer.to` names its
     successor, and it accepts no new writes.
+
+        follower ──wins──> leader ──its no-op is applied──> leading ──deposed──> follower
+
+    A leader already queues writes, but appends them only once it is leading. Before that, its state machine
+    may lack committed entries, so it knows neither the log's time nor all leases.
     """
 
     def __init__(
@@ -117,22 +111,21 @@ class Engine:
         clock: Callable[[], float],
         rng: random.Random,
         backup_store: ChunkSource | None = None,
-        hooks: Hooks = NO_HOOKS,
+        hooks: Hooks | None = None,
     ) -> None:
         """With a `backup_store`, the member fetches a leader's snapshot from there if it can."""
         self.name = name
         self.wal = state.wal
-        self.machine = state.machine  # `replace_state` swaps it, so the parts use `_current_machine`.
         self._draining = False  # New writes are rejected. Those that were accepted go on.
         self._stopped = False  # All inputs are ignored. It is never reset.
-        self._hooks = hooks
+        self._hooks = hooks = hooks or Hooks()
         self._ports = ports
         self._advance_is_due = False  # A call of `_advance_now` is scheduled.
-        # The core reports these in the middle of its work, so they are handled by the `_advance` after it.
-        self._role_changed = self._membership_changed = False
+        self._led_term = 0  # The latest term in which this member began to lead, or 0 if it has not led yet.
+        self._auth_switches = 0  # How often authentication had been turned on or off at the last role change.
 
         gate = DurabilityGate(state.wal, ports.send)
-        self.core = Core(
+        self.core = core = Core(
             name=name,
             instance=instance,
             configurations=state.configurations,
@@ -143,95 +136,51 @@ class Engine:
             send=gate.send,
             apply=self._apply_entry,
             offer_snapshot=self._catch_up_peer,
-            on_role=self._note_role_change,
-            on_membership=self._note_membership_change,
             round_trip_s=hooks.round_trip_s,
         )
         self.core.start_from(FOUNDED_INDEX if state.snapshot is None else state.snapshot.index)
-        self.machine.advance(self.core.last_applied)
-        # Each group of parts is built from the core and the groups before it.
-        self._build_journal_parts(gate)
-        self._build_request_parts(settings, rng)
-        self._build_cluster_parts()
-        self._build_snapshot_parts(state, settings, backup_store)
-        self._build_state_parts(settings)
-
-    def _build_journal_parts(self, gate: DurabilityGate) -> None:
-        core = self.core
+        state.machine.advance(core.last_applied)
+        self.applier = Applier(core, state.machine, ports, self.handle)
         self.syncs = JournalSyncs(
-            self.wal,
-            self._ports,
-            node=self.name,
-            clock=core.clock,
-            gate=gate,
-            on_durable=core.replication.advance_commit,
-            measure=self._hooks.on_sync,
-            handle=self.handle,
-            fail=self.fail,
+            core, self.wal, gate=gate, ports=ports, hooks=hooks, handle=self.handle, fail=self.fail
         )
-        self._log_catch_up = LogCatchUp(core, self.wal, self._ports, self.handle)
 
-    def _build_request_parts(self, settings: EngineSettings, rng: random.Random) -> None:
-        core = self.core
-        self.reads = ReadIndex(core, core.clock, rng)
+        self.reads = ReadIndex(core, rng)
         self.proposals = Proposals(
-            core, core.clock, commands_max=settings.waiting_commands_max, bytes_max=settings.waiting_bytes_max
+            core, commands_max=settings.waiting_commands_max, bytes_max=settings.waiting_bytes_max
         )
-        self.forwarder = Forwarder(core, core.clock, rng, self._send_or_deliver)
-        self.receiver = Receiver(core, self._send_or_deliver, self._hooks.on_forwarded)
+        self.forwarder = Forwarder(core, rng, self._send_or_deliver)
+        self.receiver = ForwardReceiver(core, self._send_or_deliver, hooks.on_forwarded)
+        self.deadlines = Deadlines(self.applier, self._propose_for_leases, clock)
+        self._first_commands = FirstCommands(core, self.applier, self.proposals, settings, hooks)
+        self.changes = MembershipChanges(core, self.proposals, hooks, self._check_accepts_writes)
 
-    def _build_cluster_parts(self) -> None:
-        core = self.core
-        self.transitions = Transitions(core)
-        self.fitness = FitnessMonitor(
-            core, self.syncs.timer, core.clock, self._hooks.condition, self._hooks.on_room
-        )
+        self.fitness = FitnessMonitor(core, self.syncs.timer, hooks)
         self.transfer = Transfer(core, self.fitness, self.syncs.timer)
-        self.changes = MembershipChanges(
-            core, self.proposals, self._check_accepts_writes, self._hooks.awaiting_move
-        )
+        self.agreement = Agreement(core, self.applier)
 
-    def _build_snapshot_parts(
-        self, state: InitialState, settings: EngineSettings, backup_store: ChunkSource | None
-    ) -> None:
-        core, ports, store = self.core, self._ports, state.store
-        snapshots = LocalSnapshots(
-            core, store, ports, latest=state.snapshot, on_latest=self._hooks.on_snapshot
-        )
+        snapshots = LocalSnapshots(core, state.store, ports, hooks, latest=state.snapshot)
         self.compaction = Compaction(
             core,
-            machine=self._current_machine,
+            applier=self.applier,
             snapshots=snapshots,
-            schedule=SnapshotSchedule(core, self._current_machine, settings.compaction),
-            trimmer=LogTrimmer(core, self.wal, snapshots, settings.compaction, self._hooks.archived),
+            schedule=SnapshotSchedule(core, self.applier, settings.compaction),
+            trimmer=LogTrimmer(core, self.wal, snapshots, settings.compaction, hooks),
             full_journal=self.syncs.full_journal,
             ports=ports,
             fail=self.fail,
         )
+        self._log_catch_up = LogCatchUp(core, self.wal, ports, self.handle)
         self._snapshot_sender = SnapshotSender(core, self.compaction, snapshots, ports)
         self.catch_up = CatchUp(
-            self, core, compaction=self.compaction, store=store, ports=ports, backup_store=backup_store
-        )
-
-    def _build_state_parts(self, settings: EngineSettings) -> None:
-        core, machine = self.core, self._current_machine
-        self.applier = Applier(
-            core, machine=machine, ports=self._ports, handle=self.handle, continue_soon=self._advance_soon
-        )
-        self.agreement = Agreement(core, machine, core.clock)
-        self.deadlines = Deadlines(machine, self._propose_for_leases, core.clock)
-        self._first_commands = FirstCommands(machine, core, self.proposals, settings, self._hooks.unix_time)
-        self._tenure = Tenure(
+            self,
             core,
-            machine=machine,
-            proposals=self.proposals,
-            deadlines=self.deadlines,
-            transfer=self.transfer,
-            member_of=self._hooks.member_of,
+            applier=self.applier,
+            compaction=self.compaction,
+            store=state.store,
+            ports=ports,
+            backup_store=backup_store,
         )
-
-    def _current_machine(self) -> Machine:
-        return self.machine
 
     def handle(self, act: Callable[[], None]) -> None:
         """Runs `act` as an input. If it raises, the engine stops."""
@@ -361,10 +310,6 @@ class Engine:
         self._first_commands.repeat()
         self._advance_soon()
 
-    def discard_state(self, on_done: Callable[[], None]) -> None:
-        """Stops applying entries until `replace_state`, frees the keys and values, and calls `on_done`."""
-        self.applier.discard_state(on_done)
-
     def replace_state(self, machine: Machine, manifest: Manifest) -> None:
         """Replaces the state with a snapshot from the leader that is durable and newer than it."""
         core = self.core
@@ -375,13 +320,12 @@ class Engine:
         else:
             self.wal.reset(index, term, NO_OP)
         machine.advance(index)
-        replaced, self.machine = self.machine, machine
-        self._ports.run("snapshot", replaced.discard, lambda _: None)  # freeing a million keys is slow
+        self.applier.replace_state(machine)
 
         # As after a batch of entries, the parts and the node learn of the new state before the writers.
         self.deadlines.restart(leads=False)
-        self.applier.state_replaced()
-        self._first_commands.entries_applied()
+        if self._first_commands.awaits_adoption:
+            self._first_commands.check_adopted()
         core.installed(index, manifest.membership)
         self.agreement.state_replaced()
         self._hooks.on_applied()
@@ -407,6 +351,11 @@ class Engine:
         self._ports.fatal(error)
 
     @property
+    def machine(self) -> Machine:
+        """The current state machine. `Hooks.on_applied` is called when a snapshot has replaced it."""
+        return self.applier.machine
+
+    @property
     def membership(self) -> Membership:
         """The membership in effect, which may not be committed yet."""
         return self.core.membership
@@ -417,7 +366,7 @@ class Engine:
         if self._stopped:
             return False
         core = self.core
-        return self.transfer.to is not None or (core.leader is None and core.standing.expects_leader)
+        return self.transfer.to is not None or (core.leader is None and core.expects_leader)
 
     def why_behind(self) -> str:
         """Explains why this member cannot apply what its leader has committed, or returns "" if it can."""
@@ -430,7 +379,25 @@ class Engine:
         if self._stopped or self._draining:
             raise Draining(f"{self.name} is stopping and accepts no new writes")
         if not self.core.is_leader or self.transfer.to is not None:
-            raise self._tenure.refusal()
+            raise self._refusal()
+
+    def _refusal(self) -> RaftkvError:
+        """Returns the error for a write to a member that doesn't lead, or that is handing over."""
+        core, leader = self.core, self.core.leader
+        if core.is_leader:
+            return NoLeader(
+                f"{core.name} is transferring leadership to {self.transfer.to}; try again at once"
+            )
+        member = None
+        if leader is not None and leader != core.name:
+            member = self._hooks.member_of(leader) or core.membership.member(leader)
+        if member is None:
+            return NoLeader(core.liveness.why_no_leader())
+        return NotLeader(
+            f"{leader} leads the cluster; {core.name} does not",
+            leader=member.name,
+            leader_url=member.client_url,
+        )
 
     def _advance_soon(self) -> None:
         if not self._advance_is_due:
@@ -451,7 +418,7 @@ class Engine:
         core = self.core
         try:
             # 1. A new role comes first, so that a deposed leader rejects the writes that it has queued.
-            if self._role_changed:
+            if core.role_is_new:
                 self._handle_role_change()
 
             # 2. Apply committed entries. That can complete a new leader's no-op, or a membership change.
@@ -459,13 +426,13 @@ class Engine:
                 self._apply_batch()
 
             # 3. Once per term, a member that is now leading starts its timers, and logs its settings and its
-            # clock, which must precede its writes. Both parts remember the term in which they last did so.
+            # clock, which must precede its writes. Each step remembers the term in which it last ran.
             leading = core.leading
-            if leading and self._tenure.term != core.term:
-                self._tenure.begin()
+            if leading and self._led_term != core.term:
+                self._begin_leading()
             if leading and self._first_commands.term != core.term:
                 self._first_commands.append()
-            if self._membership_changed:
+            if core.membership_is_new:
                 self._handle_membership_change()
 
             # 4. Queued writes are forwarded or, on the leader, become an entry. While a sync runs they wait,
@@ -501,10 +468,10 @@ class Engine:
 
     def _on_tick(self) -> None:
         self.core.tick()
-        self.transitions.log_quorum()
+        self.core.liveness.log_quorum()
         self.catch_up.tick()
         self.compaction.tick()
-        self.machine.open_history.free_some()
+        self.applier.machine.open_history.free_some()
         self.syncs.full_journal.tick()
         self.deadlines.tick()
         self.proposals.expire()
@@ -550,7 +517,7 @@ class Engine:
                 self.core.receive(peer, instance, message)
             case FitnessReport():
                 self.fitness.on_report(peer, message)
-                self._snapshot_sender.rescue_if_full(peer, message, self.machine.image_bytes)
+                self._snapshot_sender.rescue_if_full(peer, message, self.applier.machine.image_bytes)
             case StateHash():
                 self.agreement.on_message(peer, message)
             case _:  # such as the messages of an election
@@ -563,38 +530,54 @@ class Engine:
         else:
             self._ports.send(peer, message)
 
-    def _note_role_change(self) -> None:
-        self._role_changed = True
-        self.transitions.count_campaign()
-
     def _handle_role_change(self) -> None:
-        self._role_changed = False
-        self.transitions.log_role()
+        """A deposed leader rejects the writes that it has not appended, so that they can go to the next."""
+        core = self.core
+        core.role_is_new = False
+        log.info(
+            "role_changed node=%s term=%d role=%s leader=%s", core.name, core.term, core.role, core.leader
+        )
         self._hooks.on_role()
         self.reads.role_changed()
-        self._tenure.role_changed()
+        self._auth_switches = self.machine.tokens.state.switches
+        if not core.is_leader:
+            self.deadlines.restart(leads=False)
+            self.transfer.cancel()
+            self.proposals.reject_queued(self._refusal())
 
-    def _note_membership_change(self) -> None:
-        self._membership_changed = True
+    def _begin_leading(self) -> None:
+        """Runs once per term, when the leader's no-op and so all earlier entries are applied."""
+        self._led_term = self.core.term
+        if self.machine.tokens.state.switches != self._auth_switches:
+            # The queued writes were admitted before this node had applied `auth enable`, as after a restart.
+            # Their clients must send them again, to have their credentials checked.
+            self.proposals.reject_queued(
+                NoLeader(f"{self.name} was still applying its log; try again at once")
+            )
+        self.proposals.lead(self.machine.log_time_ms)
+        self.deadlines.restart(leads=True)
 
     def _handle_membership_change(self) -> None:
-        self._membership_changed = False
+        self.core.membership_is_new = False
         self._first_commands.membership_changed()
         if self.transfer.to not in self.core.members.voters:
             self.transfer.cancel()
         self.changes.departures.membership_changed()
-        self.transitions.log_membership()
+        self.changes.log_membership()
         self._hooks.on_membership()
 
     def _apply_batch(self) -> None:
         """Applies committed entries. The parts and the node learn of that first, and then the writers."""
         # A follower often gets the commit index together with new entries, so its disk can work while it
         # applies. Either order is safe; clusters at older levels apply first, as their releases did.
-        if self.machine.level >= WITH_ANNOUNCEMENTS and not self.core.is_leader:
+        if self.applier.machine.level >= WITH_ANNOUNCEMENTS and not self.core.is_leader:
             self.syncs.start()
         applied = self.applier.apply_batch()
+        if self.applier.has_more:
+            self._advance_soon()
         self.deadlines.entries_applied()
-        self._first_commands.entries_applied()
+        if self._first_commands.awaits_adoption:
+            self._first_commands.check_adopted()
         self._hooks.on_applied()
         for entry in applied:
             self.proposals.applied(entry.index, entry.term, entry.results)
@@ -603,8 +586,6 @@ class Engine:
     def _apply_entry(self, index: int, term: int, payload: bytes) -> None:
         """Called by the core for each committed entry, in order."""
         self.applier.apply(index, term, payload)
-        if payload[:1] == MEMBERSHIP:
-            self._membership_changed = True  # It is committed now.
         if self.agreement.pending is not None:  # A hash of the leader's state waits to be compared.
             self.agreement.entry_applied(index)
 

@@ -8,8 +8,8 @@ from raftkv.journal.wal import Wal
 from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.model import Membership
-from raftkv.raft.election_timer import Timing
-from raftkv.raft.log_trimming import CompactionLimits
+from raftkv.raft.core.election_timer import Timing
+from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 

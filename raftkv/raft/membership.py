@@ -27,8 +27,8 @@ from msgspec.structs import replace
 from raftkv.errors import BadRequest, MemberExists, NoSuchMember, NotCaughtUp, QuorumAtRisk
 from raftkv.levels import WITH_PLACEHOLDERS
 from raftkv.model import Member, Membership, StoreList
-from raftkv.raft.entries import MEMBERSHIP
-from raftkv.raft.quorum import quorum_of
+from raftkv.raft.core.quorum import quorum_of
+from raftkv.raft.messages import MEMBERSHIP
 
 MEMBERS_MAX = 9  # more than five voters only add latency; nine leaves room for learners
 _NO_DISK = ""  # the instance of a member between `Add` and `Bind`

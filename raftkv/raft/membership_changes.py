@@ -10,11 +10,12 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
+from typing import Final
 
 from raftkv.errors import ChangeInFlight, NoLeader, NotCaughtUp, RaftkvError
+from raftkv.levels import WITH_DEPARTURES
 from raftkv.model import Membership, StoreList
-from raftkv.raft.core import Core
-from raftkv.raft.departures import Departures
+from raftkv.raft.core.core import Core
 from raftkv.raft.membership import (
     Change,
     Promote,
@@ -25,12 +26,16 @@ from raftkv.raft.membership import (
     check_quorum,
     encode_membership,
 )
-from raftkv.raft.proposals import Done, Proposals
+from raftkv.raft.messages import AT_ONCE, Removed
+from raftkv.raft.ports import Hooks
+from raftkv.raft.requests.proposals import Done, Proposals
 
 log = logging.getLogger("raftkv.raft")
 
 # A member that lacks no more committed entries than this has caught up, however long that took.
 CAUGHT_UP_ENTRIES = 100
+
+DEPARTURE_S_MAX: Final = 70.0  # the longest `--drain-seconds`, and the shutdown after it
 
 
 def keeps_up(core: Core, peer: str) -> bool:
@@ -49,17 +54,14 @@ class MembershipChanges:
     """Checks and proposes changes. `check_leads` raises an error if this node does not accept writes."""
 
     def __init__(
-        self,
-        core: Core,
-        proposals: Proposals,
-        check_leads: Callable[[], None],
-        awaiting_move: Callable[[], set[str]],
+        self, core: Core, proposals: Proposals, hooks: Hooks, check_leads: Callable[[], None]
     ) -> None:
-        self.departures = Departures(core, core.clock)
-        self._awaiting_move = awaiting_move  # members that may be lost until they restart
+        self.departures = Departures(core)
         self._core = core
         self._proposals = proposals
+        self._hooks = hooks
         self._check_leads = check_leads
+        self._logged = (0, False)  # The index of the membership last logged, and whether it was committed.
 
     def plan(self, change: Change) -> Membership:
         """Returns the membership after `change`, without proposing it. Raises the same errors as `begin`,
@@ -107,7 +109,7 @@ class MembershipChanges:
         if isinstance(change, Redirect):
             # A redirected member is lost until it restarts. A sole voter needs no connection to itself.
             cut_off = change.name if len(after.voters) > 1 else None
-            check_quorum(core.membership, after, reachable - self._awaiting_move(), cut_off)
+            check_quorum(core.membership, after, reachable - self._hooks.awaiting_move(), cut_off)
         else:
             check_quorum(core.membership, after, reachable)
 
@@ -155,3 +157,66 @@ class MembershipChanges:
             log.debug("membership_deferred node=%s change=%s reason=%s", self._core.name, change, error)
             return False
         return True
+
+    def log_membership(self) -> None:
+        """On any member, logs a membership when it takes effect, and again when it is committed."""
+        core = self._core
+        membership = core.membership
+        index = core.members.index
+        committed = index <= core.commit_index
+        if (index, committed) == self._logged:  # an older membership was just applied
+            return
+        self._logged = (index, committed)
+        log.info(
+            "membership_changed node=%s index=%d committed=%s voters=%s learners=%s",
+            core.name,
+            index,
+            committed,
+            ",".join(membership.voters),
+            ",".join(membership.learners) or "none",
+        )
+
+
+class Departures:
+    """Lets a removed member finish its clients' requests, until it falls silent or for `DEPARTURE_S_MAX`.
+
+    Its writes and reads need the leader. So the leader goes on replicating to it, as to a learner that no
+    membership names, and tells it once its removal is committed. It then stops as it does on SIGTERM.
+
+    Its responses count for nothing, since it is no voter. If leadership changes meanwhile, the new leader
+    knows nothing of it, and it stops at once like a member that was down during its removal
+    (`peers/known_members.py`).
+    """
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._clock = core.clock
+        self._deadlines: dict[str, float] = {}
+
+    def before_change(self, after: Membership) -> None:
+        """Call it on the leader, right before it appends that membership."""
+        core = self._core
+        for name in core.members.departing.keys() & set(after.names):  # It may return with another disk.
+            core.members.release(name)
+        if core.committed_membership.level < WITH_DEPARTURES:
+            return
+        for name in set(core.membership.names).difference(after.names):
+            if self._responds(name):
+                core.members.retain(name)
+                self._deadlines[name] = self._clock() + DEPARTURE_S_MAX
+
+    def membership_changed(self) -> None:
+        core, committed = self._core, self._core.committed_membership
+        for name in core.members.departing:
+            if core.is_leader and committed.member(name) is None:
+                core.send(name, Removed(committed), AT_ONCE)
+
+    def tick(self) -> None:
+        for name in list(self._core.members.departing):
+            if not self._responds(name) or self._clock() > self._deadlines[name]:
+                del self._deadlines[name]
+                self._core.members.release(name)
+
+    def _responds(self, name: str) -> bool:
+        core = self._core
+        return core.is_leader and name in core.connected and name in core.replication.reachable

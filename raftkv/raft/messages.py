@@ -11,6 +11,7 @@ the trailing fields that they do not know.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Final
 
 import msgspec
@@ -22,6 +23,11 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 NO_SEQUENCE: Final = 0  # A leader's numbers start at 1, so a response with this one confirms no message.
 NO_READ_INDEX: Final = -1  # In a `ReadIndexReply`, it refuses the request.
 
+# The types of log entries, by the first byte of the payload. The numbers are PySyncObj's `_COMMAND_TYPE`.
+COMMANDS = b"\x00"  # followed by a batch of operations; see `kv.command.encode_entry`
+NO_OP = b"\x01"  # the whole payload; a leader begins its term with one
+MEMBERSHIP = b"\x02"  # followed by a membership in JSON; see `membership.encode_membership`
+
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=False):
     pass
@@ -29,7 +35,7 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=F
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     term: Number
-    payload: bytes  # its first byte is its type; see `entries.py`
+    payload: bytes  # its first byte is its type, such as `COMMANDS`
 
 
 class PreVote(_Message, frozen=True, tag="pv"):
@@ -120,7 +126,7 @@ class Echo(_Message, frozen=True, tag="ec"):
     part of some message has arrived.
 
     An echo claims nothing about the log and never waits for the disk. For `promise_ms`, the sender votes
-    for nobody else (`read_lease.py`).
+    for nobody else (see `ReadLease`).
     """
 
     term: Number
@@ -137,7 +143,7 @@ class SnapshotOffer(_Message, frozen=True, tag="so"):
 
 
 class SnapshotFetch(_Message, frozen=True, tag="sf"):
-    """Requests the part of `chunk` that starts at `offset`; see `part_stream.py`."""
+    """Requests the part of `chunk` that starts at `offset`; see `snapshots/part_stream.py`."""
 
     snapshot: str
     chunk: Number
@@ -191,7 +197,7 @@ class StateHash(_Message, frozen=True, tag="sh"):
 
 
 class FitnessReport(_Message, frozen=True, tag="ft"):
-    """Why the sender is unfit to lead, or nothing if it is fit. Level 6; see `fitness_monitor.py`."""
+    """Why the sender is unfit to lead, or nothing if it is fit. Level 6; see `health/fitness_monitor.py`."""
 
     reasons: tuple[str, ...]
     low_room_bytes: int | None = None  # the room on its disk, if that is low
@@ -209,14 +215,14 @@ class Marks(_Message, frozen=True, tag="mk"):
 
 
 class Removed(_Message, frozen=True, tag="rm"):
-    """The leader has committed `membership`, which lacks the receiver. Level 6; see `departures.py`."""
+    """The leader has committed `membership`, which lacks the receiver. Level 6; see `Departures`."""
 
     membership: Membership
 
 
 class Forward(_Message, frozen=True, tag="fw"):
     """Writes for the leader of `term`, numbered from `first`. Each is the id of the caller's token and an
-    encoded command. Level 5; see `forwarding.py`."""
+    encoded command. Level 5; see `requests/forwarding.py`."""
 
     term: Number
     session: Number
@@ -260,6 +266,10 @@ Message = (
     | Forward
     | ForwardRejected
 )
+
+# Sends a message to a peer once the journal is durable up to a position; see `journal_syncs.py`.
+SendAfterSync = Callable[[str, Message, int], None]
+AT_ONCE: Final = 0  # This position is always durable, so the message waits for nothing.
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)

@@ -17,8 +17,8 @@ from raftkv.backup.status import (
     MoveStatus,
     ScrubStatus,
 )
-from raftkv.raft.fitness import Defect
-from raftkv.raft.quorum import Quorum
+from raftkv.raft.core.quorum import Quorum
+from raftkv.raft.health.fitness import Defect
 
 Role = Literal["leader", "follower", "candidate", "learner"]
 

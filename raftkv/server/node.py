@@ -34,7 +34,7 @@ from raftkv.http.app import ApiServer
 from raftkv.http.listeners import connections_within
 from raftkv.net.tls.credentials import Security
 from raftkv.node.raft_node import RaftNode
-from raftkv.raft.fitness import Condition
+from raftkv.raft.health.fitness import Condition
 from raftkv.server.capacity_check import CapacityCheck
 from raftkv.server.client_url import OwnUrl
 from raftkv.server.logs import audit_to_file, hide_in_log

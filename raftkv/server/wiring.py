@@ -35,8 +35,8 @@ from raftkv.node.drill_schedule import DrillSettings
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.settings import NodeSettings
 from raftkv.peers.transport import Limits as TransportLimits
-from raftkv.raft.election_timer import Timing
-from raftkv.raft.log_trimming import CompactionLimits
+from raftkv.raft.core.election_timer import Timing
+from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.replicas.maintenance import MaintenanceSettings
 from raftkv.rest.admin.node import VERSION
 from raftkv.service import resources

@@ -18,9 +18,9 @@ from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.model import Membership
-from raftkv.raft.forward_receiver import ForwardedWrites
 from raftkv.raft.membership import Change, Plan
-from raftkv.raft.proposals import Done
+from raftkv.raft.requests.forwarding import ForwardedWrites
+from raftkv.raft.requests.proposals import Done
 from raftkv.raft.status import Leadership, NodeStatus
 from raftkv.snapshot.codec import Chunk, Manifest
 from raftkv.system.clock import Deadline

@@ -23,8 +23,8 @@ from raftkv.kv.operations import Command, MakeHistoryLast
 from raftkv.kv.record import Key, cold_bytes
 from raftkv.levels import WITH_LASTING_HISTORY
 from raftkv.model import Applied
+from raftkv.raft.core.quorum import Quorum, quorum_of
 from raftkv.raft.membership import Change
-from raftkv.raft.quorum import Quorum, quorum_of
 from raftkv.raft.status import Leadership
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus

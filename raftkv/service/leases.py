@@ -2,8 +2,8 @@
 
 Renewals that reach a node in one iteration of its loop, with about the same deadline, share a command of up
 to `RENEWALS_PER_COMMAND` leases. So ten thousand keepalives cost a few log entries and no round trip of their
-own. Any node can renew, since it forwards the command like any other write. `raft/lease_deadlines.py`
-explains why a renewed lease never ends early.
+own. Any node can renew, since it forwards the command like any other write.
+`raft/requests/lease_deadlines.py` explains why a renewed lease never ends early.
 """
 
 from __future__ import annotations

@@ -18,6 +18,6 @@ doesn't exist.
     conversion.py  converts a snapshot to format 5, for the downloads of older clients
     lull.py        when an early snapshot is worth it, to shorten a restart
 
-`raft/compaction.py` decides when to take one, `raft/catch_up.py` brings it to followers that are far behind,
-and `backup/` copies it to a store outside the cluster.
+`raft/snapshots/` decides when to take one, and brings it to followers that are far behind.
+`backup/` copies it to a store outside the cluster.
 """

@@ -46,7 +46,9 @@ def test_every_listed_module_is_compiled_and_keeps_its_source(compiled: Build) -
 
 
 def test_assertions_survive_compiling(compiled: Build) -> None:
-    program = "from raftkv.raft.proposals import _complete; _complete([], ['a result without a ticket'])"
+    program = (
+        "from raftkv.raft.requests.proposals import _complete; _complete([], ['a result without a ticket'])"
+    )
     result = subprocess.run(compiled.python("-c", program), capture_output=True, text=True, check=False)
     assert "AssertionError" in result.stderr
 

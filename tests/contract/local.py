@@ -28,10 +28,10 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Command, KeepHistory
 from raftkv.model import Applied, Member, Membership
 from raftkv.peers.tunnel import Tunnel
-from raftkv.raft.lease_deadlines import Deadlines
+from raftkv.raft.core.quorum import quorum_of
 from raftkv.raft.membership import Change, Plan, Promote, changed, check_quorum
-from raftkv.raft.proposals import Done
-from raftkv.raft.quorum import quorum_of
+from raftkv.raft.requests.lease_deadlines import Deadlines
+from raftkv.raft.requests.proposals import Done
 from raftkv.raft.status import (
     ArchiveStatus,
     JournalStatus,
@@ -77,7 +77,7 @@ class LocalConsensus:
         self._released.set()
         self._applied = asyncio.Condition()
         self._tasks: set[asyncio.Task[None]] = set()
-        self.deadlines = Deadlines(lambda: self.machine, self._propose_end, time.monotonic)
+        self.deadlines = Deadlines(self, self._propose_end, time.monotonic)
         self.deadlines.restart(leads=True)
         self.snapshots = LocalSnapshots(self)
         self._accept_stream: Callable[[], asyncio.Protocol | None] = lambda: None
@@ -165,7 +165,9 @@ class LocalConsensus:
     def on_applied(self, callback: Callable[[], None]) -> None:
         self._apply_callbacks.append(callback)
 
-    forwards_writes = False  # as below level 5; `tests/unit/raft/test_forwarding.py` has real members
+    forwards_writes = (
+        False  # as below level 5; `tests/unit/raft/requests/test_forwarding.py` has real members
+    )
 
     def forward_soon(self, command: Command, done: Done, *, deadline: Deadline, owner: str) -> None:
         raise NotImplementedError

@@ -29,7 +29,7 @@ from raftkv.http.http1 import MAY_FOLLOW, State
 from raftkv.kv.operations import Append, Command, Put
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
-from raftkv.raft.proposals import Done
+from raftkv.raft.requests.proposals import Done
 from raftkv.wire.body import Body
 from raftkv.wire.pause_detector import reset
 from raftkv.wire.responses import Response

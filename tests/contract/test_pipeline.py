@@ -16,7 +16,7 @@ from raftkv.etcd.methods import PUT
 from raftkv.kv.operations import Command, EndLease, GrantLease, LeasedPut, Put, Transaction
 from raftkv.levels import WITH_FORWARDING
 from raftkv.net.tls.credentials import Security
-from raftkv.raft.forward_receiver import ForwardedWrites
+from raftkv.raft.requests.forwarding import ForwardedWrites
 from raftkv.service.writes.dispatch import TOGETHER_BYTES_MAX
 from raftkv.system.clock import Deadline, deadline_in
 from tests.contract.conftest import Node, start_node

@@ -37,7 +37,8 @@ from raftkv.errors import RaftkvError, SnapshotMissing, StoreUnavailable
 from raftkv.kv.command import log_time_of
 from raftkv.kv.machine import Machine
 from raftkv.model import FOUNDED_INDEX, StoreList
-from raftkv.raft.log_trimming import CompactionLimits
+from raftkv.raft.snapshots.retention import CompactionLimits
+from tests.hooks import set_hooks
 from tests.sim.bucket import MemoryBucket
 from tests.sim.disk import Crash
 from tests.sim.invariants import Violation
@@ -199,7 +200,7 @@ class BackupProcess(NodeProcess):
             clock=self._world.clocks[self.name],
             wall_clock=self._host.wall_s,
         )
-        self.engine.compaction._trimmer._archived = self.backup.archived
+        set_hooks(self.engine, archived=self.backup.archived)
         self._world.scheduler.after(MAINTENANCE_S, self.owner, self._maintain_members)
 
     def _maintain_members(self) -> None:

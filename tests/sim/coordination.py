@@ -39,7 +39,9 @@ from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import value
 from raftkv.model import Applied, Membership
 from raftkv.node.startup import found
-from raftkv.raft import lease_deadlines, replication, tenure
+from raftkv.raft import engine
+from raftkv.raft.core import replication
+from raftkv.raft.requests import lease_deadlines
 from raftkv.service import watch_feeds, watches
 from raftkv.service.watch_feeds import Revision
 from raftkv.service.watchers import Taken
@@ -411,16 +413,16 @@ MUTANTS = tuple(
             "new-leader-keeps-old-deadlines",
             "a new leader counts a TTL from when it applied the grant",
             (
-                tenure.Tenure,
-                "begin",
-                "self._deadlines.restart(leads=True)",
-                "self._deadlines._leads = True",
+                engine.Engine,
+                "_begin_leading",
+                "self.deadlines.restart(leads=True)",
+                "self.deadlines._leads = True",
             ),
             (
-                tenure.Tenure,
-                "role_changed",
-                "self._deadlines.restart(leads=False)",
-                "self._deadlines._leads = False",
+                engine.Engine,
+                "_handle_role_change",
+                "self.deadlines.restart(leads=False)",
+                "self.deadlines._leads = False",
             ),
         ),
         (

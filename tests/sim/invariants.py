@@ -28,8 +28,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from raftkv.raft.entries import NO_OP
-from raftkv.raft.quorum import majority
+from raftkv.raft.core.quorum import majority
+from raftkv.raft.messages import NO_OP
 
 Entry = tuple[bytes, int, int]  # PySyncObj's order: (payload, index, term)
 

@@ -11,8 +11,8 @@ from dataclasses import replace
 from unittest import mock
 
 from raftkv.journal.reader import Reader
-from raftkv.raft import catch_up
-from raftkv.raft.engine import Engine
+from raftkv.raft.applier import Applier
+from raftkv.raft.snapshots import receiving
 from tests.sim.node import NodeHost, run_node
 from tests.sim.world import Result, World
 
@@ -35,11 +35,11 @@ class LargeStateHost(NodeHost):
 
 
 def run_large_state(seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> Result:
-    discard = mock.patch.object(Engine, "discard_state", autospec=True, side_effect=Engine.discard_state)
+    discard = mock.patch.object(Applier, "discard_state", autospec=True, side_effect=Applier.discard_state)
     read = mock.patch.object(Reader, "read", autospec=True, side_effect=Reader.read)
     with (
-        mock.patch.object(catch_up, "DISCARD_FIRST_BYTES", 0),
-        mock.patch("raftkv.raft.follower.UNAPPLIED_BYTES_MAX", 200),
+        mock.patch.object(receiving, "DISCARD_FIRST_BYTES", 0),
+        mock.patch("raftkv.raft.core.follower.UNAPPLIED_BYTES_MAX", 200),
         discard as discarded,
         read as reads,
     ):

@@ -34,9 +34,9 @@ from raftkv.peers.forming import (
 )
 from raftkv.peers.handshake import Refused as DoorShut
 from raftkv.peers.known_members import KnownMembers
-from raftkv.raft.log_trimming import LogPoint
+from raftkv.raft.core.quorum import majority
 from raftkv.raft.membership import Add, Change, Promote, Remove, decode_membership
-from raftkv.raft.quorum import majority
+from raftkv.raft.snapshots.retention import LogPoint
 from raftkv.snapshot.codec import Manifest
 from tests.hooks import set_hooks
 from tests.sim.client import Refused, Request, Respond

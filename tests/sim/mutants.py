@@ -27,21 +27,10 @@ from raftkv.journal import scan, wal, writer
 from raftkv.kv import machine
 from raftkv.node import startup
 from raftkv.peers import admission, forming, known_members
-from raftkv.raft import (
-    catch_up,
-    compaction,
-    core,
-    durability_gate,
-    election,
-    engine,
-    follower,
-    guards,
-    membership_changes,
-    membership_tracker,
-    proposals,
-    read_index,
-    replication,
-)
+from raftkv.raft import engine, journal_syncs, membership_changes
+from raftkv.raft.core import core, election, follower, guards, membership_tracker, replication
+from raftkv.raft.requests import proposals, read_index
+from raftkv.raft.snapshots import compaction, receiving
 from raftkv.system.build import BUILD
 
 
@@ -256,7 +245,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "gate-counts-indexes",
         "the gate opens when any sync ends, not when the one that it waits for does",
         (
-            durability_gate.DurabilityGate,
+            journal_syncs.DurabilityGate,
             "release",
             "self._waiting[0].position <= self._wal.durable_position",
             "True",
@@ -328,10 +317,10 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "older-snapshot-installed",
         "an outdated snapshot is installed, and the log is reset to it [4]",
-        (catch_up.CatchUp, "on_offer", "if manifest.index <= core.commit_index:", "if False:"),
-        (catch_up.CatchUp, "tick", "if fetch.manifest.index <= self._core.commit_index and", "if False and"),
+        (receiving.CatchUp, "on_offer", "if manifest.index <= core.commit_index:", "if False:"),
+        (receiving.CatchUp, "tick", "if fetch.manifest.index <= self._core.commit_index and", "if False and"),
         (
-            catch_up.CatchUp,
+            receiving.CatchUp,
             "_loaded",
             "if fetch.manifest.index > self._core.commit_index:",
             "if True:",
@@ -343,7 +332,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "offer-acknowledged",
         "an offered snapshot is acknowledged before it is installed [5]",
         (
-            catch_up.CatchUp,
+            receiving.CatchUp,
             "on_offer",
             "if manifest.index <= core.commit_index:",
             "core.send(peer, SnapshotInstalled(core.term, manifest.index), 0)\n"

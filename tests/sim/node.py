@@ -40,18 +40,11 @@ from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import Applied, Member, Membership
 from raftkv.node.startup import configurations_of, found, open_state
-from raftkv.raft import (
-    messages,
-    part_stream,
-    progress,
-    proposals,
-    pysyncobj_adapter,
-    snapshot_job,
-)
-from raftkv.raft.election_timer import Timing
+from raftkv.raft import messages
+from raftkv.raft.core import flow_control, pysyncobj_adapter
+from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.engine import Engine
 from raftkv.raft.engine_setup import EngineSettings
-from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -60,6 +53,9 @@ from raftkv.raft.messages import (
     SnapshotInstalled,
     VoteReply,
 )
+from raftkv.raft.requests import proposals
+from raftkv.raft.snapshots import compaction, part_stream
+from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.snapshot import store as snapshot_store
 from raftkv.snapshot.codec import CHUNK_RAW_BYTES
 from raftkv.snapshot.directory import DirectoryStore
@@ -622,9 +618,9 @@ def small_limits(rng: random.Random) -> Iterator[None]:
     """Shrinks size limits from megabytes to bytes, to get many messages, batches, pages and chunks."""
     bounds: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
         (pysyncobj_adapter, "APPEND_BYTES_MAX", (1, 1, 100, pysyncobj_adapter.APPEND_BYTES_MAX)),
-        (progress, "IN_FLIGHT_MESSAGES_MAX", (1, 2, 8, progress.IN_FLIGHT_MESSAGES_MAX)),
+        (flow_control, "IN_FLIGHT_MESSAGES_MAX", (1, 2, 8, flow_control.IN_FLIGHT_MESSAGES_MAX)),
         (proposals, "BATCH_COMMANDS_MAX", (1, 3, proposals.BATCH_COMMANDS_MAX)),
-        (snapshot_job, "PAGE_RECORDS", (1, 3, snapshot_job.PAGE_RECORDS)),
+        (compaction, "PAGE_RECORDS", (1, 3, compaction.PAGE_RECORDS)),
         (part_stream, "PART_BYTES_MAX", (100, 1000, part_stream.PART_BYTES_MAX)),
         (snapshot_store, "CHUNK_RAW_BYTES", (200, 2000, CHUNK_RAW_BYTES)),
     )

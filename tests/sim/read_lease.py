@@ -6,7 +6,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from raftkv.raft.election_timer import Timing
+from raftkv.raft.core.election_timer import Timing
 from tests.sim.node import NodeHost, run_node
 from tests.sim.scheduler import Scheduler
 from tests.sim.world import Clock, Result, World

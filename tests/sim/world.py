@@ -18,7 +18,7 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from raftkv.raft.quorum import majority
+from raftkv.raft.core.quorum import majority
 from tests.campaigns.linearizability import Operation, Put
 from tests.sim.client import Client, Request, Respond, check_history
 from tests.sim.faults import Fault, schedule

@@ -20,10 +20,10 @@ from raftkv.peers.admission import AdmissionState, Hello, Refusal, check_admissi
 from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
 from raftkv.raft.engine_setup import EngineSettings
-from raftkv.raft.hooks import Hooks
-from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.membership import Add, Bind, Remove
 from raftkv.raft.messages import Message
+from raftkv.raft.ports import Hooks
+from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.snapshot.directory import DirectoryStore
 from tests.sim.disk import MemoryDisk
 from tests.sim.scheduler import Owner, Scheduler

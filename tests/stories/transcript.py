@@ -6,9 +6,10 @@ from dataclasses import dataclass
 
 from raftkv.kv.command import decode_entry
 from raftkv.kv.operations import Put
-from raftkv.raft.entries import COMMANDS, MEMBERSHIP
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.messages import (
+    COMMANDS,
+    MEMBERSHIP,
     AppendEntries,
     AppendReply,
     Commit,

@@ -16,7 +16,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from raftkv.model import Member, Membership
-from raftkv.raft.core import Core, Timing
+from raftkv.raft.core.core import Core, Timing
 from raftkv.raft.messages import Message
 
 
@@ -120,8 +120,6 @@ class Bench:
             send=lambda peer, message, position: self.sent.append((peer, message, position)),
             apply=lambda index, term, payload: self.applied.append((index, term, payload)),
             offer_snapshot=lambda peer, sequence: self.offered.append(peer),
-            on_role=lambda: None,
-            on_membership=lambda: None,
         )
         self.core.start_from(1)
         for peer in self.core.members.peers:

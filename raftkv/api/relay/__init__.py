@@ -1,7 +1,8 @@
 """Relays whole HTTP requests to the leader.
 
-Writes are normally forwarded as operations (`raft/forwarding.py`). This is for requests that need the leader
-itself, such as a membership change, and for all writes while a member may run a release below level 5.
+Writes are normally forwarded as operations (`raft/requests/forwarding.py`). This is for requests that need
+the leader itself, such as a membership change, and for all writes while a member may run a release below
+level 5.
 
 A request travels over the Raft connection (`peers/tunnel.py`). Below level 6 the leader may not know that
 way, so it goes to the leader's client URL instead.

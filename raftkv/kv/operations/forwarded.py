@@ -1,4 +1,4 @@
-"""The marker that precedes forwarded commands in a log entry. See `raft/forwarding.py`."""
+"""The marker that precedes forwarded commands in a log entry. See `raft/requests/forwarding.py`."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ import msgspec
 
 from raftkv.api.request import Request
 from raftkv.errors import NotReady, RaftkvError
-from raftkv.raft.quorum import majority
+from raftkv.raft.core.quorum import majority
 from raftkv.rest.schemas import node as schemas
 from raftkv.service.kv_service import KVService
 from raftkv.system.clock import deadline_in

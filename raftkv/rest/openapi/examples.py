@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raftkv.api.routes import POSTED
-from raftkv.raft.quorum import Quorum
+from raftkv.raft.core.quorum import Quorum
 from raftkv.raft.status import NodeStatus, PeerStatus
 from raftkv.rest.admin.access import CreateBody, RoleBody
 from raftkv.rest.admin.members import MemberBody, TransferBody

@@ -31,7 +31,7 @@ from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
 from raftkv.levels import WITH_UNLIMITED_KEYS
 from raftkv.model import Applied
-from raftkv.raft.proposals import Done
+from raftkv.raft.requests.proposals import Done
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
 from raftkv.service.writes.idempotency import IdempotencyKeys, keys_of

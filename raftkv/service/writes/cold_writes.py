@@ -24,7 +24,7 @@ from raftkv.kv.operations import Command
 from raftkv.kv.operations.operation import KeyWrite, Operation
 from raftkv.kv.operations.values import WithValues
 from raftkv.model import Applied, Cold, Reference
-from raftkv.raft.proposals import Done
+from raftkv.raft.requests.proposals import Done
 from raftkv.service.writes.idempotency import IdempotencyKeys, keys_of
 from raftkv.system.clock import Deadline, seconds_until
 from raftkv.values import offload

@@ -35,8 +35,8 @@ from raftkv.errors import (
 from raftkv.kv.operations import Command, Forwarded, Idempotency
 from raftkv.kv.operations.values import WithValues
 from raftkv.model import Applied
-from raftkv.raft.forward_receiver import ForwardedWrites
-from raftkv.raft.proposals import Done
+from raftkv.raft.requests.forwarding import ForwardedWrites
+from raftkv.raft.requests.proposals import Done
 from raftkv.service.consensus import Consensus
 from raftkv.service.writes.admission import Admission, Admitted, size_of
 from raftkv.service.writes.cold_writes import Attempt, ColdWrites, Throttle, may_need_values

@@ -22,7 +22,7 @@ from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.operations import Command, Idempotency, RenewLeases
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, IdempotencyMismatch
-from raftkv.raft.proposals import Done
+from raftkv.raft.requests.proposals import Done
 from raftkv.service.consensus import Consensus
 from raftkv.system.clock import Deadline
 

@@ -24,21 +24,11 @@ from raftkv.kv.operations.values import moves
 from raftkv.node import rollback_detection
 from raftkv.peers import inbound, transport
 from raftkv.peers.known_members import Moves
-from raftkv.raft import (
-    compaction,
-    departures,
-    engine,
-    first_commands,
-    fitness,
-    fitness_monitor,
-    forward_receiver,
-    forwarding,
-    guards,
-    lease_deadlines,
-    proposals,
-    read_index,
-    sync_timer,
-)
+from raftkv.raft import engine, journal_syncs, membership_changes
+from raftkv.raft.core import guards
+from raftkv.raft.health import fitness, fitness_monitor
+from raftkv.raft.requests import first_commands, forwarding, lease_deadlines, proposals, read_index
+from raftkv.raft.snapshots import compaction
 from raftkv.rest.keyspace import batch
 from raftkv.service import locks, watches
 from raftkv.service.reads import barrier
@@ -295,7 +285,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "the leader proposes a write again that a follower resends after a reconnect",
         (
             Edit(
-                forward_receiver.Receiver,
+                forwarding.ForwardReceiver,
                 "on_forward",
                 "max(message.first, incoming.next_number)",
                 "message.first",
@@ -372,7 +362,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "slow-leader-stays",
         "a leader with slow syncs keeps its role",
-        (Edit(sync_timer.SyncTimer, "ended", "if seconds > SLOW_S:", "if False:"),),
+        (Edit(journal_syncs.SyncTimer, "ended", "if seconds > SLOW_S:", "if False:"),),
         exposed_by=plot("slow_disk", "leader"),
     ),
     Mutant(
@@ -418,7 +408,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "removal-fails-requests",
         "the leader drops a member as soon as it is removed",
-        (Edit(departures.Departures, "before_change", "if self._responds(name):", "if False:"),),
+        (Edit(membership_changes.Departures, "before_change", "if self._responds(name):", "if False:"),),
         exposed_by=plot("remove_one"),
     ),
     Mutant(

@@ -7,14 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.peers import outbound, pings
-from raftkv.raft import (
-    election,
-    election_timer,
-    fitness_monitor,
-    part_stream,
-    progress,
-    read_index,
-)
+from raftkv.raft.core import election, election_timer, flow_control
+from raftkv.raft.health import fitness_monitor
+from raftkv.raft.requests import read_index
+from raftkv.raft.snapshots import part_stream
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.slow_world import Conditions
@@ -81,7 +77,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(read_index.ReadIndex, "on_reply", "message.request > self", "message.request != self"),
             Edit(read_index.ReadIndex, "_request_index", "min(len(self._unconfirmed), BACKOFF_MAX)", "1"),
             Edit(
-                progress.Progress,
+                flow_control.Progress,
                 "_update_window",
                 "_arriving_bytes < self.window.bytes",
                 "_arriving_bytes >= 0",

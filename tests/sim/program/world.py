@@ -38,9 +38,9 @@ from raftkv.budget import Budget
 from raftkv.client import Client
 from raftkv.errors import IdentityRefused, JournalFailed, MemberExists, SnapshotMissing
 from raftkv.model import Membership
-from raftkv.raft.entries import MEMBERSHIP
+from raftkv.raft.core.quorum import majority
 from raftkv.raft.membership import decode_membership
-from raftkv.raft.quorum import majority
+from raftkv.raft.messages import MEMBERSHIP
 from tests.model.checker import check
 from tests.model.history import History, Violation
 from tests.model.workload import Auditor, KeyClient, LeakChecker, Session, Watcher, Workload

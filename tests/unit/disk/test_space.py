@@ -9,7 +9,7 @@ from raftkv.disk.stages import SAVING_BYTES
 from raftkv.journal.reserve import JOURNAL_FILES, LAST_FILES, RESERVE_FILE_BYTES, Reserve
 from raftkv.raft.status import Room
 from tests.unit.journal.test_reserve import volume
-from tests.unit.raft.test_compaction import Solo
+from tests.unit.raft.snapshots.test_compaction import Solo
 
 
 class OnVolume(Solo):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.raft.sync_timer import FAST_S, SLOW_S, SyncTimer
+from raftkv.raft.journal_syncs import FAST_S, SLOW_S, SyncTimer
 from tests.unit.core_bench import Clock
 
 

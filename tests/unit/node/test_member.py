@@ -136,7 +136,7 @@ async def test_subscribers_see_the_state_that_a_snapshot_has_brought(leader: Raf
     engine, seen = leader.engine_if_formed(), []
     leader.halt()
     leader.on_applied(lambda: seen.append(leader.machine))
-    engine.machine = Machine()
+    engine.applier.machine = Machine()
     engine._hooks.on_applied()
     assert seen == [engine.machine]
 
@@ -180,7 +180,7 @@ async def test_the_snapshot_that_a_restart_needs_is_kept_or_written_again(
 async def test_the_journal_keeps_what_the_backup_lacks(tmp_path: Path) -> None:
     async with started(tmp_path, ALONE, remote=BackupStore(MemoryBucket("file:///store"))) as node:
         await node.wait_ready()
-        assert node.engine_if_formed().compaction._trimmer._archived() <= node.last_index
+        assert node.engine_if_formed()._hooks.archived() <= node.last_index
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])

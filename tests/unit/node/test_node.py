@@ -144,7 +144,7 @@ async def test_consensus_detects_system_suspend(tmp_path: Path) -> None:
 async def test_a_new_cluster_is_not_ready_before_it_can_serve_watches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.raft.first_commands.FirstCommands.entries", lambda *_: ())
+    monkeypatch.setattr("raftkv.raft.requests.first_commands.FirstCommands.entries", lambda *_: ())
     n1 = RaftNode(
         NodeSettings("n1", tmp_path, UNREACHABLE[:1], (SECRET,), ("127.0.0.1", 0)),
         on_fatal=pytest.fail,

@@ -13,8 +13,8 @@ from raftkv.levels import WITH_MARKS
 from raftkv.node.rollback_detection import FILE, RollbackDetector, binding_marks, load_marks
 from raftkv.raft.messages import Marks
 from tests.unit.core_bench import membership_of
+from tests.unit.raft.health.test_fitness import Cluster
 from tests.unit.raft.test_engine import Node
-from tests.unit.raft.test_fitness import Cluster
 
 
 class Inline:

@@ -15,7 +15,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.node.salvage import read_salvaged
 from raftkv.node.startup import found, sync
-from raftkv.raft.entries import COMMANDS
+from raftkv.raft.messages import COMMANDS
 from raftkv.snapshot.directory import DirectoryStore
 from tests.unit.core_bench import membership_of
 from tests.unit.snapshot_samples import publish

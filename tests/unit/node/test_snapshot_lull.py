@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.raft.log_trimming import CompactionLimits
-from raftkv.raft.snapshot_schedule import SnapshotSchedule
+from raftkv.raft.snapshots.compaction import SnapshotSchedule
+from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.snapshot import lull
 from tests.unit.raft.test_engine_level_5 import cluster
 

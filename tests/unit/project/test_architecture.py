@@ -93,7 +93,7 @@ COMPOSITION_ROOTS = {"server"}
 
 # The module prefixes in which each library may be imported.
 LIBRARIES = {
-    "pysyncobj": ("raftkv.raft.pysyncobj_adapter", "raftkv.objects.pysyncobj_adapter"),
+    "pysyncobj": ("raftkv.raft.core.pysyncobj_adapter", "raftkv.objects.pysyncobj_adapter"),
     "aiohttp": ("raftkv.client", "raftkv.api.relay.session", "cluster"),
     "rados": ("raftkv.backup.buckets.rados",),
     "boto3": ("raftkv.backup.buckets.s3",),
@@ -227,11 +227,11 @@ def test_type_only_import_cycle_is_detected() -> None:
     types = "if TYPE_CHECKING:\n    from raftkv.raft.engine import Engine"
     sources = {
         "raftkv.raft.engine": "from raftkv.raft import agreement",
-        "raftkv.raft.agreement": types,
-        "raftkv.raft.quorum": "import math",
+        "raftkv.raft.health.agreement": types,
+        "raftkv.raft.core.quorum": "import math",
         "raftkv.node.raft_node": types,
     }
-    assert cycles(sources) == {"raftkv.raft.engine", "raftkv.raft.agreement"}
+    assert cycles(sources) == {"raftkv.raft.engine", "raftkv.raft.health.agreement"}
 
 
 def test_every_part_has_an_import_rule() -> None:
@@ -253,7 +253,7 @@ def test_few_top_level_modules() -> None:
 @pytest.mark.parametrize(
     ("module", "source"),
     [
-        ("raftkv.kv.machine", "import raftkv.raft.core"),
+        ("raftkv.kv.machine", "import raftkv.raft.core.core"),
         ("raftkv.kv.machine", "from raftkv import raft"),
         ("raftkv.kv.machine", "from ..raft import core"),
         ("raftkv.kv.machine", "from .. import service"),
@@ -268,7 +268,7 @@ def test_few_top_level_modules() -> None:
         ("raftkv", "from raftkv.kv.machine import Machine"),
         ("raftkv.server", "import cluster.local"),
         ("raftkv.journal.wal", "import pysyncobj"),
-        ("raftkv.raft.core", "import pysyncobj"),
+        ("raftkv.raft.core.core", "import pysyncobj"),
         ("raftkv.http.app", "from pysyncobj import SyncObj"),
         ("raftkv.http.app", "from aiohttp import web"),
         ("cluster.local", "import pysyncobj.syncobj"),
@@ -291,7 +291,7 @@ def test_a_planted_violation_is_found(module: str, source: str) -> None:
     ("module", "source"),
     [
         ("raftkv.kv.machine", "from raftkv.model import Item\nfrom . import command\nimport struct"),
-        ("raftkv.raft.pysyncobj_adapter", "import pysyncobj\nfrom ..journal.wal import Wal"),
+        ("raftkv.raft.core.pysyncobj_adapter", "import pysyncobj\nfrom ..journal.wal import Wal"),
         (
             "raftkv.http.app",
             "import msgspec\nfrom raftkv.service.kv_service import KVService",

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftkv.levels import WITH_DEPARTURES
-from raftkv.raft import departures
+from raftkv.raft import membership_changes
 from raftkv.raft.membership import Add, Remove
 from raftkv.raft.messages import Removed
-from tests.unit.raft.test_fitness import Cluster
+from tests.unit.raft.health.test_fitness import Cluster
 
 
 class Shrinking(Cluster):
@@ -42,7 +42,7 @@ def test_a_member_is_told_of_its_removal_only_once_the_others_have_committed_it(
 
 
 def test_a_removed_member_can_read_for_a_limited_time(monkeypatch) -> None:
-    monkeypatch.setattr(departures, "DEPARTURE_S_MAX", 2)
+    monkeypatch.setattr(membership_changes, "DEPARTURE_S_MAX", 2)
     cluster = Shrinking()
     cluster.remove_third()
     cluster.leader.put(b"a")

@@ -32,11 +32,10 @@ from raftkv.kv.operations import Put
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
 from raftkv.node.startup import found
-from raftkv.raft import applier, proposals, sync_timer
-from raftkv.raft.election_timer import Timing
+from raftkv.raft import applier, journal_syncs
+from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.engine import Engine
 from raftkv.raft.engine_setup import EngineSettings, InitialState
-from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -50,7 +49,9 @@ from raftkv.raft.messages import (
     SnapshotPart,
     VoteReply,
 )
-from raftkv.raft.snapshot_fetch import STORE_WAIT_S, STORE_WORKER
+from raftkv.raft.requests import proposals
+from raftkv.raft.snapshots.receiving import STORE_WAIT_S, STORE_WORKER
+from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.snapshot.directory import DirectoryStore
 from tests.hooks import set_hooks
 from tests.sim.disk import MemoryDisk
@@ -346,7 +347,7 @@ def test_a_restored_cluster_whose_clock_is_wrong_repeats_no_revision(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The old cluster issued revisions beyond the restored state. The new one's clock says 1970."""
-    monkeypatch.setattr("raftkv.raft.first_commands.WITH_HISTORY", 1)
+    monkeypatch.setattr("raftkv.raft.requests.first_commands.WITH_HISTORY", 1)
     for node in trio.nodes.values():
         machine = node.engine.machine
         machine.keep_history(Window(1_000, 1 << 20, 1_000), 1_800_000_000_000)
@@ -677,7 +678,7 @@ def test_a_leader_with_a_hung_disk_transfers_leadership(trio: Trio) -> None:
     leader = trio.elect()
     leader.held_lanes = {"journal"}
     outcome = leader.put(b"a")
-    trio.wait(sync_timer.SYNC_S_MAX - 0.5)
+    trio.wait(journal_syncs.SYNC_S_MAX - 0.5)
     assert leader.engine.core.leading
     assert outcome == []
     trio.wait(1)
@@ -690,7 +691,7 @@ def test_follower_reports_a_hung_disk(trio: Trio) -> None:
     follower = next(node for node in trio.nodes.values() if node is not leader)
     follower.held_lanes = {"journal"}
     leader.put(b"a")
-    trio.wait(sync_timer.SYNC_S_MAX - 0.5)
+    trio.wait(journal_syncs.SYNC_S_MAX - 0.5)
     assert follower.engine.why_behind() == ""
     trio.wait(1)
     assert follower.engine.why_behind().startswith("the disk has not responded for ")
@@ -788,7 +789,7 @@ def test_unarchived_entries_stay_in_the_log_up_to_a_bound() -> None:
     leader = trio.elect()
     compaction, wal = leader.engine.compaction, leader.engine.wal
     archived = 5
-    compaction._trimmer._archived = lambda: archived
+    set_hooks(leader.engine, archived=lambda: archived)
 
     def write(count: int) -> None:
         for _ in range(count):
@@ -954,7 +955,7 @@ def test_a_snapshot_that_is_no_longer_needed_is_no_longer_fetched() -> None:
     leader = trio.elect()
     lagging = trio.follower_of(leader)
     (other,) = (node for node in trio.nodes.values() if node not in (leader, lagging))
-    other.engine.compaction._trimmer._archived = lambda: 1  # so its log is not compacted
+    set_hooks(other.engine, archived=lambda: 1)  # so its log is not compacted
     trio.cut = {lagging.name}
     for number in range(40):
         leader.put(b"%d" % number)
@@ -1036,8 +1037,8 @@ def test_leader_sends_what_the_shared_store_lacks(defect: str) -> None:
 
 def test_snapshot_is_built_incrementally_across_ticks(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each tick reads a bounded number of records, so that a large state blocks nothing."""
-    monkeypatch.setattr("raftkv.raft.snapshot_job.PAGE_RECORDS", 2)
-    monkeypatch.setattr("raftkv.raft.snapshot_job.RECORDS_PER_TICK", 4)
+    monkeypatch.setattr("raftkv.raft.snapshots.compaction.PAGE_RECORDS", 2)
+    monkeypatch.setattr("raftkv.raft.snapshots.compaction.RECORDS_PER_TICK", 4)
     leader = trio.elect()
     for number in range(30):
         leader.put(b"%d" % number)
@@ -1052,8 +1053,8 @@ def test_snapshot_is_built_incrementally_across_ticks(trio: Trio, monkeypatch: p
 
 
 def test_snapshot_is_not_throttled_while_memory_is_tight(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.raft.snapshot_job.PAGE_RECORDS", 2)
-    monkeypatch.setattr("raftkv.raft.snapshot_job.RECORDS_PER_TICK", 4)
+    monkeypatch.setattr("raftkv.raft.snapshots.compaction.PAGE_RECORDS", 2)
+    monkeypatch.setattr("raftkv.raft.snapshots.compaction.RECORDS_PER_TICK", 4)
     leader = trio.elect()
     for number in range(30):
         leader.put(b"%d" % number)

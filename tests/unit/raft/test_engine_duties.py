@@ -10,9 +10,8 @@ from raftkv.errors import Draining, Fatal, NoLeader, NotLeader
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.raft import applier
-from raftkv.raft.entries import NO_OP
-from raftkv.raft.log_trimming import CompactionLimits
 from raftkv.raft.messages import (
+    NO_OP,
     AppendEntries,
     AppendReply,
     Entry,
@@ -25,11 +24,12 @@ from raftkv.raft.messages import (
     SnapshotPart,
     VoteReply,
 )
+from raftkv.raft.snapshots.retention import CompactionLimits
 from tests.hooks import set_hooks
 from tests.unit.core_bench import Bench, instance_of
-from tests.unit.raft.test_compaction import Solo
+from tests.unit.raft.health.test_fitness import Cluster
+from tests.unit.raft.snapshots.test_compaction import Solo
 from tests.unit.raft.test_engine import Trio, leader_with_lagging_follower
-from tests.unit.raft.test_fitness import Cluster
 
 PUT = encode(Put(b"a", b""))
 REQUESTS = {
@@ -77,7 +77,7 @@ def test_a_handover_is_explained_counted_and_logged(caplog) -> None:
     cluster.settle()
     with pytest.raises(NotLeader, match=f"{new.name} leads"):
         old.propose([PUT], print)
-    assert [each.transitions.campaigns for each in (old, new, cluster.third.engine)] == [1, 1, 0]
+    assert [each.core.campaigns for each in (old, new, cluster.third.engine)] == [1, 1, 0]
     assert f"role_changed node={old.name} term=2 role=follower leader={new.name}" in caplog.messages
 
 

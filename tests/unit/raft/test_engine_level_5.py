@@ -42,9 +42,9 @@ from raftkv.kv.operations.leases import LeaseRefused, LeasesRenewed
 from raftkv.kv.operations.operation import ALL_KEYS, TOO_MUCH, Incoming
 from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.kv.tokens import User
-from raftkv.raft import long_entries
-from raftkv.raft.lease_deadlines import CHECKPOINT_S_MIN, GRACE_S
-from raftkv.raft.log_trimming import CompactionLimits
+from raftkv.raft import applier
+from raftkv.raft.requests.lease_deadlines import CHECKPOINT_S_MIN, GRACE_S
+from raftkv.raft.snapshots.retention import CompactionLimits
 from tests.hooks import set_hooks
 from tests.unit.core_bench import membership_of
 from tests.unit.raft import test_engine
@@ -231,7 +231,7 @@ def test_a_long_entry_is_applied_in_a_thread_and_becomes_visible_atomically(
     trio.settle()
     machine, term = leader.engine.machine, leader.engine.core.term
     expected, view = machine.copy() if machine.state_hash else Machine(), machine.view(b"p/", b"p0")
-    monkeypatch.setattr(long_entries, "LONG_ENTRY_KEYS", 5)
+    monkeypatch.setattr(applier, "LONG_ENTRY_KEYS", 5)
     monkeypatch.setattr(state_hash, "_PARTS_AT_ONCE", 3)
     leader.held_lanes.add("snapshot")
     outcome = propose(leader, command)
@@ -272,7 +272,7 @@ def test_a_snapshot_overtakes_a_long_entry(monkeypatch: pytest.MonkeyPatch) -> N
     follower = trio.follower_of(leader)
     propose(leader, *FILL)
     trio.settle()
-    monkeypatch.setattr(long_entries, "LONG_ENTRY_KEYS", 5)
+    monkeypatch.setattr(applier, "LONG_ENTRY_KEYS", 5)
     follower.held_lanes.add("snapshot")
     write(trio, leader, EVERYTHING)
     trio.wait(0.1)

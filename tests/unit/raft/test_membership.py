@@ -22,6 +22,7 @@ from raftkv.errors import (
 from raftkv.model import Applied, Identity, Member, Membership, Reconfigured
 from raftkv.peers.admission import Hello, check_admission
 from raftkv.peers.known_members import KnownMembers
+from raftkv.raft.core.quorum import quorum_of
 from raftkv.raft.membership import (
     Add,
     Bind,
@@ -44,7 +45,6 @@ from raftkv.raft.messages import (
     SnapshotInstalled,
     VoteReply,
 )
-from raftkv.raft.quorum import quorum_of
 from tests.unit.core_bench import Bench, MemoryLog, instance_of, membership_of
 from tests.unit.raft.test_engine import Node, Trio
 

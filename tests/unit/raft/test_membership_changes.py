@@ -10,11 +10,12 @@ from raftkv.levels import WITH_PLACEHOLDERS
 from raftkv.model import Member, StoreIdentity, StoreList
 from raftkv.raft.membership import MEMBERS_MAX, Add, Introduce, Move, Redirect, Remove, Reserve, changed
 from raftkv.raft.protocol import PROTOCOL
+from tests.hooks import set_hooks
 from tests.unit.core_bench import membership_of
 from tests.unit.peers.test_known_members import FOUNDING, N4
-from tests.unit.raft.test_compaction import Solo
+from tests.unit.raft.health.test_fitness import Cluster
+from tests.unit.raft.snapshots.test_compaction import Solo
 from tests.unit.raft.test_engine import applied
-from tests.unit.raft.test_fitness import Cluster
 
 
 @pytest.mark.parametrize("promote", [True, False])
@@ -48,7 +49,7 @@ def test_a_redirect_counts_its_member_as_lost_unless_that_is_the_only_one() -> N
     cluster = Cluster()
     changes, redirect = cluster.leader.engine.changes, Redirect(cluster.second.name, "new:1")
     assert changes.plan(redirect).index == cluster.leader.engine.core.last_index + 1
-    changes._awaiting_move = lambda: {cluster.third.name}
+    set_hooks(cluster.leader.engine, awaiting_move=lambda: {cluster.third.name})
     with pytest.raises(
         QuorumAtRisk, match=f"n1, n2, n3 must .* {redirect.name}, {cluster.third.name} do not"
     ):

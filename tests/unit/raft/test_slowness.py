@@ -17,8 +17,7 @@ from raftkv.client.transport import requests
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.node import store_duties
-from raftkv.raft import part_stream
-from raftkv.raft.link_window import LinkWindow
+from raftkv.raft.core.flow_control import LinkWindow
 from raftkv.raft.membership_changes import CAUGHT_UP_ENTRIES, is_caught_up
 from raftkv.raft.messages import (
     AppendEntries,
@@ -32,6 +31,7 @@ from raftkv.raft.messages import (
     SnapshotPart,
     VoteReply,
 )
+from raftkv.raft.snapshots import part_stream
 from tests.unit.core_bench import Clock, instance_of
 from tests.unit.raft.test_engine import Node, Trio, leader_with_lagging_follower
 

@@ -149,7 +149,7 @@ def test_a_node_whose_items_disagree_with_the_history_retries_in_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftkv.kv.image.WITH_SHARED_RECORDS", 5)  # the level of this cluster
-    monkeypatch.setattr("raftkv.raft.compaction.RETRY_S", 0.1)
+    monkeypatch.setattr("raftkv.raft.snapshots.compaction.RETRY_S", 0.1)
     trio = cluster(monkeypatch)
     engine = trio.elect().engine
     engine.machine.items.extend([b"stray"], [record.pack(9, 9, 1, DEFAULT_CONTENT_TYPE, b"")])

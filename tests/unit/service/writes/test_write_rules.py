@@ -18,7 +18,7 @@ from raftkv.errors import (
 )
 from raftkv.kv.operations import Increment, Put, RenewLeases
 from raftkv.kv.operations.values import SetValueMode
-from raftkv.raft.forward_receiver import ForwardedWrites
+from raftkv.raft.requests.forwarding import ForwardedWrites
 from raftkv.service.kv_service import KVService
 from raftkv.service.writes.cold_writes import Throttle
 from raftkv.service.writes.dispatch import NODE_OWNER, ForwardedIntake

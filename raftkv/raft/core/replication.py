@@ -1,0 +1,330 @@
+"""How a leader sends its log, commits it, and learns that it still leads (Raft §5.3, thesis §6.4). No I/O.
+
+Each message carries a sequence number, which followers echo without waiting for their disks. Echoes confirm
+reads, and drive flow control (`flow_control.py`). Acknowledgements follow after a sync, and commit entries.
+
+A leader commits only entries that its own disk holds. It is always a voter, because it hands over before it
+is removed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from raftkv.journal.record import LogEntry
+from raftkv.levels import WITH_OPTIONAL_ECHO
+from raftkv.raft.core import guards
+from raftkv.raft.core.flow_control import PROBE, WINDOW_BYTES_MIN, LinkWindow, Progress
+from raftkv.raft.core.quorum import quorum_index
+from raftkv.raft.core.state import Liveness, MemberState
+from raftkv.raft.messages import (
+    AT_ONCE,
+    AppendEntries,
+    AppendReply,
+    Commit,
+    Echo,
+    Entry,
+    Heartbeat,
+    Message,
+    SnapshotInstalled,
+    TimeoutNow,
+)
+
+
+class _SharedAppend(msgspec.Struct, frozen=True, gc=False):
+    """Peers at the same position get the same message object, which the transport encodes only once."""
+
+    key: tuple[int, ...]  # Messages with equal keys are interchangeable. It is only compared.
+    message: AppendEntries
+    size_bytes: int
+
+
+class Replication:
+    """The leader's side of the protocol. `take_office` resets it for each term in which the member leads.
+
+    `offer_snapshot(peer, sequence)` takes over for a peer whose next entry has left memory, and must send it
+    some message with that sequence number.
+
+    After each input, the engine calls `broadcast` if `broadcast_due` is set, or else `broadcast_commit` if
+    `commit_due` is. So one message serves all the reasons that the input produced.
+    """
+
+    def __init__(
+        self, raft: MemberState, liveness: Liveness, offer_snapshot: Callable[[str, int], None]
+    ) -> None:
+        self._raft = raft
+        self._liveness = liveness
+        self._offer_snapshot = offer_snapshot
+        self.progress: dict[str, Progress] = {}  # On a leader, one for each peer. Otherwise it is stale.
+        self.sequence = 0  # Of the latest message that followers echo. It never decreases.
+        self.timeout_now_sent = False  # A successor was told to campaign in this term, so no lease holds.
+        self.broadcast_due = False  # There are new entries, or it is time for a heartbeat.
+        self.commit_due = False  # The commit index has advanced since it was last sent.
+        self._next_heartbeat = 0.0  # When a broadcast is due even without new entries.
+        self._unechoed_sequence: int | None = None  # Of the latest broadcast whose entries need no echo.
+        self._last_append: _SharedAppend | None = None  # The latest message, which the next peer may share.
+
+    def take_office(self) -> None:
+        """Forgets what an earlier term has left. PySyncObj fills `next_index` and `match_index` right
+        after."""
+        raft = self._raft
+        self.progress = {peer: self._new_progress(peer) for peer in raft.members.peers}
+        raft.next_index, raft.match_index = {}, {}
+        self.timeout_now_sent = False
+        self.broadcast_due = True
+
+    def membership_changed(self) -> None:
+        """Tracks the new peers as after an election, and forgets those that have left."""
+        raft = self._raft
+        assert raft.members.is_voter, "PySyncObj counts the leader towards every majority"
+        self.progress = {
+            peer: self.progress.get(peer) or self._new_progress(peer) for peer in raft.members.peers
+        }
+        raft.next_index = {
+            peer: raft.next_index.get(peer, raft.last_index + 1) for peer in raft.members.peers
+        }
+        raft.match_index = {peer: raft.match_index.get(peer, 0) for peer in raft.members.peers}
+
+    def tick(self, now: float) -> None:
+        """Measures the peers, steps down if no majority of them responds, and schedules the heartbeats."""
+        raft = self._raft
+        for peer, progress in self.progress.items():
+            progress.measure_lag(raft.match_index[peer], raft.commit_index, now)
+            progress.estimate_arrival(now)
+        self._liveness.note_silent_peers()
+        guards.report_silent_peers(raft, raft.members.peers, self.reachable)
+        self._run_leader_rules()
+        if raft.is_leader and now >= self._next_heartbeat:
+            self.broadcast_due = True
+
+    def peer_connected(self, peer: str) -> None:
+        """Entries in flight may be lost, so replication goes back to the peer's last acknowledgement.
+        Without one in this term, the current position is as good a guess as any."""
+        match_index = self._raft.match_index[peer]
+        self._restart(peer, match_index + 1 if match_index else self._raft.next_index[peer])
+
+    def part_received(self, peer: str, now: float) -> None:
+        """Counts a piece of a long message as a response, because the peer's echoes queue behind it."""
+        if peer in self.progress and peer in self._raft.connected:
+            self.progress[peer].last_response = now
+
+    def _new_progress(self, peer: str) -> Progress:
+        raft = self._raft
+        # Only the next heartbeat's echo may show that entries have arrived, so the window must outlast one.
+        window = LinkWindow(WINDOW_BYTES_MIN, 2 * raft.timing.heartbeat_s, partial(raft.round_trip_s, peer))
+        return Progress(window, last_response=raft.clock(), probe_sequence=self.sequence)
+
+    def broadcast(self, *, for_reads: bool = False) -> None:
+        """Sends every connected peer the entries that it lacks, or else a heartbeat.
+
+        Between two heartbeats, only reads need an echo. Leaving it out saves a quarter of a write's messages.
+        """
+        raft = self._raft
+        self.broadcast_due = self.commit_due = False
+        self.sequence += 1
+        now = raft.clock()
+        level = raft.members.committed(raft.commit_index).level
+        needs_echo = for_reads or now >= self._next_heartbeat or level < WITH_OPTIONAL_ECHO
+        if needs_echo:  # Then it serves as a heartbeat too.
+            self._next_heartbeat = now + raft.timing.heartbeat_s
+        else:
+            self._unechoed_sequence = self.sequence
+        for peer in raft.members.peers:
+            if peer in raft.connected:
+                self._replicate(peer)
+
+    def broadcast_commit(self) -> None:
+        """Sends the commit index, so that followers apply now instead of after the next heartbeat."""
+        raft = self._raft
+        self.commit_due = False
+        term = raft.term_at(raft.commit_index)
+        if raft.is_leader and term is not None:
+            self._send_to_connected(Commit(raft.term, raft.commit_index, term))
+
+    def send_timeout_now(self, successor: str) -> None:
+        """Tells `successor` to campaign at once (thesis §3.10)."""
+        self.timeout_now_sent = True
+        self._raft.send(successor, TimeoutNow(self._raft.term), AT_ONCE)
+
+    def _send_to_connected(self, message: Message) -> None:
+        raft = self._raft
+        for peer in raft.members.peers:
+            if peer in raft.connected:
+                raft.send(peer, message, AT_ONCE)
+
+    def _replicate(self, peer: str) -> None:
+        """Sends `peer` at least one message: a snapshot offer, entries, or a heartbeat."""
+        raft = self._raft
+        prev_index = raft.next_index[peer] - 1
+        prev_term = raft.term_at(prev_index)
+        if prev_term is None:
+            self._offer_snapshot(peer, self.sequence)
+        elif self.progress[peer].window_open:
+            raft.pysyncobj_send_entries(peer, self.progress[peer].window.bytes)
+        else:
+            self.send_append(peer, prev_index, prev_term, [])
+
+    def send_entries(self, peer: str, prev_term: int, entries: list[LogEntry]) -> None:
+        """Sends `peer` entries that start at its `next_index` and are no longer in memory."""
+        self.send_append(peer, self._raft.next_index[peer] - 1, prev_term, entries)
+        self._raft.next_index[peer] += len(entries)
+
+    def _restart(self, peer: str, next_index: int) -> None:
+        """Probes at `next_index`. The new sequence number makes rejections of earlier messages obsolete."""
+        self.sequence += 1
+        self.progress[peer].restart(self.sequence)
+        self._raft.pysyncobj_rewind(peer, next_index)
+        self._replicate(peer)
+
+    def send_append(self, peer: str, prev_index: int, prev_term: int, entries: list[LogEntry]) -> bool:
+        """Sends one AppendEntries, and returns whether the peer's window has room for another."""
+        raft = self._raft
+        progress = self.progress[peer]
+        probing = progress.state is PROBE
+        # A probe says if the peer has acknowledged the entry before it. A peer that lacks that entry then
+        # knows that it runs on an older copy of its disk.
+        acknowledged = probing and prev_index > 0 and prev_index == raft.match_index[peer]
+        # Probes and heartbeats always need an echo, and other messages only if their broadcast does.
+        echo = self.sequence != self._unechoed_sequence or probing or not entries
+        key = (raft.term, self.sequence, raft.commit_index, prev_index, len(entries), acknowledged, echo)
+        shared = self._last_append
+        if shared is None or shared.key != key:
+            batch, size_bytes = [], 0
+            for payload, _, term in entries:
+                batch.append(Entry(term, payload))
+                size_bytes += len(payload)
+            message = AppendEntries(
+                term=raft.term,
+                sequence=self.sequence,
+                prev_log_index=prev_index,
+                prev_log_term=prev_term,
+                commit_index=raft.commit_index,
+                entries=tuple(batch),
+                silent_ms=self._liveness.announced_ms,
+                acknowledged=acknowledged,
+                echo=echo,
+            )
+            shared = self._last_append = _SharedAppend(key, message, size_bytes)
+        if probing and shared.size_bytes >= WINDOW_BYTES_MIN:
+            # On a slow link this message may outlast an election timeout. Its pieces count as heartbeats, but
+            # only if the peer knows that we lead, so a short message tells it first.
+            raft.send(peer, Heartbeat(raft.term, self.sequence), AT_ONCE)
+        raft.send(peer, shared.message, AT_ONCE)
+        if entries:
+            progress.sent(prev_index + len(entries), shared.size_bytes, self.sequence, raft.clock())
+        return progress.window_open
+
+    def on_append_reply(self, peer: str, message: AppendReply) -> None:
+        """An acknowledgement may open the window for more entries. A rejection moves back to the follower's
+        hint, but never over entries that it has acknowledged (§5.3)."""
+        raft = self._raft
+        if message.term > raft.term:
+            raft.step_down(message.term)
+        elif not guards.is_for_this_term(raft, message):
+            return
+        elif message.success:
+            self._on_acknowledgement(peer, message.match_index)
+            has_unsent_in_memory = raft.first_index < raft.next_index[peer] <= raft.last_index
+            if has_unsent_in_memory and self.progress[peer].window_open:
+                raft.pysyncobj_send_entries(peer, self.progress[peer].window.bytes)
+        elif message.sequence >= self.progress[peer].probe_sequence:  # Earlier rejections are obsolete.
+            next_index = min(message.match_index + 1, raft.next_index[peer] - 1)
+            self._restart(peer, max(next_index, raft.match_index[peer] + 1))
+
+    def on_snapshot_installed(self, peer: str, message: SnapshotInstalled) -> None:
+        """Counts the snapshot as an acknowledgement up to its index, and continues with the log after it."""
+        raft = self._raft
+        if guards.is_for_this_term(raft, message) and message.index <= raft.last_index:
+            self._on_acknowledgement(peer, message.index)
+            self._restart(peer, raft.match_index[peer] + 1)
+
+    def _on_acknowledgement(self, peer: str, index: int) -> None:
+        raft = self._raft
+        if index > raft.last_index:
+            return  # no follower can hold more of our log than we do
+        next_index = raft.next_index[peer]
+        raft.pysyncobj_acknowledge(peer, index)
+        guards.keep_entries_in_flight(raft, peer, next_index)
+        self.progress[peer].acknowledged(raft.match_index[peer], raft.clock())
+        self.advance_commit()
+
+    def advance_commit(self) -> None:
+        """Commits what a majority of disks holds. Call it after each sync of the journal."""
+        raft = self._raft
+        if not raft.is_leader:
+            return
+        if len(raft.members.voters) > 1 and max(raft.match_index.values()) <= raft.commit_index:
+            return  # PySyncObj's tick is expensive, and without a new acknowledgement it has nothing to do
+        if raft.commit_index < raft.log.durable_index:
+            self._run_leader_rules()
+
+    def _run_leader_rules(self) -> None:
+        """Lets PySyncObj advance the commit index, and step down if it has lost its quorum (thesis §6.2)."""
+        raft = self._raft
+        commit_index = raft.commit_index
+        raft.pysyncobj_tick(guards.last_synced_index(raft))
+        if raft.commit_index > commit_index:
+            self.commit_due = True
+        if not raft.is_leader:
+            raft.report_role()
+
+    def request_echoes(self) -> None:
+        """Sends a new sequence number to every connected peer.
+
+        Unless a broadcast is due anyway, the message names no log position, so each peer responds only once.
+        """
+        if self.broadcast_due:
+            self.broadcast(for_reads=True)
+        else:
+            self.sequence += 1
+            self._send_to_connected(Heartbeat(self._raft.term, self.sequence))
+
+    def on_echo(self, peer: str, message: Echo) -> None:
+        raft = self._raft
+        if raft.is_leader and message.term == raft.term and message.sequence <= self.sequence:
+            self.progress[peer].on_echo(message.sequence, message.promise_ms, raft.clock())
+
+    def confirmed_sequence(self) -> int:
+        """Returns the highest sequence number that a majority has echoed. Until then, nobody else led."""
+        return self._majority_reached(self.sequence, lambda progress: progress.echoed)
+
+    def promised_ms(self, sequence: int) -> int:
+        """Returns how long after the message `sequence` was sent a majority votes for nobody else.
+
+        The result is 0 if no majority has echoed that message yet.
+        """
+        return self._majority_reached(
+            self._raft.timing.promise_ms,
+            lambda progress: progress.promise_ms if progress.echoed >= sequence else 0,
+        )
+
+    def _majority_reached(self, own: int, peer_value: Callable[[Progress], int]) -> int:
+        """Returns the highest value that a majority of the voters has reached. `own` is the leader's."""
+        reached = []
+        for name in self._raft.members.voters:
+            if name == self._raft.name:
+                reached.append(own)
+            else:
+                reached.append(peer_value(self.progress[name]) if name in self.progress else 0)
+        return quorum_index(reached)
+
+    @property
+    def reachable(self) -> frozenset[str]:
+        """On a leader, the members that have responded within an election timeout, including itself."""
+        raft = self._raft
+        oldest = raft.clock() - raft.timing.election_timeout_s_max
+        responsive = (peer for peer, progress in self.progress.items() if progress.last_response > oldest)
+        return frozenset((raft.name, *responsive))
+
+    @property
+    def matched_by_all(self) -> int:
+        """On a leader, the last index that every reachable member holds. Otherwise, our own last index."""
+        raft = self._raft
+        if not raft.is_leader:
+            return raft.last_index
+        reachable = self.reachable
+        matches = (index for peer, index in raft.match_index.items() if peer in reachable)
+        return min(matches, default=raft.last_index)

@@ -1,0 +1,9 @@
+"""Finds the members that are alive but can't do their job, and moves leadership away from them.
+
+Raft itself replaces only a leader that is dead. Nothing here affects which entries are committed.
+
+    fitness.py           the rule that says whether a node is fit to lead
+    fitness_monitor.py   members exchange their fitness, and compare it
+    transfer.py          hands leadership over, on request or to a fitter voter
+    agreement.py         checks that all members have the same state
+"""

@@ -1,0 +1,133 @@
+"""Leadership transfer (thesis §3.10).
+
+The leader appends no new writes until its successor has caught up and campaigned. They wait in
+`requests/forwarding.py`, like those of a follower. The leader gives up after an election timeout, or after
+`Timing.lag_s_max` if the successor keeps up and may only be waiting for its disk.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from raftkv.raft.core.core import Core
+from raftkv.raft.health.fitness import severity
+from raftkv.raft.health.fitness_monitor import FitnessMonitor
+from raftkv.raft.journal_syncs import SyncTimer
+from raftkv.raft.membership_changes import is_caught_up
+
+log = logging.getLogger("raftkv.raft")
+
+
+class _Merit(NamedTuple):
+    """Ranks successors, the best one highest. Above all, it must be able to take over now."""
+
+    is_reachable: bool
+    is_caught_up: bool
+    fitness: int  # the negated `severity` of its defects, so that 0 is best
+    match_index: int
+
+
+class Transfer:
+    """Hands over on request, or because another voter is fitter. A transfer ends when it expires, or is
+    cancelled because this member has stepped down or the successor is no longer a voter."""
+
+    def __init__(self, core: Core, fitness: FitnessMonitor, sync_timer: SyncTimer) -> None:
+        self._core = core
+        self._clock = core.clock
+        self._fitness = fitness
+        self._sync_timer = sync_timer
+        self.to: str | None = None  # the successor, or None if no transfer is in progress
+        self._began_at = 0.0  # when the latest transfer began
+        self._sent_in_term: int | None = None  # the term of this transfer's TimeoutNow, once that is sent
+
+    def begin(self, to: str | None) -> bool:
+        """Starts a transfer to `to`, or else to the best voter. Returns False if none can take over."""
+        successor = self._best_of(self._core.members.peers if to is None else (to,))
+        if successor is not None:
+            self._begin(successor)
+        return successor is not None
+
+    def _begin(self, successor: str) -> None:
+        self.to = successor
+        self._began_at = self._clock()
+        self._sent_in_term = None
+
+    def _best_of(self, candidates: Sequence[str]) -> str | None:
+        """Returns the best of the candidates that are connected voters, or None if this member can't hand
+        over to any."""
+        core = self._core
+        if not core.is_leader:
+            return None
+        voters = [peer for peer in candidates if peer in core.connected and peer in core.members.voters]
+        return max(voters, key=self._merit, default=None)
+
+    def _merit(self, peer: str) -> _Merit:
+        core = self._core
+        return _Merit(
+            is_reachable=peer in core.replication.reachable,
+            is_caught_up=is_caught_up(core, peer),
+            fitness=-severity(self._fitness.reasons_of(peer) or ()),
+            match_index=core.match_index[peer],
+        )
+
+    def hand_over_if_unfit(self) -> None:
+        """Starts a transfer if another voter is fitter to lead. Call it on every tick."""
+        core, fitness = self._core, self._fitness
+        if self.to is not None:
+            fitness.postpone_handover()  # Each attempt holds up the writes, so the next one waits too.
+            return
+        if not core.is_leader:
+            return
+        candidates = [peer for peer in fitness.successors() if is_caught_up(core, peer)]
+        successor = self._best_of(candidates) if candidates else None
+        if successor is not None:
+            self._begin(successor)
+            fitness.postpone_handover()
+            reasons = ",".join(sorted(defect.reason for defect in fitness.defects))
+            log.warning("stepping_aside node=%s reasons=%s next_leader=%s", core.name, reasons, successor)
+        elif not fitness.is_shared:
+            self._hand_over_if_disk_hangs()
+
+    def _hand_over_if_disk_hangs(self) -> None:
+        """While older members report no fitness, only a hung disk is a reason, since nothing commits then."""
+        hung_s = self._sync_timer.hung_s
+        if hung_s and self.begin(to=None):
+            log.error("disk_hangs node=%s seconds=%.0f next_leader=%s", self._core.name, hung_s, self.to)
+
+    def why_failed(self, to: str | None) -> str:
+        """Explains to the client why this member still leads after `begin(to)`."""
+        core = self._core
+        defects = None if to is None else self._fitness.reasons_of(to)
+        cause = "it was not caught up or did not respond"
+        if defects:
+            cause = f"it is unfit ({', '.join(sorted(defects))})"
+        later = ". It may still take over when it responds" if core.replication.timeout_now_sent else ""
+        return (
+            f"{to or 'the successor'} did not take over in time, since {cause}: "
+            f"{core.name} remains the leader{later}"
+        )
+
+    def cancel(self) -> None:
+        self.to = None
+
+    def expire(self) -> None:
+        """Gives up a transfer that takes too long, so that writes continue."""
+        if self.to is None:
+            return
+        timing = self._core.timing
+        keeps_up = self.to in self._core.replication.reachable and is_caught_up(self._core, self.to)
+        timeout_s = timing.lag_s_max if keeps_up else timing.election_timeout_s_max
+        if self._clock() - self._began_at >= timeout_s:
+            self.to = None
+
+    def send_timeout_now(self) -> None:
+        """Sends the successor a TimeoutNow, once per term, as soon as it has the whole log."""
+        core = self._core
+        if self.to is None or not core.is_leader or self.to not in core.replication.progress:
+            return
+        caught_up = core.match_index[self.to] == core.last_index
+        if caught_up and self._sent_in_term != core.term:
+            self._sent_in_term = core.term
+            core.replication.send_timeout_now(self.to)

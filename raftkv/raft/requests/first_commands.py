@@ -1,0 +1,91 @@
+"""The commands that a new leader logs ahead of every client's write. No I/O.
+
+The first one sets the history's window, the leader's clock and the cluster's level. If the state was restored
+from another cluster, the leader then **adopts** it: revisions jump ahead (`kv/history/bounds.py`), and every
+lease that holds a lock or waits for one is revoked. The restore may have rolled back the release of that
+lock, and a former holder must not get it back. No linearizable read is served until the adoption is
+applied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from raftkv.kv.command import encode
+from raftkv.kv.operations import Adopt, BeginTerm, Command, EndLease, KeepHistory
+from raftkv.levels import WITH_HISTORY, WITH_LOGGED_LEASES
+from raftkv.raft.applier import Applier
+from raftkv.raft.core.core import Core
+from raftkv.raft.engine_setup import EngineSettings
+from raftkv.raft.ports import Hooks
+from raftkv.raft.requests.proposals import Proposals
+
+REVOKED_PER_ENTRY: Final = 100_000  # leases in one entry, which then has 2 MB
+
+
+class FirstCommands:
+    """Appends these commands on a leader. On any member, it tracks whether the adoption is applied yet."""
+
+    def __init__(
+        self, core: Core, applier: Applier, proposals: Proposals, settings: EngineSettings, hooks: Hooks
+    ) -> None:
+        self._applier = applier
+        self._core = core
+        self._proposals = proposals
+        self._window = settings.history
+        self._lasting = settings.lasting_history
+        self._hooks = hooks
+        self._cluster = core.membership.cluster
+        # The term in which they were last appended, or None before that and after `repeat`.
+        # A leader of any other term must call `append`.
+        self.term: int | None = None
+        self._level = 0  # The cluster's level at that time.
+        # The state still belongs to the cluster that it was restored from. Once false, this stays false.
+        self.awaits_adoption = self._is_restored()
+        # These are found now, because reading every leased key would cost a new leader its first heartbeats.
+        self._locked_leases = applier.machine.leases.with_locks() if self.awaits_adoption else []
+
+    def check_adopted(self) -> None:
+        """Call it whenever the state has changed while `awaits_adoption` is set."""
+        if not self._is_restored():
+            self.awaits_adoption = False
+            self._locked_leases = []
+
+    def append(self) -> None:
+        """Appends the commands to the leader's log, unless the cluster's level is too low for any."""
+        core = self._core
+        level = core.committed_membership.level
+        if level < WITH_HISTORY:
+            return
+        self.term, self._level = core.term, level
+        for entry in self.entries(level, int(self._hooks.unix_time() * 1000)):
+            self._proposals.append_commands(list(map(encode, entry)))
+
+    def repeat(self) -> None:
+        """Makes the first commands due again in the current term."""
+        self.term = None
+
+    def membership_changed(self) -> None:
+        """Appends the first commands again if an upgrade has just made `BeginTerm` available."""
+        if self._core.leading and self._level < WITH_LOGGED_LEASES <= self._core.committed_membership.level:
+            self.append()
+
+    def entries(self, level: int, time_ms: int) -> Iterator[list[Command]]:
+        """Yields the commands of each entry to append. `time_ms` is the Unix time."""
+        machine = self._applier.machine
+        if level >= WITH_LOGGED_LEASES:
+            yield [BeginTerm(*self._window, time_ms, lasting=self._lasting)]
+        else:
+            yield [KeepHistory(*self._window, time_ms)]
+        if machine.history.cluster == self._cluster:
+            return  # The state is adopted already.
+        adopt = Adopt(self._cluster, machine.history.adoption_point(machine.revision, time_ms))
+        leases = filter(None, map(machine.leases.get, self._locked_leases))
+        commands: list[Command] = [adopt, *(EndLease(lease.id, granted=lease.granted) for lease in leases)]
+        for at in range(0, len(commands), REVOKED_PER_ENTRY):
+            yield commands[at : at + REVOKED_PER_ENTRY]
+
+    def _is_restored(self) -> bool:
+        """Whether the state names another cluster as its owner. A new state names none."""
+        return self._applier.machine.open_history.cluster not in ("", self._cluster)

@@ -1,0 +1,482 @@
+"""Keeps the log short by writing a snapshot of the state and dropping the entries before it. No I/O.
+
+The order matters: the snapshot is durable (synced, then renamed into place) before the journal drops an
+entry. `SnapshotSchedule` says when one is due, and `_Job` writes it, slowly enough to leave the CPU to
+clients. Then `retention.py` drops the entries that it covers, and the snapshots before it.
+
+A snapshot is taken before it is due if the disk is nearly full (`save_space`), if a follower needs one
+(`prepare_offer`), if the latest one is damaged (`replace`), or on `request`.
+
+At most one is written at a time. After a failure there is a pause, which only a request cuts short.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from raftkv.errors import Fatal
+from raftkv.kv.image import Image, Layout
+from raftkv.raft.applier import Applier
+from raftkv.raft.core.core import Core
+from raftkv.raft.full_journal import FullJournal
+from raftkv.raft.ports import Ports
+from raftkv.raft.snapshots.retention import (
+    LOG_BYTES_MAX,
+    SNAPSHOTS_KEPT,
+    CompactionLimits,
+    LocalSnapshots,
+    LogPoint,
+    LogSize,
+    LogTrimmer,
+)
+from raftkv.snapshot.codec import Manifest
+from raftkv.snapshot.lull import BUSY_LOADS_MAX, Lull, replay_in_loads
+from raftkv.snapshot.store import HistoryDisagrees, SnapshotWriter
+
+log = logging.getLogger("raftkv.snapshot")
+
+RETRY_S = 10.0  # the pause after a failed snapshot, which usually means that the disk is full
+ENTRY_OVERHEAD_BYTES = 64  # roughly what the journal adds to an entry that has a frame of its own
+_AMPLE_ROOM_BYTES = sys.maxsize  # The room on a disk limits nothing until that is nearly full.
+
+SHARE_MIN = 0.5  # of the limits; see `SnapshotSchedule`
+# Reading one page blocks the event loop for about 0.1 ms.
+PAGE_RECORDS = 250
+# This leaves most of the CPU to clients: a million keys take 10 s.
+RECORDS_PER_TICK = 2_000
+
+_Done = Callable[[Manifest | BaseException], None]
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """The snapshot that is being written."""
+
+    job: _Job
+    end: LogPoint  # the last entry that it covers
+    started_at: float
+    requesters: list[_Done]  # They get its result.
+    follower_waits: bool = False  # A follower can't catch up without it.
+
+
+class _Failure(NamedTuple):
+    log_index: int  # the last entry that the snapshot would have covered
+    retry_at: float
+
+
+class Compaction:
+    """Decides when a member's next snapshot starts, and acts on its result."""
+
+    def __init__(
+        self,
+        core: Core,
+        *,
+        applier: Applier,
+        snapshots: LocalSnapshots,
+        schedule: SnapshotSchedule,
+        trimmer: LogTrimmer,
+        full_journal: FullJournal,
+        ports: Ports,
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        """`fail` stops the node."""
+        self._core = core
+        self._applier = applier
+        self._snapshots = snapshots
+        self._schedule = schedule
+        self._trimmer = trimmer
+        self._full_journal = full_journal
+        self._ports = ports
+        self._fail = fail
+        self._throttle = _Throttle(is_lifted=self._is_urgent)
+
+        self._attempt: _Attempt | None = None  # None unless a snapshot is being written
+        self._next_requesters: list[_Done] = []  # They wait for the attempt after that.
+        self._suspended = False  # From `suspend` until `resume`, no attempt starts.
+        self._last_failure: _Failure | None = None  # None if no attempt has failed yet
+        self._forced_layout: Layout | None = None  # None: the cluster's protocol level decides the layout.
+
+        # The node's resources, as it has last reported them.
+        self._room_bytes = _AMPLE_ROOM_BYTES
+        self._memory_is_tight = False
+
+        # Statistics since startup.
+        self.snapshots_taken = 0
+        self.failures = 0
+        self.failures_in_row = 0
+        self.seconds_last = 0.0
+        self._last_progress = 0.0
+
+    @property
+    def manifest(self) -> Manifest | None:
+        """The latest durable snapshot, or None before the first."""
+        return self._snapshots.latest
+
+    @property
+    def running(self) -> bool:
+        return self._attempt is not None
+
+    @property
+    def progress(self) -> float:
+        """The share of the running snapshot that has been written, or else that of the last one."""
+        return self._last_progress if self._attempt is None else self._attempt.job.progress
+
+    @property
+    def state_bytes(self) -> int:
+        """Roughly the size of a snapshot before compression."""
+        return self._schedule.state_bytes
+
+    @property
+    def replaceable_bytes(self) -> int:
+        """Disk space that is available to the next snapshot although it is in use: that of older snapshots
+        which nobody reads, and what is written of it already."""
+        written_bytes = 0 if self._attempt is None else self._attempt.job.written_bytes
+        return self._snapshots.deletable_bytes + written_bytes
+
+    @property
+    def journal_bytes(self) -> int:
+        """Roughly the disk space of the entries after the latest snapshot."""
+        growth = self._trimmer.growth()
+        return growth.bytes + growth.entries * ENTRY_OVERHEAD_BYTES
+
+    def tick(self) -> None:
+        """Continues the current snapshot, starts one if it is due, and trims the log."""
+        schedule, now = self._schedule, self._core.clock()
+        self._throttle.tick()
+        self._trimmer.tick(now, self._room_bytes)
+        if self.failures_in_row:  # A failed snapshot is repeated even if none is due.
+            self.start_if_useful()
+        if schedule.poll_idle(now):
+            self.start_if_useful()
+        growth = self._trimmer.growth()
+        if not schedule.may_be_due(growth):  # The exact checks cost half of a tick.
+            return
+        if schedule.is_due(growth):
+            self.start_if_useful()
+        if schedule.allows_long_journal:  # Otherwise the next snapshot frees the memory soon enough.
+            self._trimmer.trim_memory(self._room_bytes)
+
+    def request(self, done: _Done) -> None:
+        """Requests a snapshot of the current state or a later one. `done` gets its manifest or the error."""
+        if self.manifest is not None and self.manifest.index == self._core.last_applied:
+            done(self.manifest)
+            return
+        self._next_requesters.append(done)
+        self._start_if_requested()
+
+    def start_if_useful(self) -> None:
+        """Starts a snapshot if one may start, would cover new entries, and is not bound to fail."""
+        applied, failure = self._core.last_applied, self._last_failure
+        if failure is not None and failure.log_index == applied and self._full_journal.waits:
+            # The same snapshot would fail again, and the journal would take the reserve that it had released.
+            return
+        if self._may_start_unrequested() and applied > self._trimmer.snapshot_end().index:
+            self._start()
+
+    def prepare_offer(self) -> bytes | None:
+        """Returns the encoded manifest of a snapshot from which a follower can continue with this log.
+
+        If there is none, it has one written as fast as possible, and returns None until that is done.
+        """
+        if self._trimmer.continues_latest_snapshot():
+            return self._snapshots.latest_encoded
+        if self._may_start_unrequested():
+            self._start()
+        if self._attempt is not None:
+            self._attempt.follower_waits = True
+        return None
+
+    def replace(self, damaged: str) -> None:
+        """Takes a new snapshot, even of the same state, if `damaged` is the ID of the latest one."""
+        is_latest = self.manifest is not None and self.manifest.id == damaged
+        if is_latest and self._may_start_unrequested():
+            self._start()
+
+    def adopt_foreign(self, manifest: Manifest) -> None:
+        """Adopts a durable snapshot that came from the leader. The engine aligns the log with it."""
+        if self.manifest is None or manifest.index > self.manifest.index:
+            self._snapshots.set_latest(manifest)
+            self._trimmer.snapshot_received()
+            self.failures_in_row = 0  # It replaces the ones that failed, so there is nothing to retry.
+            self._snapshots.retain(SNAPSHOTS_KEPT, room_bytes=self._room_bytes)
+
+    def suspend(self, when_idle: Callable[[], None]) -> None:
+        """Starts no snapshot until `resume`. Calls `when_idle` as soon as none is being written."""
+        self._suspended = True
+        if self._attempt is not None:
+            self._attempt.requesters.append(lambda _: when_idle())
+        else:
+            when_idle()
+
+    def resume(self) -> None:
+        self._suspended = False
+        self._start_if_requested()
+
+    def note_memory(self, *, is_tight: bool) -> None:
+        """While memory is tight, snapshots are written at full speed. A slow one costs memory, because it
+        keeps the old records of all keys that change before it has read them."""
+        self._memory_is_tight = is_tight
+
+    def keep_one_snapshot(self) -> None:
+        """Deletes the older snapshots, to save space."""
+        if self._snapshots.may_have_older:
+            self._snapshots.retain(1, room_bytes=self._room_bytes)
+
+    def save_space(self, room_bytes: int, *, gain_bytes_min: int = 0) -> None:
+        """Frees space on a nearly full disk that has `room_bytes` left.
+
+        A snapshot starts if it would free `gain_bytes_min`, or regardless of the gain if the journal waits
+        for space. Until `stop_saving_space`, fewer entries are kept for followers and the backup.
+        """
+        self._room_bytes = room_bytes
+        self._trimmer.trim_disk(room_bytes)
+        if self._gain_bytes() >= gain_bytes_min or self._full_journal.waits:
+            self.start_if_useful()
+
+    def stop_saving_space(self) -> None:
+        self._room_bytes = _AMPLE_ROOM_BYTES
+
+    def _gain_bytes(self) -> int:
+        """Estimates what a new snapshot would free: the journal, and as much as the state has shrunk."""
+        shrunk_bytes = (
+            0 if self.manifest is None else self.manifest.image_bytes - self._applier.machine.image_bytes
+        )
+        return self.journal_bytes + max(0, shrunk_bytes)
+
+    def _is_urgent(self) -> bool:
+        """Whether finishing the snapshot matters more than the CPU that it takes from clients."""
+        assert self._attempt is not None
+        disk_is_tight = self._room_bytes < _AMPLE_ROOM_BYTES
+        if self._attempt.follower_waits or self._memory_is_tight or disk_is_tight:
+            return True
+        return self._schedule.is_overdue(self._trimmer.growth())
+
+    def _may_start(self) -> bool:
+        return self._attempt is None and not self._suspended
+
+    def _may_start_unrequested(self) -> bool:
+        is_pausing = self._last_failure is not None and self._core.clock() < self._last_failure.retry_at
+        return self._may_start() and not is_pausing
+
+    def _start_if_requested(self) -> None:
+        if self._next_requesters and self._may_start():
+            self._start()
+
+    def _start(self) -> None:
+        """Starts a snapshot of the applied state."""
+        assert self._may_start()
+        core = self._core
+        index = core.last_applied
+        term = core.term_at(index)
+        assert term is not None, f"the entry at last_applied {index} is not in the log"
+        started_at = core.clock()
+        if self._schedule.allows_long_journal:  # Such a journal takes the disk space of one snapshot.
+            self._snapshots.retain(SNAPSHOTS_KEPT - 1, room_bytes=self._room_bytes)
+        membership = core.members.at(index)
+        image = self._applier.machine.image(self._forced_layout or Layout.at(membership.level))
+        self._applier.machine.open_history.note_snapshot_begun()
+        writer = SnapshotWriter(
+            self._snapshots.store,
+            cluster=core.membership.cluster,
+            index=index,
+            term=term,
+            membership=membership,
+            image=image,
+        )
+        job = _Job(image, writer, ports=self._ports, throttle=self._throttle, done=self._finish)
+        self._attempt = _Attempt(job, self._trimmer.point_at(index), started_at, self._next_requesters)
+        self._next_requesters = []
+        job.start()
+
+    def _finish(self, result: Manifest | BaseException) -> None:
+        attempt, self._attempt = self._attempt, None
+        assert attempt is not None
+        self._last_progress = attempt.job.progress
+        if isinstance(result, BaseException):
+            self._handle_failure(result, attempt.end)
+        else:
+            self.snapshots_taken += 1
+            self.failures_in_row = 0
+            self.seconds_last = self._core.clock() - attempt.started_at
+            self._adopt_own(result, attempt.end)
+        for done in attempt.requesters:
+            done(result)
+        self._start_if_requested()
+
+    def _adopt_own(self, manifest: Manifest, end: LogPoint) -> None:
+        """Adopts a snapshot that is now durable, and drops older entries and snapshots."""
+        if self.manifest is not None and manifest.index < self.manifest.index:
+            return  # A newer one has come from the leader meanwhile.
+        self._snapshots.set_latest(manifest)
+        self._trimmer.snapshot_taken(end, self._room_bytes)
+        self._snapshots.retain(SNAPSHOTS_KEPT, room_bytes=self._room_bytes)
+
+    def _handle_failure(self, error: BaseException, end: LogPoint) -> None:
+        log.error("snapshot_failed node=%s error=%s", self._core.name, error)
+        self.failures += 1
+        self.failures_in_row += 1
+        self._last_failure = _Failure(end.index, retry_at=self._core.clock() + RETRY_S)
+        if isinstance(error, HistoryDisagrees):
+            # The usual layout stores a record once if the keys and the history both have it. That fails for
+            # as long as the two differ, so from now on each gets its own copy.
+            self._forced_layout = Layout.REPEATED
+        if isinstance(error, Fatal):
+            self._fail(error)
+
+
+class SnapshotSchedule:
+    """Decides whether a snapshot is due. `growth` is the size of the log after the latest one.
+
+    A snapshot rewrites the whole state. So that a write costs the same at any size of data, the journal may
+    grow about as large as the state before the next snapshot is due. Two factors apply to the limits:
+
+    - The *scale* raises them for a large state. With a limit of 64 MiB and 640 MiB of data, it is 10.
+    - The *share* lowers them, by a different amount on each member. Otherwise all members would be busy with
+      a snapshot at once, and every write would wait. Three voters have the shares 1, 5/6 and 2/3.
+
+    A snapshot is due earlier if a restart would spend too long on the journal (`snapshot/lull.py`).
+    """
+
+    def __init__(self, core: Core, applier: Applier, limits: CompactionLimits) -> None:
+        self._core = core
+        self._applier = applier
+        self._limits = limits
+        self._lull = Lull()
+
+    def may_be_due(self, growth: LogSize) -> bool:
+        """Whether the smallest share of the limits is reached. This is much cheaper than `is_due`."""
+        return self._limits.are_reached(growth, SHARE_MIN)
+
+    def is_due(self, growth: LogSize) -> bool:
+        """Whether a snapshot should start, however busy this member is."""
+        share = self._share
+        replay_is_too_slow = self._replay_in_loads >= share * BUSY_LOADS_MAX
+        return replay_is_too_slow or self._limits.are_reached(growth, share * self._scale)
+
+    def is_overdue(self, growth: LogSize) -> bool:
+        """Whether the journal has grown by the limits once more since a snapshot became due."""
+        entries, size = growth
+        factor = self._scale + 1
+        return entries >= factor * self._limits.log_entries_max or size >= factor * self._limits.log_bytes_max
+
+    def poll_idle(self, now: float) -> bool:
+        """Samples the rate of writes. Returns True at the end of a quiet period, if a restart would take at
+        least as long to replay the journal as to load the state."""
+        is_idle = self._lull.has_passed(now, self._applier.machine.open_history.unsaved_writes)
+        return is_idle and self._replay_in_loads >= 1
+
+    @property
+    def allows_long_journal(self) -> bool:
+        """Whether the state is so large that the journal may exceed the configured limits."""
+        return self._scale > 1
+
+    @property
+    def state_bytes(self) -> int:
+        """Roughly the size of a snapshot before compression."""
+        machine = self._applier.machine
+        return machine.items.bytes + machine.open_history.bytes_kept + machine.idempotency.memory_bytes
+
+    @property
+    def _scale(self) -> float:
+        # A limit below the default is meant to keep the journal small. So the history of changes is measured
+        # against the default at least, or its size alone would undo such a limit.
+        limit, history_bytes = self._limits.log_bytes_max, self._applier.machine.open_history.bytes_kept
+        data_bytes = self.state_bytes - history_bytes
+        return max(1.0, data_bytes / limit + history_bytes / max(limit, LOG_BYTES_MAX))
+
+    @property
+    def _share(self) -> float:
+        name, voters = self._core.name, self._core.members.voters
+        rank = len([voter for voter in voters if voter < name])
+        return 1 - (1 - SHARE_MIN) * rank / len(voters)
+
+    @property
+    def _replay_in_loads(self) -> float:
+        """How many times longer a restart would take to replay the journal than to load the state."""
+        machine = self._applier.machine
+        history = machine.open_history
+        return replay_in_loads(history.unsaved_writes, machine.keys + history.count, self.state_bytes)
+
+
+class _Throttle:
+    """Limits the records that are read between two ticks, except while `is_lifted()`. It outlives a job, so
+    that small snapshots which follow each other share the limit."""
+
+    def __init__(self, is_lifted: Callable[[], bool]) -> None:
+        self._is_lifted = is_lifted
+        self._records_left = RECORDS_PER_TICK
+        self._paused: Callable[[], None] | None = None  # the step that waits for the next tick
+
+    def run(self, step: Callable[[], None]) -> None:
+        """Calls `step` now or, if the limit is reached, at the next tick."""
+        if self._records_left > 0 or self._is_lifted():
+            step()
+        else:
+            self._paused = step
+
+    def spend(self, records: int) -> None:
+        self._records_left -= records
+
+    def tick(self) -> None:
+        self._records_left = RECORDS_PER_TICK
+        step, self._paused = self._paused, None
+        if step is not None:
+            step()
+
+
+class _Job:
+    """Writes one snapshot. `done` is called once, with its manifest when it is durable, or with the error.
+
+    Taking an image of the state is instant. The event loop then reads the image in pages of a few hundred
+    records, and an executor thread encodes, compresses and writes them. The next page is read only once the
+    last one is written, so memory stays bounded.
+    """
+
+    def __init__(
+        self,
+        image: Image,
+        writer: SnapshotWriter,
+        *,
+        ports: Ports,
+        throttle: _Throttle,
+        done: _Done,
+    ) -> None:
+        self.progress = 0.0  # the share of the records that has been read
+        self._image = image
+        self._writer = writer
+        self._ports = ports
+        self._throttle = throttle
+        self._done = done
+
+    @property
+    def written_bytes(self) -> int:
+        return self._writer.written_bytes
+
+    def start(self) -> None:
+        self._throttle.run(self._write_page)
+
+    def _write_page(self) -> None:
+        """Hands the next page to the thread, or commits the snapshot after the last one."""
+        page = self._image.next_page(PAGE_RECORDS)
+        self._throttle.spend(len(page))
+        self.progress += len(page) / max(self._image.records_total, 1)
+        if page:
+            self._ports.run("snapshot", lambda: self._writer.write(page), self._page_written)
+        else:
+            self._ports.run("snapshot", self._writer.commit, self._finish)
+
+    def _page_written(self, result: object) -> None:
+        if isinstance(result, BaseException):
+            self._finish(result)
+        else:
+            self._throttle.run(self._write_page)
+
+    def _finish(self, result: Manifest | BaseException) -> None:
+        self._image.close()
+        if isinstance(result, BaseException):
+            self._ports.run("snapshot", self._writer.abort, lambda _: None)
+        self._done(result)

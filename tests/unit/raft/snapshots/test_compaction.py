@@ -1,0 +1,248 @@
+"""When a snapshot is taken, and which entries and snapshots may go afterwards."""
+
+from __future__ import annotations
+
+import errno
+
+import msgspec
+import pytest
+
+from raftkv.kv.command import encode
+from raftkv.kv.operations import Delete, Put
+from raftkv.raft.snapshots import compaction
+from raftkv.raft.snapshots.compaction import ENTRY_OVERHEAD_BYTES, RETRY_S
+from raftkv.raft.snapshots.retention import DROP_INTERVAL_S, CompactionLimits, LogPoint
+from tests.hooks import set_hooks
+from tests.unit.raft.test_engine import Trio
+
+
+class Solo(Trio):
+    """A cluster of one, whose log begins with its membership and a no-op."""
+
+    names = ("n1",)
+
+    def __init__(self, **limits: int) -> None:
+        super().__init__(CompactionLimits(**limits))
+        self.node = self.elect()
+        self.engine = self.node.engine
+        self.snapshots, self.core, self.wal = self.engine.compaction, self.engine.core, self.engine.wal
+        self.clock.now = 2000.0
+
+    def run(self, *commands) -> None:
+        for command in commands:
+            self.engine.propose([encode(command)], lambda _: None)
+            self.settle()
+
+    def write(self, count: int = 1, size: int = 1) -> None:
+        self.run(*[Put(b"a", bytes(size))] * count)
+
+    def tick(self, after_s: float = 0) -> None:
+        self.clock.now += after_s
+        self.engine.tick()
+        self.settle()
+        assert not self.node.fatals
+
+    def request(self) -> list:
+        outcome = []
+        self.snapshots.request(outcome.append)
+        self.settle()
+        return outcome
+
+    def report_room(self, room_bytes: int | None, gain_bytes_min: int = 0) -> None:
+        if room_bytes is None:
+            self.snapshots.stop_saving_space()
+        else:
+            self.snapshots.save_space(room_bytes, gain_bytes_min=gain_bytes_min)
+
+    def break_next_snapshot(self) -> None:
+        self.node.disk.fail_at = {self.node.disk.operations + 1: errno.ENOSPC}
+
+
+def test_no_entry_is_dropped_before_the_snapshot_is_durable() -> None:
+    solo = Solo(log_entries_max=20)
+    solo.write(30)
+    solo.node.held_lanes = {"snapshot"}
+    solo.tick()
+    solo.tick(after_s=2)
+    assert (solo.snapshots.running, solo.wal.base_index) == (True, 1)
+    solo.node.held_lanes = set()
+    solo.tick()
+    assert solo.wal.base_index == solo.core.last_index - 2
+    assert (solo.snapshots.snapshots_taken, solo.snapshots.seconds_last) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    ("limits", "indexes"), [({"log_entries_max": 20}, [19, 37]), ({"log_bytes_max": 21_000}, [21, 40])]
+)
+def test_a_snapshot_is_due_at_nine_tenths_of_a_limit_and_one_tenth_stays(limits: dict, indexes: list) -> None:
+    solo = Solo(**limits)
+    for _ in range(40):
+        solo.write(size=960)
+        solo.tick()
+    assert [manifest.index for manifest in solo.snapshots._snapshots.kept] == indexes
+    assert solo.core.first_index == indexes[-1] - 2
+
+
+def test_a_request_gets_a_snapshot_with_every_write_before_it() -> None:
+    solo = Solo()
+    solo.node.held_lanes = {"snapshot"}
+    first = solo.request()
+    solo.write()
+    second = solo.request()
+    solo.node.held_lanes = set()
+    solo.settle()
+    assert [manifest.index for manifest in first + second] == [2, 3]
+    assert (solo.request(), solo.snapshots.snapshots_taken) == (second, 2)
+
+
+def test_requests_from_the_callback_of_a_snapshot_start_one_at_a_time() -> None:
+    solo, outcomes = Solo(), []
+
+    def request_twice(_) -> None:
+        solo.snapshots.request(outcomes.append)
+        solo.snapshots.request(outcomes.append)
+
+    solo.node.held_lanes = {"snapshot"}
+    solo.snapshots.request(request_twice)
+    solo.write()
+    solo.node.held_lanes = set()
+    solo.settle()
+    assert [manifest.index for manifest in outcomes] == [3, 3]
+
+
+def test_a_failed_snapshot_drops_nothing_and_is_retried_after_a_pause() -> None:
+    solo = Solo(log_entries_max=9)
+    solo.write()
+    solo.break_next_snapshot()
+    assert [isinstance(outcome, Exception) for outcome in solo.request()] == [True]
+    solo.break_next_snapshot()
+    solo.tick(RETRY_S)
+    solo.tick(RETRY_S - 1)
+    assert solo.snapshots.prepare_offer() is None
+    assert (solo.snapshots.failures_in_row, solo.snapshots.running, solo.wal.base_index) == (2, False, 1)
+    solo.tick(1)
+    assert (solo.snapshots.failures, solo.snapshots.failures_in_row, solo.wal.base_index) == (2, 0, 3)
+
+
+def test_the_same_snapshot_is_not_retried_while_the_journal_waits_for_space() -> None:
+    solo = Solo()
+    solo.break_next_snapshot()
+    solo.request()
+    solo.engine.syncs.full_journal.wait(lambda: None)
+    solo.tick(RETRY_S)
+    assert solo.snapshots.manifest is None
+    solo.engine.syncs.full_journal.end()
+    solo.tick()
+    assert solo.snapshots.manifest.index == 2
+
+
+def test_a_suspension_waits_for_the_current_snapshot_and_postpones_the_next() -> None:
+    solo, idle = Solo(), []
+    solo.snapshots._start()
+    solo.snapshots.suspend(lambda: idle.append(not solo.snapshots.running))
+    solo.write()
+    postponed = solo.request()
+    assert (idle, postponed) == ([True], [])
+    solo.snapshots.resume()
+    solo.settle()
+    assert [manifest.index for manifest in postponed] == [3]
+
+
+@pytest.mark.parametrize("reason", [None, "follower", "memory", "disk"])
+def test_a_snapshot_is_throttled_unless_something_waits_for_it(monkeypatch, reason: str | None) -> None:
+    monkeypatch.setattr(compaction, "PAGE_RECORDS", 1)
+    monkeypatch.setattr(compaction, "RECORDS_PER_TICK", 2)
+    solo = Solo()
+    solo.run(*(Put(b"%d" % number, b"") for number in range(6)))
+    solo.snapshots._start()
+    if reason == "follower":
+        solo.snapshots.prepare_offer()
+    elif reason == "memory":
+        solo.snapshots.note_memory(is_tight=True)
+    elif reason == "disk":
+        solo.snapshots.save_space(1000)
+    solo.tick()
+    assert solo.snapshots.running == (reason is None)
+    for _ in range(6):
+        solo.tick()
+    assert solo.snapshots.snapshots_taken == 1
+    solo.snapshots.note_memory(is_tight=False)
+    solo.snapshots.stop_saving_space()
+    solo.write()
+    assert solo.request() == []
+
+
+@pytest.mark.parametrize("change", [Put(b"b", bytes(500)), Delete(b"a")], ids=["grown", "shrunk"])
+def test_on_a_low_disk_a_snapshot_is_due_once_it_frees_enough(change) -> None:
+    solo = Solo()
+    solo.write(size=5000)
+    [old] = solo.request()
+    solo.run(change, change)
+    deleted = max(0, old.raw_bytes - solo.engine.machine.image_bytes)
+    gain = solo.wal.bytes_after(old.index) + 2 * ENTRY_OVERHEAD_BYTES + deleted
+    for room, wanted, starts in ((None, 0, False), (10**6, gain + 1, False), (10**6, gain, True)):
+        solo.report_room(room, gain_bytes_min=wanted)
+        assert solo.snapshots.running == starts
+
+
+def test_deleted_records_count_although_the_snapshot_had_shared_them() -> None:
+    solo = Solo()
+    solo.write(1)
+    solo.request()
+    solo.snapshots._snapshots.latest = msgspec.structs.replace(
+        solo.snapshots.manifest, shared_bytes=2 * 10**6
+    )
+    solo.write(1)
+    solo.snapshots.save_space(10**6, gain_bytes_min=10**6)
+    assert solo.snapshots.running
+
+
+def test_any_gain_is_enough_while_the_journal_waits_for_space() -> None:
+    solo = Solo()
+    solo.engine.syncs.full_journal.wait(lambda: None)
+    solo.snapshots.save_space(0, gain_bytes_min=10**9)
+    assert solo.snapshots.running
+
+
+@pytest.mark.parametrize(("room_bytes", "kept"), [(None, 11), (10**6, 8), (6600, 3), (-1, 0)])
+def test_on_a_low_disk_entries_for_the_backup_get_half_of_the_room(room_bytes: int | None, kept: int) -> None:
+    solo = Solo()
+    set_hooks(solo.engine, archived=lambda: 4)
+    solo.write(10, size=1000)
+    solo.request()
+    solo.report_room(room_bytes)
+    assert solo.core.last_index - solo.wal.base_index == kept
+
+
+def test_entries_are_dropped_as_the_backup_gets_them() -> None:
+    solo, archived = Solo(log_entries_max=9), 1
+    set_hooks(solo.engine, archived=lambda: archived)
+    solo.write(5)
+    solo.request()
+    for archived in (3, 5, 7):
+        solo.tick(DROP_INTERVAL_S)
+        assert solo.wal.base_index == archived
+
+
+@pytest.mark.parametrize(("room_bytes", "kept"), [(None, 2), (1, 2), (0, 1)])
+def test_a_snapshot_that_a_follower_fetches_stays_unless_there_is_no_room(room_bytes, kept: int) -> None:
+    solo = Solo()
+    [old] = solo.request()
+    solo.write()
+    [new] = solo.request()
+    solo.snapshots._snapshots.note_fetch("n2", old.id)
+    solo.report_room(room_bytes)
+    solo.snapshots.keep_one_snapshot()
+    solo.settle()
+    assert solo.node.store.list() == list(solo.snapshots._snapshots.kept) == [old, new][-kept:]
+
+
+def test_an_older_snapshot_never_replaces_a_newer_one() -> None:
+    solo = Solo()
+    [old] = solo.request()
+    solo.write()
+    [new] = solo.request()
+    solo.snapshots._adopt_own(old, LogPoint(old.index, offset=0))
+    solo.snapshots.adopt_foreign(old)
+    solo.snapshots.replace(old.id)
+    assert (solo.snapshots.manifest, solo.snapshots.running) == (new, False)
