@@ -238,7 +238,7 @@ class BackupProcess(NodeProcess):
             and log._role.newest is not None
             and dict(log._role.newest.range.head.leaders).get(engine.core.term)
         ):
-            self._world.terms_with_clock.add(engine.core.term)
+            self._world.last_sent[engine.core.term] = log._role.newest.last
 
     def _begin_job(self, lane: str) -> None:
         if lane not in STORE_LANES:
@@ -290,10 +290,12 @@ class BackupWorld(World):
     def __init__(self, seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> None:
         self.claimed = 0  # the highest index that a leader reported as archived
         self.created_ms: dict[tuple[int, int], int] = {}  # (index, term) -> the leader's wall clock
+        self.ahead_ms: dict[tuple[int, int], int] = {}  # (index, term) -> the error of that clock
         self.acknowledged_ms: dict[int, int] = {}
         self.had_gap = False  # entries were dropped before the store had them
         self.damaged: list[str] = []
-        self.terms_with_clock: set[int] = set()  # terms whose leader's clock reached the store
+        # For each term whose leader's clock reached the store, the last index that this leader sent.
+        self.last_sent: dict[int, int] = {}
         reference = Reference()
         super().__init__(
             seed,
@@ -384,6 +386,7 @@ class BackupWorld(World):
             if of_term != term or (index, term) in self.created_ms:
                 break
             self.created_ms[index, term] = wall_ms
+            self.ahead_ms[index, term] = host.wall_ahead_ms
         for index in range(self.invariants.last_committed, 0, -1):
             if index in self.acknowledged_ms:
                 break
@@ -539,19 +542,33 @@ class BackupWorld(World):
         latest_ms = 0
         for index, entry in enumerate(self.invariants.committed, 1):
             created_ms = self.created_ms.get((index, entry.term))
-            if created_ms is None or entry.payload[:1] != b"\0" or entry.term not in self.terms_with_clock:
+            if created_ms is None or entry.payload[:1] != b"\0" or entry.term not in self.last_sent:
                 continue  # For an unrecorded clock the store has only bounds, and they may be wrong.
             set_back = created_ms < latest_ms - TOLERANCE_MS
             latest_ms = max(latest_ms, created_ms)
+            dates_ms = self._permitted_dates_ms(index, entry.term)
             if index <= last:
                 self._require(
-                    created_ms <= time_ms + TOLERANCE_MS, f"{time_ms}: entry {index} of {created_ms} is later"
+                    min(dates_ms) <= time_ms + TOLERANCE_MS,
+                    f"{time_ms}: entry {index} of {created_ms} is later",
                 )
             elif index <= self.claimed or not set_back:  # The store can't know that the clock was set back.
-                by_then = max(created_ms, self.acknowledged_ms[index]) <= time_ms - TOLERANCE_MS
+                by_then = max(*dates_ms, self.acknowledged_ms[index]) <= time_ms - TOLERANCE_MS
                 self._require(
                     not by_then, f"{time_ms}: entry {index} of {created_ms} is missing after {last}"
                 )
+                if max(created_ms, self.acknowledged_ms[index]) <= time_ms - TOLERANCE_MS:
+                    self.counts["entries dated by an earlier clock"] += 1
+
+    def _permitted_dates_ms(self, index: int, term: int) -> set[int]:
+        """Returns the times that the store may give an entry. That is its leader's time, with one exception,
+        which docs/backup-and-restore.md states: if the clock changed after the last entry that this leader
+        sent, the store may date the later entries by the earlier clock."""
+        true_ms = self.created_ms[index, term] - self.ahead_ms[index, term]
+        since = min(index, self.last_sent[term])
+        return {
+            true_ms + self.ahead_ms[at, term] for at in range(since, index + 1) if (at, term) in self.ahead_ms
+        }
 
     def _require(self, holds: bool, message: str) -> None:
         if not holds:

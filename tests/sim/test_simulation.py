@@ -60,6 +60,13 @@ def test_no_seed_violates_an_invariant_when_the_state_outgrows_the_log() -> None
         assert re.search(rf"[1-9]\d* {event}", result.stdout), f"{event}: never in {result.stdout}"
 
 
+def test_a_leader_that_fails_just_after_its_clock_stepped_back_is_dated_by_its_earlier_clock() -> None:
+    result = simulate("--backups", "--start", "4074", "--seeds", "1")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert re.search(r"[1-9]\d* entries dated by an earlier clock", result.stdout), "find a new seed"
+
+
 def test_restore_reaches_the_target_or_reports_what_is_available() -> None:
     """Every disk is lost after a run in which the store had faults too."""
     result = simulate("--backups", "--start", "16", "--seeds", "24")
