@@ -18,7 +18,7 @@ export const options = {
     checks: ['rate==1'],
     http_req_failed: ['rate==0'],
     cas_won: ['count>0'],
-    'http_req_duration{name:PUT}': [under('p(99)', 500)],
+    'http_req_duration{name:PUT}': under({ 'p(99)': 500 }),
   },
 };
 

@@ -64,7 +64,11 @@ export function clear(prefix) {
   }
 }
 
-// Returns a threshold for a latency. The limits suit a LAN and idle machines, so LATENCY_FACTOR can raise them all.
-export function under(statistic, limitMs) {
-  return `${statistic}<${limitMs * Number(__ENV.LATENCY_FACTOR || 1)}`;
+// Returns the thresholds for a latency, given a limit in milliseconds for each statistic. The limits suit a LAN and
+// idle machines, so LATENCY_FACTOR can raise them all, or turn them off.
+export function under(limitsMs) {
+  const text = __ENV.LATENCY_FACTOR || '1';
+  if (text === 'off') return [];
+  if (!(Number(text) > 0)) throw new Error(`LATENCY_FACTOR=${text}: expected a positive number, or off`);
+  return Object.entries(limitsMs).map(([statistic, limitMs]) => `${statistic}<${limitMs * Number(text)}`);
 }

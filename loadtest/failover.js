@@ -19,7 +19,7 @@ export const options = {
   thresholds: {
     checks: ['rate==1'],
     // The maximum is the outage that the kill caused. An election takes 2 s.
-    increment_until_done: [under('max', 10000), under('med', 500)],
+    increment_until_done: under({ max: 10000, med: 500 }),
   },
 };
 

@@ -11,9 +11,9 @@ export const options = {
   thresholds: {
     checks: ['rate==1'],
     http_req_failed: ['rate==0'],
-    'http_req_duration{name:PUT}': [under('p(99)', 500)],
-    'http_req_duration{name:GET}': [under('p(99)', 300)],
-    'http_req_duration{name:GET stale}': [under('p(99)', 200)],
+    'http_req_duration{name:PUT}': under({ 'p(99)': 500 }),
+    'http_req_duration{name:GET}': under({ 'p(99)': 300 }),
+    'http_req_duration{name:GET stale}': under({ 'p(99)': 200 }),
   },
 };
 

@@ -11,7 +11,7 @@ export const options = {
   thresholds: {
     checks: ['rate==1'],
     http_req_failed: ['rate==0'],
-    'http_req_duration{name:PUT}': [under('p(95)', 500)],
+    'http_req_duration{name:PUT}': under({ 'p(95)': 500 }),
   },
 };
 

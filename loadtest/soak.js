@@ -21,8 +21,8 @@ export const options = {
     checks: ['rate==1'],
     http_req_failed: ['rate==0'],
     dropped_iterations: ['count<1'],
-    'http_req_duration{name:PUT}': [under('p(99)', 500)],
-    'http_req_duration{name:GET}': [under('p(99)', 500)],
+    'http_req_duration{name:PUT}': under({ 'p(99)': 500 }),
+    'http_req_duration{name:GET}': under({ 'p(99)': 500 }),
   },
 };
 

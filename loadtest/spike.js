@@ -29,9 +29,9 @@ export const options = {
   thresholds: {
     checks: ['rate==1'],
     http_req_failed: ['rate==0'],
-    'http_req_duration{scenario:calm}': [under('p(95)', 300)],
-    'http_req_duration{scenario:spike}': [under('p(95)', 5000)],
-    'http_req_duration{scenario:after}': [under('p(95)', 300)],
+    'http_req_duration{scenario:calm}': under({ 'p(95)': 300 }),
+    'http_req_duration{scenario:spike}': under({ 'p(95)': 5000 }),
+    'http_req_duration{scenario:after}': under({ 'p(95)': 300 }),
   },
 };
 

@@ -155,6 +155,6 @@ def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[N
         for name in [name for name in os.environ if name.startswith("RAFTKV_")]:
             patch.delenv(name)
         patch.setenv("XDG_CONFIG_HOME", str(config))
-        patch.setenv("LATENCY_FACTOR", "100")  # Otherwise k6 would judge the load of the other tests.
+        patch.setenv("LATENCY_FACTOR", "off")  # Otherwise k6 would judge the load of the other tests.
         patch.setenv(*single_ca_bundle(config))
         yield

@@ -12,8 +12,10 @@
                  those of two etcd clients
     etcd-suite   tests/campaigns/etcd_suites/etcd: etcd's own tests, against etcd and against raftkv
     etcd         the tests in tests/etcd that are marked `soak`: etcd 3.7 as a peer, etcdctl, Kubernetes
-    cluster      the other tests that are marked `soak`: real nodes under more kinds of faults
+    cluster      the other tests that are marked `soak`: real nodes under more kinds of faults, and every k6
+                 script with its limits on latency
     objects      tests/embedded: 2,000 random programs on replicated objects, and the cost of their digests
+    releases     tests/releases: the older releases' own tests, and upgrades from them
     siege        scripts/campaigns/siege.py: abusive low-privilege clients alongside well-behaved ones
     failover     tests/campaigns/failover.py: PostgreSQL failover with Patroni on raftkv
     fuzz         scripts/campaigns/fuzz.py: coverage-guided fuzzing of every parser of untrusted input
