@@ -336,7 +336,8 @@ class Request:
 
         # Who asks, and what the audit log will say (`authorization.py`).
         self.caller: Caller = ANYONE  # until it is authenticated, and always if authentication is off
-        self.audit_target = ""  # If this is empty, the audit log names `path_argument`.
+        # What an administrator acts on, such as a member or a token. If it is empty, `path_argument` is.
+        self.audit_target = ""
         self.touched: Touched | None = None  # the keys that are yet to be audited, if keys are audited
 
         # Only the fast path sets these. A request is "next" once all earlier ones on its connection have
@@ -346,10 +347,10 @@ class Request:
         self.queued_for_relay = False  # or being relayed. No later write may overtake the request.
 
         # For a request that may be relayed to the leader.
-        self.went_to_leader = False  # whether the latest attempt was relayed
+        self.went_to_leader = False  # whether the latest attempt was relayed, so that the leader audits it
         self.span: AnySpan = None  # this node's span, if tracing is on
         self.trace: TraceContext | None = None  # makes the leader's span a child of `span`
-        self.lease_to_revoke: int | None = None  # a lock's lease, if it is to end when the client leaves
+        self.lease_to_revoke: int | None = None  # a lock's lease, which the relay ends if the client leaves
 
         # The response.
         self.response: Response | None = None  # set when it is ready, which may be before it is next
@@ -432,22 +433,6 @@ class Request:
         assert self.endpoint.handler is not None
         self.went_to_leader = False
         return self.endpoint.handler(self)
-
-    def name_audit_target(self, target: str) -> None:
-        """Tells the audit log what an administrator acts on, such as a member or a token."""
-        self.audit_target = target
-
-    def revoke_if_abandoned(self, lease: int) -> None:
-        """Has the relay revoke a lock's lease if the client leaves before the response."""
-        self.lease_to_revoke = lease
-
-    def use_idempotency_key(self, key: str) -> None:
-        """Continues as if the client had sent this key, so that the node can retry the request safely."""
-        self.head = self.head.under_key(key)
-
-    def drop_token(self) -> None:
-        """Removes the client's token from the headers. `caller` stays as it is."""
-        self.head = self.head.without_token()
 
     @property
     def deadline(self) -> Deadline:

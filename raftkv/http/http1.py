@@ -68,8 +68,8 @@ PENDING_MAX: Final = 64
 PLAIN_BYTES_MAX: Final = 48 << 10
 # How long the rest of such a request may take to arrive. Then a task reads it, with a deadline of its own.
 UNFINISHED_S = 1.0
-# How long the server does not read from a throttled client, whatever Retry-After says. Short,
-# because others may share the connection.
+# How long the server does not read from a throttled client, whatever Retry-After says. It is short, because
+# others may share the connection.
 THROTTLE_S = 0.1
 JOINED_BYTES_MAX: Final = 64 << 10  # of responses that are joined into one write
 # This many bytes may stay unparsed without starting a charge: enough for a typical request's head.

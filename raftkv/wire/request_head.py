@@ -153,7 +153,7 @@ class Head:
             self.plain = False
 
     def under_key(self, key: str) -> Head:
-        """Returns a copy with an idempotency key that the client did not send."""
+        """Returns a copy with an idempotency key that the client did not send, so that a retry is safe."""
         return self._with_headers({**self.headers, "Idempotency-Key": key})
 
     def without_token(self) -> Head:

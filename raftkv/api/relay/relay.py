@@ -87,7 +87,7 @@ class Relay:
             if "Idempotency-Key" in request.headers or not _takes_idempotency_key(request):
                 return await self._retry_until_settled(request, body)
             with self._keys.new_key() as key:
-                request.use_idempotency_key(key)
+                request.head = request.head.under_key(key)
                 return await self._retry_until_settled(request, body)
         finally:
             if _may_wait_for_lock(request) and request.went_to_leader:

@@ -273,7 +273,7 @@ def _anonymous(request: Request) -> bool:
 
 async def _change(request: Request, command: users.UserCommand, *names: str) -> pb.ResponseHeader:
     """Runs the command, and returns the header of its response. `names` go into the audit log."""
-    request.name_audit_target("/".join(quote(name[:NAME_CHARACTERS_MAX], safe="@") for name in names))
+    request.audit_target = "/".join(quote(name[:NAME_CHARACTERS_MAX], safe="@") for name in names)
     result = await write(request, command)
     if isinstance(result, users.AuthRefused):
         raise _error(result.reason)

@@ -100,7 +100,7 @@ async def create_token(request: Request) -> Response:
     body = await read_body(request, CreateBody, _TOKEN_BODY)
     token_id, text = new_token()
     token = _requested_token(body, token_id, request)
-    request.name_audit_target(token_id)
+    request.audit_target = token_id
     if body.identity is None:
         return await _create_secret_token(text, token, request)
     return await _create_identity_token(body.identity, token, request)
@@ -216,7 +216,7 @@ async def revoke_token(request: Request) -> Response:
     tokens = (await leader_read(request)).tokens
     token = tokens.get(token_id)
     if token is not None:
-        request.name_audit_target(token.id)
+        request.audit_target = token.id
         _check_revocable(request, token, tokens)
     elif "Idempotency-Key" not in request.headers:  # with a key, this may be a retry
         raise NoSuchToken(f"there is no token with the id {quoted(token_id)}")

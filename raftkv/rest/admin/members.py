@@ -50,7 +50,7 @@ async def add_member(request: Request) -> Response:
         _parsed("peer", parse_peer, body.peer, "HOST:PORT or [IPv6]:PORT"),
         _parsed("client_url", parse_client_url, body.client_url, "http(s)://HOST[:PORT]"),
     )
-    request.name_audit_target(member.name)
+    request.audit_target = member.name
     return await _change(request, Add(member, body.auto_promote))
 
 

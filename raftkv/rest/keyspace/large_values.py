@@ -90,7 +90,7 @@ async def upload(request: Request, put: Put, conditions: WriteConditions) -> Upl
     # An upload is never relayed to the leader, which would buffer its body. A token that this node doesn't
     # check would cause that, and so would NotLeader.
     if not request.may_forward:
-        request.drop_token()
+        request.head = request.head.without_token()
     try:
         return await _upload(request, put, conditions)
     except NotLeader as error:

@@ -126,14 +126,14 @@ def _assign_lease(request: Request, body: LockBody, prefix: bytes) -> tuple[int,
     """
     has_key = "Idempotency-Key" in request.headers
     if not has_key:
-        request.use_idempotency_key(secrets.token_hex(16))
+        request.head = request.head.under_key(secrets.token_hex(16))
     if not isinstance(body.lease, UnsetType):
         return lease_of(body.lease, "body.lease"), Comeback.ALWAYS
     lease = _implicit_lease(request, prefix)
     is_served_again = request.lease_to_revoke is not None  # Then an earlier call has made the key up.
     if has_key and not is_served_again:
         return lease, Comeback.AFTER_ERRORS
-    request.revoke_if_abandoned(lease)  # The client does not know the key, so it can't find the claim again.
+    request.lease_to_revoke = lease  # The client does not know the key, so it can't find the claim again.
     return lease, Comeback.NEVER
 
 
