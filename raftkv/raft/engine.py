@@ -539,29 +539,29 @@ class Engine:
         )
         self._hooks.on_role()
         self.reads.role_changed()
-        self._auth_switches = self.machine.tokens.state.switches
+        self._auth_switches = self.applier.machine.tokens.state.switches
         if not core.is_leader:
             self.deadlines.restart(leads=False)
-            self.transfer.cancel()
+            self.transfer.to = None
             self.proposals.reject_queued(self._refusal())
 
     def _begin_leading(self) -> None:
         """Runs once per term, when the leader's no-op and so all earlier entries are applied."""
         self._led_term = self.core.term
-        if self.machine.tokens.state.switches != self._auth_switches:
+        if self.applier.machine.tokens.state.switches != self._auth_switches:
             # The queued writes were admitted before this node had applied `auth enable`, as after a restart.
             # Their clients must send them again, to have their credentials checked.
             self.proposals.reject_queued(
                 NoLeader(f"{self.name} was still applying its log; try again at once")
             )
-        self.proposals.lead(self.machine.log_time_ms)
+        self.proposals.lead(self.applier.machine.log_time_ms)
         self.deadlines.restart(leads=True)
 
     def _handle_membership_change(self) -> None:
         self.core.membership_is_new = False
         self._first_commands.membership_changed()
         if self.transfer.to not in self.core.members.voters:
-            self.transfer.cancel()
+            self.transfer.to = None
         self.changes.departures.membership_changed()
         self.changes.log_membership()
         self._hooks.on_membership()

@@ -28,7 +28,7 @@ from raftkv.kv import machine
 from raftkv.node import startup
 from raftkv.peers import admission, forming, known_members
 from raftkv.raft import engine, journal_syncs, membership_changes
-from raftkv.raft.core import core, election, follower, guards, membership_tracker, replication
+from raftkv.raft.core import core, election, follower, guards, quorum, replication
 from raftkv.raft.requests import proposals, read_index
 from raftkv.raft.snapshots import compaction, receiving
 from raftkv.system.build import BUILD
@@ -381,7 +381,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "learner-votes",
         "the vote of a learner counts",
-        (membership_tracker.MembershipTracker, "_read_membership", "membership.voters", "membership.names"),
+        (quorum.MembershipTracker, "_read_membership", "membership.voters", "membership.names"),
         members=True,
     ),
     _mutant(
@@ -423,7 +423,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "and state.current.instance(name) == self._connected[name].instance",
             "",
         ),
-        (membership_tracker.MembershipTracker, "is_voter", "and self.disks[self._name] == self.instance", ""),
+        (quorum.MembershipTracker, "is_voter", "and self.disks[self._name] == self.instance", ""),
         (core.Core, "receive", "type(message) in RESPONSES", "False"),
         members=True,
     ),
@@ -441,7 +441,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "new-disk-votes-as-old",
         "a re-added node mistakes itself for the old voter in its lagging log",
-        (membership_tracker.MembershipTracker, "is_voter", "and self.disks[self._name] == self.instance", ""),
+        (quorum.MembershipTracker, "is_voter", "and self.disks[self._name] == self.instance", ""),
         members=True,
     ),
     _mutant(
@@ -460,7 +460,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "truncated-membership-stays",
         "a membership stays in effect after its entry was truncated",
-        (membership_tracker.MembershipTracker, "truncate", "if self.index >= index:", "if False:"),
+        (quorum.MembershipTracker, "truncate", "if self.index >= index:", "if False:"),
         members=True,
     ),
     _mutant(

@@ -10,8 +10,7 @@ of clients: entries are bytes, and the log is an interface.
     state.py                what those three share: the role, the leader, and which peers are silent
     election_timer.py       when a member campaigns, and when it helps another one to
     flow_control.py         how much may be on its way to a peer
-    membership_tracker.py   the membership in effect
-    quorum.py               majority arithmetic
+    quorum.py               the membership in effect, and what a majority of its voters is
     pysyncobj_adapter.py    PySyncObj behind a typed interface; the only module that knows its private names
     guards.py               a small function for each bug of PySyncObj that must not fire
 """

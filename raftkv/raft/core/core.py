@@ -23,8 +23,8 @@ from raftkv.raft.core import guards
 from raftkv.raft.core.election import Election
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.core.follower import Follower
-from raftkv.raft.core.membership_tracker import MembershipTracker
 from raftkv.raft.core.pysyncobj_adapter import Log, Role
+from raftkv.raft.core.quorum import MembershipTracker, is_majority
 from raftkv.raft.core.replication import Replication
 from raftkv.raft.core.state import Liveness, MemberState
 from raftkv.raft.membership import decode_membership
@@ -122,6 +122,11 @@ class Core(MemberState):
     @property
     def committed_membership(self) -> Membership:
         return self.members.committed(self.commit_index)
+
+    def is_majority_with(self, peer: str, instance: str) -> bool:
+        """Returns whether this member and `peer`, on the disk `instance`, are a majority of the voters."""
+        is_member = guards.is_from_member(self.members.disks, peer, instance)
+        return is_majority((self.name, peer) if is_member else (self.name,), self.members.voters)
 
     def receive(self, peer: str, instance: str, message: Message) -> None:
         """Handles a message from the authenticated `peer`, which runs on the disk `instance`.

@@ -30,7 +30,7 @@ ROUND_TRIP_S_MAX = 0.3  # No two regions are much further apart, so a longer one
 CLOCK_STEP_S = 0.001  # A delivery that seems to take less may have taken this long.
 
 
-class State(Enum):
+class ProgressState(Enum):
     """Whether the leader believes that `next_index` is where the peer's log continues.
 
     A term begins in REPLICATE. `restart` leads to PROBE, and the next acknowledgement leads back.
@@ -43,7 +43,7 @@ class State(Enum):
 
 
 # Each message checks these, and Python 3.11 looks up an enum's members slowly.
-REPLICATE, PROBE = State
+REPLICATE, PROBE = ProgressState
 
 
 class _Sent(msgspec.Struct, frozen=True, gc=False):
@@ -67,7 +67,7 @@ class Progress:
     last_response: float
     # The first sequence number since replication was restarted. Rejections of earlier ones are obsolete.
     probe_sequence: int
-    state: State = REPLICATE
+    state: ProgressState = REPLICATE
     # The highest sequence number that the peer has accepted. It never decreases, nor exceeds the leader's.
     echoed: int = 0
     # For this long after its latest echo, the peer votes for nobody else. 0 if it promises nothing.

@@ -13,9 +13,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftkv.raft.core.election_timer import ElectionTimer, Timing
-from raftkv.raft.core.membership_tracker import MembershipTracker
 from raftkv.raft.core.pysyncobj_adapter import Log, PySyncObjAdapter, Role, SendAppend
-from raftkv.raft.core.quorum import missing_quorum
+from raftkv.raft.core.quorum import MembershipTracker, missing_quorum
 from raftkv.raft.messages import SendAfterSync
 
 log = logging.getLogger("raftkv.raft")

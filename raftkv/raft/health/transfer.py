@@ -30,8 +30,8 @@ class _Merit(NamedTuple):
 
 
 class Transfer:
-    """Hands over on request, or because another voter is fitter. A transfer ends when it expires, or is
-    cancelled because this member has stepped down or the successor is no longer a voter."""
+    """Hands over on request, or because another voter is fitter. A transfer ends when it expires, or when
+    the engine resets `to` because this member has stepped down or the successor is no longer a voter."""
 
     def __init__(self, core: Core, fitness: FitnessMonitor, sync_timer: SyncTimer) -> None:
         self._core = core
@@ -108,9 +108,6 @@ class Transfer:
             f"{to or 'the successor'} did not take over in time, since {cause}: "
             f"{core.name} remains the leader{later}"
         )
-
-    def cancel(self) -> None:
-        self.to = None
 
     def expire(self) -> None:
         """Gives up a transfer that takes too long, so that writes continue."""

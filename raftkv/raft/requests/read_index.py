@@ -154,7 +154,7 @@ class ReadIndex:
 
         if not core.is_leader or message.term != core.term:
             respond(NO_READ_INDEX)
-        elif core.members.is_majority_with(peer, instance) and core.last_applied >= core.noop_index:
+        elif core.is_majority_with(peer, instance) and core.last_applied >= core.noop_index:
             respond(core.commit_index)  # The request itself confirms this leader.
         else:
             self._follower_requests.append(respond)

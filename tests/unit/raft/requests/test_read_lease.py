@@ -89,7 +89,7 @@ def test_leadership_transfer_ends_the_lease_first_and_does_not_wait(trio: Trio) 
     assert not old.engine.holds_read_lease()  # Its messages may still arrive.
     trio.cut = set()
     old.engine.core.replication.timeout_now_sent = False
-    old.engine.transfer.cancel()
+    old.engine.transfer.to = None
     old.engine.transfer_leadership(successor.name)
     trio.wait(0.1)
     assert successor.engine.core.leading
