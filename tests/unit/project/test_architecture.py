@@ -226,7 +226,7 @@ def test_no_import_cycles() -> None:
 def test_type_only_import_cycle_is_detected() -> None:
     types = "if TYPE_CHECKING:\n    from raftkv.raft.engine import Engine"
     sources = {
-        "raftkv.raft.engine": "from raftkv.raft import agreement",
+        "raftkv.raft.engine": "from raftkv.raft.health import agreement",
         "raftkv.raft.health.agreement": types,
         "raftkv.raft.core.quorum": "import math",
         "raftkv.node.raft_node": types,
