@@ -1,22 +1,30 @@
-"""The mutants that mutmut generates for the code under test."""
+"""The kinds of mutants.
+
+    statement    drops one statement, such as a call, a `raise`, an early `return` or a change of a field
+    operand      drops one operand of an `and` or an `or`
+    mutmut       changes an operator, a constant or an argument, as mutmut does
+
+The first two remove a rule's second case, which is what tests most often lack.
+"""
 
 from __future__ import annotations
 
 import ast
+import copy
 import difflib
 import hashlib
-import importlib
-import inspect
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 
-import libcst
-from mutmut.mutation.file_mutation import Mutation, create_mutations
+from tests.campaigns.mutation.functions import Definition, Function
 
 SOURCES = (
     *(f"raftkv/{package}/**/*.py" for package in ("raft", "journal", "disk", "peers", "node", "service")),
-    *(f"raftkv/{package}/**/*.py" for package in ("values", "backup", "replicas", "access", "objects", "kv")),
+    *(f"raftkv/{package}/**/*.py" for package in ("values", "backup", "replicas", "access")),
+    *(f"raftkv/{package}/**/*.py" for package in ("kv", "client", "objects")),
     "raftkv/etcd/services/auth.py",
     "raftkv/etcd/snapshot/*.py",
     "cluster/**/*.py",
@@ -24,93 +32,153 @@ SOURCES = (
 
 
 @dataclass(frozen=True)
+class Change:
+    """`node` is what it changes, and `mutate` returns the changed function."""
+
+    node: ast.stmt | ast.expr
+    mutate: Callable[[], Definition]
+    describe: Callable[[], str]
+
+
+@dataclass(frozen=True)
 class Mutant:
-    """One change to a function or method. `name` stays the same when the rest of the file is edited."""
+    """One change to a function. `name` stays the same when the rest of the file is edited."""
 
     name: str
-    path: str
-    class_name: str | None
-    mutation: Mutation
+    function: Function
+    change: Change
 
-    def lines(self) -> range:
-        """Returns the lines of which a test must run at least one to notice the change."""
-        span = self.mutation.source_span
-        around = [
-            node
-            for node in ast.walk(ast.parse(Path(self.path).read_text()))
-            if isinstance(node, ast.stmt) and node.lineno <= span.start_line <= node.end_lineno
-        ]
-        statement = max(around, key=lambda node: node.lineno)
-        is_default_argument = isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef)
-        return range(statement.lineno, 1 + (statement.end_lineno if is_default_argument else span.end_line))
+    @property
+    def line(self) -> int:
+        return self.change.node.lineno
 
-    def diff(self) -> str:
-        before, after = (_code(function).splitlines() for function in (self._original, self._mutated))
-        changes = list(difflib.unified_diff(before, after, n=0, lineterm=""))[2:]
-        return "\n".join(f"    {line[0]} {line[1:].strip()}" for line in changes if line[0] != "@")
+    def probes(self) -> tuple[str, str]:
+        """Returns the probe of the change, and that of its statement. A test that fires only the second can
+        notice at most that an operand's side effect is gone."""
+        statement = _statement_at(self.function, self.line)
+        return self.function.probe(self.change.node), self.function.probe(statement)
 
     def plant(self) -> None:
-        """Changes the function object itself, so that modules that have already imported it are affected."""
-        module = importlib.import_module(
-            self.path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
-        )
-        owner, definition = module, self._mutated
-        if self.class_name:
-            owner = getattr(module, self.class_name)
-            # `super()` compiles only inside a class.
-            definition = libcst.ClassDef(libcst.Name(self.class_name), libcst.IndentedBlock([definition]))
-        scope = dict(vars(module))
-        exec(compile(_code(definition), self.name, "exec"), scope)  # inherits `from __future__`
-        if self.class_name:
-            scope = vars(scope[self.class_name])
-        name = self._original.name.value
-        function, mutated = inspect.unwrap(vars(owner)[name]), inspect.unwrap(scope[name])
-        # A mutant that removes the only `super()` lacks the `__class__` cell that the function has.
-        function.__code__ = mutated.__code__.replace(co_freevars=function.__code__.co_freevars)
-        function.__defaults__, function.__kwdefaults__ = mutated.__defaults__, mutated.__kwdefaults__
-
-    @property
-    def _original(self) -> libcst.FunctionDef:
-        return self.mutation.contained_by_top_level_function
-
-    @property
-    def _mutated(self) -> libcst.FunctionDef:
-        return self._original.deep_replace(self.mutation.original_node, self.mutation.mutated_node)
+        self.function.replace(self.change.mutate())
 
 
 def source_files() -> list[str]:
-    return sorted({str(path) for pattern in SOURCES for path in Path().glob(pattern)})
+    paths = {path for pattern in SOURCES for path in Path().glob(pattern)}
+    return sorted(str(path) for path in paths if path.name != "__main__.py")  # An import would run it.
+
+
+def mutants_of(functions: list[Function], kinds: list[str]) -> Iterator[Mutant]:
+    counts: Counter[str] = Counter()
+    for function in functions:
+        for kind in kinds:
+            for change in KINDS[kind](function):
+                place = f"{function.name}:{kind}"
+                counts[place] += 1
+                yield Mutant(f"{place}:{counts[place]}", function, change)
 
 
 def sample(mutants: list[Mutant], size: int, seed: int) -> list[Mutant]:
     """Draws by the hash of each name, so that an edit elsewhere leaves most of a seed's sample as it is."""
-    return sorted(mutants, key=lambda mutant: hashlib.sha256(f"{seed} {mutant.name}".encode()).digest())[
-        :size
+    drawn = sorted(mutants, key=lambda mutant: hashlib.sha256(f"{seed} {mutant.name}".encode()).digest())
+    return sorted(drawn[:size], key=lambda mutant: (mutant.function.path, mutant.line))
+
+
+def _dropped_statements(function: Function) -> Iterator[Change]:
+    """Leaves out what any test would notice, as it leaves a name undefined or a function without a result.
+    Also leaves out what no test should: assertions and debug logs."""
+    nodes = list(ast.walk(function.node))
+    bindings = sorted(filter(_name_bound_by, nodes), key=_position, reverse=True)
+    first_binding = {_name_bound_by(node): node for node in bindings}
+    results = {node.body[-1] for node in nodes if isinstance(node, Definition)}
+
+    def is_new(target: ast.expr) -> bool:
+        if isinstance(target, ast.Attribute):
+            return function.node.name == "__init__"
+        if isinstance(target, ast.Tuple):
+            return any(map(is_new, target.elts))
+        return isinstance(target, ast.Name) and target is first_binding[target.id]
+
+    def can_drop(node: ast.AST) -> bool:
+        match node:
+            case ast.Expr(ast.Constant() | ast.Call(ast.Attribute(attr="debug"))):
+                return False
+            case ast.Assign(targets):
+                return not any(map(is_new, targets))
+            case ast.Return():
+                return node not in results
+        return isinstance(node, ast.Expr | ast.AugAssign | ast.Delete | ast.Raise | ast.Break | ast.Continue)
+
+    for node in sorted(filter(can_drop, nodes), key=_position):
+        # As dead code, it still makes the function a generator, and keeps the variables of a closure.
+        dead = ast.If(ast.Constant(False), [node], [])
+        yield Change(node, partial(_with, function, node, dead), partial(_diff, node))
+
+
+def _dropped_operands(function: Function) -> Iterator[Change]:
+    conditions = [node for node in ast.walk(function.node) if isinstance(node, ast.BoolOp)]
+    for node in sorted(conditions, key=_position):
+        for operand in node.values:
+            others = [other for other in node.values if other is not operand]
+            rest = ast.BoolOp(node.op, others) if len(others) > 1 else others[0]
+            changed = ast.IfExp(ast.Constant(True), rest, node)
+            yield Change(operand, partial(_with, function, node, changed), partial(_diff, node, rest))
+
+
+def _changes_by_mutmut(function: Function) -> Iterator[Change]:
+    import libcst
+
+    def mutate(mutation) -> Definition:
+        original = mutation.contained_by_top_level_function
+        mutated = original.deep_replace(mutation.original_node, mutation.mutated_node)
+        return ast.parse(libcst.Module([mutated]).code).body[0]
+
+    for mutation in _mutations_by_mutmut(function.path):
+        line, node = mutation.source_span.start_line, mutation.original_node
+        # mutmut puts "XX" around a string. Only a test that repeats a message word for word would notice.
+        is_message = isinstance(node, libcst.SimpleString) and " " in node.raw_value.strip()
+        is_inside = isinstance(mutation.contained_by_top_level_function, libcst.FunctionDef)
+        if is_inside and function.node.lineno <= line <= function.node.end_lineno and not is_message:
+            mutated = partial(mutate, mutation)
+            yield Change(
+                _statement_at(function, line), mutated, lambda new=mutated: _diff(function.node, new())
+            )
+
+
+@cache
+def _mutations_by_mutmut(path: str) -> list:
+    from mutmut.mutation.file_mutation import create_mutations  # slow to import
+
+    return create_mutations(path, Path(path).read_text())[1]
+
+
+KINDS = {"statement": _dropped_statements, "operand": _dropped_operands, "mutmut": _changes_by_mutmut}
+
+
+def _with(function: Function, old: ast.AST, new: ast.AST) -> Definition:
+    """Returns a copy of the function that has `new` in the place of `old`."""
+    return copy.deepcopy(function.node, memo={id(old): ast.copy_location(new, old)})
+
+
+def _statement_at(function: Function, line: int) -> ast.stmt:
+    """Returns the innermost statement on this line, or the first one if the line is in the signature."""
+    statements = [
+        node for outer in function.node.body for node in ast.walk(outer) if isinstance(node, ast.stmt)
     ]
+    around = [node for node in statements if node.lineno <= line <= node.end_lineno]
+    return max(around, key=_position, default=statements[0])
 
 
-def mutants_of(path: str) -> Iterator[Mutant]:
-    module, mutations, _, _ = create_mutations(path, Path(path).read_text())
-    classes = [node for node in module.body if isinstance(node, libcst.ClassDef)]
-    class_names = {member: node.name.value for node in classes for member in node.body.body}
-    counts: dict[str, int] = {}
-    for mutation in mutations:
-        function = mutation.contained_by_top_level_function
-        if not isinstance(function, libcst.FunctionDef) or _rewords_a_message(mutation):
-            continue
-        class_name = class_names.get(function)
-        place = (
-            f"{path}:{class_name}.{function.name.value}" if class_name else f"{path}:{function.name.value}"
-        )
-        counts[place] = counts.get(place, 0) + 1
-        yield Mutant(f"{place}:{counts[place]}", path, class_name, mutation)
+def _name_bound_by(node: ast.AST) -> str | None:
+    if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+        return node.id
+    return node.arg if isinstance(node, ast.arg) else None
 
 
-def _rewords_a_message(mutation: Mutation) -> bool:
-    """mutmut puts "XX" around a string. Only a test that repeats a message word for word would notice."""
-    node = mutation.original_node
-    return isinstance(node, libcst.SimpleString) and " " in node.raw_value.strip()
+def _position(node: ast.AST) -> tuple[int, int]:
+    return node.lineno, node.col_offset
 
 
-def _code(definition: libcst.BaseCompoundStatement) -> str:
-    return libcst.Module([definition]).code
+def _diff(before: ast.AST, after: ast.AST | None = None) -> str:
+    old, new = (ast.unparse(node).splitlines() if node else [] for node in (before, after))
+    changes = list(difflib.unified_diff(old, new, n=0, lineterm=""))[2:]
+    return "\n".join(f"    {line[0]} {line[1:].strip()}" for line in changes if line[0] != "@")
