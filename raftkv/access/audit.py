@@ -298,8 +298,6 @@ class AuditFile(logging.Handler):
 
 def unwritten(text: bytes, written: int) -> bytes:
     """Returns what remains after a partial write. A truncated line is repeated in full on a new line."""
-    if written == len(text):
-        return b""
     start = text.rfind(b"\n", 0, written) + 1
     return (b"\n" if start < written else b"") + text[start:]
 

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -132,6 +135,10 @@ def test_lines_beyond_the_queue_are_counted_and_the_outage_is_logged_once(
         f"audit_not_written path={full_disk.path} reason=No space left on device",
         f"audit_written_again path={full_disk.path} lost=2",
     ]
+    full_disk.add("5")
+    full_disk.stop()
+    full_disk._thread.join()
+    assert len(caplog.messages) == 2
 
 
 def test_a_line_that_arrives_between_a_write_and_the_stop_is_kept(tmp_path: Path) -> None:
@@ -163,3 +170,75 @@ def test_lines_that_a_slow_disk_has_lost_are_reported(tmp_path, monkeypatch, cap
     file.stop()
     assert file.path.read_text() == "one\n"
     assert f"audit_written_again path={file.path} lost=2" in caplog.messages
+
+
+def request(reads: str = "", writes: str = "") -> Touched:
+    touched = Touched()
+    for key in reads:
+        touched.check_between("read", key.encode() + b"1", key.encode() + b"3")
+    for key in writes:
+        touched.check_key("write", key.encode())
+    return touched
+
+
+@pytest.mark.parametrize(
+    ("recorded", "touched", "keys"),
+    [
+        ("writes", request(reads="r"), None),
+        ("writes", request(reads="r", writes="w"), ([], ["w"])),
+        ("all", request(reads="r"), (["r"], [])),
+        ("all", request(writes="w"), ([], ["w"])),
+        ("all", request(), None),
+    ],
+)
+def test_a_slow_disk_rejects_exactly_the_requests_that_get_a_line(recorded, touched: Touched, keys) -> None:
+    lines = []
+    file = SimpleNamespace(
+        failure="",
+        is_full=True,
+        access_line=lambda *_, reads, writes, **__: (list(reads), list(writes)),
+        add=lines.append,
+    )
+    with_file = Audit(file=file, recorded=recorded, required=True)
+    for each in (with_file, Audit(recorded=recorded, required=True)):
+        with pytest.raises(NotAudited, match="too slow") if keys and each is with_file else nullcontext():
+            each.check_touched(touched)
+        each.touched("who", "what", touched, status=200, revision=1, request_id="r")
+    assert lines == ([keys] if keys else [])
+
+
+def test_a_stop_writes_all_events_in_the_files_format_and_closes_it(tmp_path, monkeypatch, caplog) -> None:
+    """This holds even if each write is partial, and the file has been rotated."""
+    opened = []
+
+    def open_and_note(*arguments) -> int:
+        opened.append(os.open(*arguments))
+        return opened[-1]
+
+    def close(file: int) -> None:
+        opened.remove(file)
+        os.close(file)
+
+    def write_one_line(file: int, text: bytes) -> int:
+        return os.write(file, text.splitlines(keepends=True)[0])
+
+    calls = {"open": open_and_note, "close": close, "write": write_one_line}
+    monkeypatch.setattr(audit, "os", SimpleNamespace(**vars(os) | calls))
+    monkeypatch.setattr(audit, "BATCH_S", 3600.0)
+    monkeypatch.setattr(audit, "RETRY_S", 3600.0)
+    caplog.set_level(logging.INFO, audit.server_log.name)
+    file = AuditFile(tmp_path / "audit.log", logging.Formatter("%(levelname)s %(message)s"), str)
+    file.path.rename(tmp_path / "audit.log.1")
+    for number in range(2):
+        Audit(file=file).record(logging.INFO, "event number=%d", number)
+    file.stop()
+
+    assert (file.path.read_text(), opened) == ("INFO event number=0\nINFO event number=1\n", [])
+    assert not [record for record in caplog.records if record.name == audit.server_log.name]
+
+
+def test_an_idle_file_stops_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit, "RETRY_S", 20.0)
+    file = AuditFile(tmp_path / "audit.log", logging.Formatter(), str)
+    file.stop()
+    assert not file._thread.is_alive()

@@ -6,15 +6,16 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftkv.access import hasher, token_cache
+from raftkv.access import bootstrap, hasher, token_cache
 from raftkv.access.audit import DENIALS_PER_SECOND, Audit
-from raftkv.access.bootstrap import first_token, make_first_token
+from raftkv.access.bootstrap import POLLS_BEFORE_TRANSFER, first_token, make_first_token
 from raftkv.access.caller import ANYONE, Caller, TokenBucket
 from raftkv.access.certificates import Certificate, Notes
 from raftkv.access.guard import Guard, Unverified
@@ -23,6 +24,7 @@ from raftkv.access.redaction import REDACTED, Redacting, redacted
 from raftkv.access.secret import (
     COST,
     RANDOM_SECRET_COST,
+    hash_token,
     hashed,
     is_secret_of,
     new_token,
@@ -450,6 +452,40 @@ async def test_replacing_the_state_machine_invalidates_cached_tokens(harness: Ha
         await harness.guard.identify(bearer(token), deadline=deadline_in(60))
 
 
+async def test_a_snapshot_with_as_many_changes_of_the_tokens_is_noticed_too(harness: Harness) -> None:
+    token = harness.add_token(("read", b""))
+    caller = await harness.guard.identify(bearer(token), deadline=deadline_in(60))
+    harness.machine = Machine()
+    harness.add_token(("read", b""))
+
+    with pytest.raises(Unauthenticated):
+        harness.guard.recheck_token(caller)
+
+
+async def test_a_wrong_secret_stays_wrong_only_while_its_record_is_the_same(harness: Harness) -> None:
+    harness.add_token(("admin", b""))
+    token = make_token(("read", b""))
+    harness.run(CreateToken(replace(token.record, hash=b"of another secret")))
+    for _ in range(2):
+        with pytest.raises(Unauthenticated):
+            await harness.guard.identify(bearer(token), deadline=deadline_in(60))
+        harness.add_token(("read", b""))
+    assert harness.verified == 1
+
+    harness.run(RevokeToken(token.record.id))
+    harness.run(CreateToken(token.record))
+    assert await harness.guard.identify(bearer(token), deadline=deadline_in(60))
+
+
+@pytest.mark.parametrize(
+    ("header", "presented"), [("Bearer ", False), ("Basic x", False), ("Bearer x", True)]
+)
+def test_only_a_bearer_token_counts_as_presented(harness: Harness, header: str, presented: bool) -> None:
+    with pytest.raises(Unauthenticated) as raised:
+        harness.guard.caller(header)
+    assert raised.value.presented == presented
+
+
 async def test_unknown_token_is_looked_up_once_and_never_hashed(harness: Harness) -> None:
     token = make_token(("read", b""))
     for _ in range(5):
@@ -612,9 +648,7 @@ async def test_bootstrap_token_is_created_once_across_leaders(monkeypatch: pytes
     monkeypatch.setattr("raftkv.access.bootstrap.POLL_S", 0.001)
     leads = iter([False] * 50 + [True])
 
-    async def bootstrap(
-        is_leader: Callable[[], bool], submit: Callable[[CreateToken], Awaitable[Applied]]
-    ) -> None:
+    async def run(is_leader: Callable[[], bool], submit: Callable[[CreateToken], Awaitable[Applied]]) -> None:
         hasher = Hasher()
         async with asyncio.timeout(20):
             await make_first_token(
@@ -628,7 +662,7 @@ async def test_bootstrap_token_is_created_once_across_leaders(monkeypatch: pytes
             )
         hasher.close()
 
-    await bootstrap(lambda: next(leads, True), propose)
+    await run(lambda: next(leads, True), propose)
     assert len(proposals) == 2
     assert requests > 0, "otherwise a leader without a bootstrap token would block the others"
     assert all(proposal.only_first for proposal in proposals)
@@ -637,8 +671,43 @@ async def test_bootstrap_token_is_created_once_across_leaders(monkeypatch: pytes
     parts = split(text)
     assert parts is not None
     assert is_secret_of(parts[1], token)
-    await bootstrap(lambda: True, propose)  # one exists, so nothing is proposed
+    await run(lambda: True, propose)  # one exists, so nothing is proposed
     assert len(proposals) == 2
+
+
+@pytest.mark.parametrize("leads", [False, True])
+async def test_only_a_follower_asks_to_lead_and_only_now_and_then(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, leads: bool
+) -> None:
+    polls, asked_after = [], []
+
+    async def sleep(seconds: float) -> None:
+        polls.append(seconds)
+        if len(polls) == 2 * POLLS_BEFORE_TRANSFER + 1:
+            harness.add_token(("admin", b""))
+
+    async def propose(_: CreateToken) -> Applied:
+        raise NoLeader("lost")
+
+    async def request_leadership() -> None:
+        asked_after.append(len(polls) + 1)
+
+    monkeypatch.setattr(bootstrap, "asyncio", SimpleNamespace(sleep=sleep))
+    await make_first_token(
+        f"scrypt:12345678:{'0' * 32}:{'0' * 64}",
+        hasher=harness.hasher,
+        machine=lambda: harness.machine,
+        leads=lambda: leads,
+        propose=propose,
+        request_leadership=request_leadership,
+        audit=Audit(),
+    )
+    assert asked_after == ([] if leads else [POLLS_BEFORE_TRANSFER, 2 * POLLS_BEFORE_TRANSFER])
+
+
+async def test_a_hashed_first_token_accepts_its_secret(harness: Harness) -> None:
+    token = await first_token(hash_token("rkv_12345678_" + "s" * 32), harness.hasher)
+    assert (token.id, token.is_root, is_secret_of(b"s" * 32, token)) == ("12345678", True, True)
 
 
 @pytest.mark.parametrize("is_first", [True, False])
@@ -699,6 +768,9 @@ def test_admin_actions_are_always_logged(caplog: pytest.LogCaptureFixture) -> No
         'admin_action who=id:n what="POST /v1/tokens" status=201 revision=7 request_id=r target=t'
     )
     assert values_of(caplog.records[0])["target"] == "t"  # separate fields in JSON
+    audit.done("id:n", "POST /v1/snapshots", status=202, revision=7, request_id="r")
+    assert caplog.messages[-1].endswith("status=202 revision=7 request_id=r")
+    assert audit.actions == 51
 
 
 SECRET = b"0123456789abcdef0123456789abcdef"

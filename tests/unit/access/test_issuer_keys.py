@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from raftkv.access.issuers import (
     JsonReader,
     VerifiedIdentity,
 )
-from raftkv.errors import ConfigError, NotReady
+from raftkv.errors import ConfigError, NotReady, Unauthenticated
 from tests.contract.test_identities import issuer
 from tests.issuer import AUDIENCE, SUBJECT, Issuer
 
@@ -102,3 +103,36 @@ def test_a_wrong_ca_file_is_named_at_the_start_and_when_it_breaks_later(
     ca.unlink()
     with pytest.raises(ValueError, match=str(ca)):
         read(f"{issuer.url}/keys")
+
+
+async def test_old_keys_are_awaited_only_while_the_issuer_responds(issuer: Issuer) -> None:
+    """A withdrawn key must stop working promptly, but an outage must delay nobody."""
+    documents, now = [issuer.document("/keys"), {}], 0.0
+    listed = documents[0]["keys"][0]
+    keys = IssuerKeys(issuer.url, "a file", lambda _: documents.pop(0), lambda: now)
+    for _ in range(2):
+        await keys.refresh()
+    assert keys.error
+
+    now += KEYS_SECONDS_MAX + 1
+    documents += [{"keys": ["not a key", listed | {"kid": name}]} for name in ("second", "third")]
+    assert await keys.get("first")
+    await keys.refresh()
+    assert await keys.get("second")
+
+    now += KEYS_SECONDS_MAX + 1
+    with pytest.raises(jwt.InvalidKeyError):
+        await keys.get("second")
+
+
+async def test_a_token_joins_the_fetch_in_progress(issuer: Issuer) -> None:
+    reads = []
+    keys = IssuerKeys(issuer.url, "file", lambda at: reads.append(at) or issuer.document("/keys"), lambda: 0)
+    await asyncio.gather(keys.refresh(), keys.get("first"))
+    assert reads == ["file"]
+
+
+async def test_an_issuer_that_is_no_string_is_refused() -> None:
+    token = jwt.api_jws.encode(json.dumps({"iss": ["a", "list"]}).encode(), None, "none")
+    with pytest.raises(Unauthenticated, match="doesn't trust"):
+        await Issuers({}, audience=AUDIENCE).identify(token, Hasher(), "")
