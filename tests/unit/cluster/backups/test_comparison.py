@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import hashlib
 import tempfile
 from collections.abc import Iterable
+from dataclasses import replace
+from itertools import permutations
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from cluster.backups.comparison import Plan, batch_line, differences, items_of
+from cluster.backups.comparison import EXAMPLES_MAX, Plan, batch_line, differences, items_of
 from raftkv.backup.layout import stored_log
 from raftkv.backup.restore.changes import Changes
 from raftkv.backup.restore.recovery import History, Target, read_history
@@ -21,7 +24,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Delete, DeletePrefix, KeepHistory, Put
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.table import TableView
-from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Refused
+from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Reference, Refused
 from raftkv.rest.keyspace.batch_lines import parse_line
 from raftkv.wire.responses import encode_json
 from tests.unit.backup_samples import CLUSTER, TERM, Source, log_time_ms
@@ -55,6 +58,22 @@ def test_diff_compares_value_and_type_but_not_revision() -> None:
     new = [item(b"b", b"1", 7), item(b"c", b"2", 8), item(b"d", b"1", 9, "text/plain"), item(b"e", b"1")]
     diffs = [(diff.key, diff.kind) for diff in differences(old, new)]
     assert diffs == [(b"a", "deleted"), (b"c", "changed"), (b"d", "changed"), (b"e", "created")]
+
+
+@pytest.mark.parametrize(("value", "differs"), [(b"1", False), (b"2", True)])
+def test_a_value_in_memory_is_compared_with_one_in_the_store_by_its_digest(
+    value: bytes, differs: bool
+) -> None:
+    stored = replace(item(b"a", b""), reference=Reference(1, 0, 1, hashlib.sha256(b"1").digest()))
+    for old, new in permutations([stored, item(b"a", value)]):
+        assert bool(list(differences([old], [new]))) == differs
+
+
+def test_a_plan_counts_all_writes_but_shows_only_the_first() -> None:
+    now = [item(b"%02d" % number, b"") for number in range(EXAMPLES_MAX + 1)]
+    plan = planned(now, [item(b"gone", b"")])
+    assert plan.counts == {"created": 1, "changed": 0, "deleted": len(now)}
+    assert [example.old for example in plan.examples] == now[:EXAMPLES_MAX]
 
 
 def test_a_plan_leaves_keys_with_a_lease_alone() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -43,6 +44,19 @@ def test_a_terminal_shows_a_bar_and_the_time_left() -> None:
     assert "reading [###############---------------] 50%, 4 s left" in drawn
     assert drawn[drawn.index("reading [###############---------------] 50%, 4 s left") + 1] == "", "cleared"
     assert drawn[-1] == "", "nothing stays"
+
+
+def test_a_bar_appears_only_for_a_long_step_that_has_begun_and_is_not_redrawn_at_once() -> None:
+    shown = io.BytesIO()
+    terminal = io.TextIOWrapper(shown)  # It buffers what is not flushed.
+    terminal.isatty = lambda: True
+    times_s = iter([0, 0.5, 2, 2, 2.01, 3])
+    bar = ProgressBar(print, terminal, times_s.__next__)
+
+    for done in (1, 2, 0, 4, 5, 6):
+        bar.show("reading", done, 10)
+
+    assert re.findall(rb"\d+%", shown.getvalue()) == [b"40%", b"60%"]
 
 
 def test_a_pipe_gets_only_the_lines() -> None:
