@@ -51,6 +51,7 @@ class Measures:
         self._leader = (leader, term)
 
     def watch_collector(self) -> None:
+        """Times the garbage collector until `forget_collector`. The hook is process-wide."""
         gc.callbacks.append(self._on_collector)
 
     def forget_collector(self) -> None:

@@ -1,10 +1,10 @@
 """`RaftNode` starts and stops one member, and is the service layer's interface to it.
 
-A node opens its disk and listens for peers. It is a `FormingMember` until that disk belongs to a cluster, and
-a `RunningMember` from then on. The API is open all the while, so that it can say what the node waits for.
-`RaftNode` is the object that stays the same across this change, and passes each call to the current member.
-A read or a write goes straight to the member's engine, which saves a call for each request. A forming member
-has a stand-in for the engine, which rejects both with NotReady.
+A node opens its disk and listens for peers. It is *forming* until that disk belongs to a cluster, and only
+then does it have an engine. The API is open all the while, so that it can say what the node waits for.
+
+The engine does no I/O and never waits. The node adds what needs either: the tick, the periodic checks of the
+data directory and the wall clock, and the calls that wait for a revision, a new membership or a new leader.
 
 A node stops in steps, of which only the last is required:
 
@@ -17,48 +17,64 @@ A node stops in steps, of which only the last is required:
 from __future__ import annotations
 
 import asyncio
+import heapq
+import itertools
 import logging
+import math
+import random
+import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, suppress
+from dataclasses import replace
 from enum import IntEnum, auto
+from typing import Any, NamedTuple
+
+from msgspec import structs
 
 from raftkv.backup.layout.store import BackupStore
 from raftkv.disk.space import DiskSpace
-from raftkv.errors import Draining, Fatal, NotReady, RaftkvError
+from raftkv.errors import Draining, Fatal, NotReady, Overloaded, RaftkvError, TransferFailed
 from raftkv.journal.kernel_sync import KernelSync
 from raftkv.kv.command import encode
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
+from raftkv.levels import WITH_HISTORY, WITH_SPACED_FRAMES
 from raftkv.metrics import Distribution, Sample
-from raftkv.model import Membership
+from raftkv.model import Applied, Membership
 from raftkv.net.tls.credentials import Credentials
-from raftkv.node import measures, status
+from raftkv.node import measures, startup, status
 from raftkv.node.data_directory import DataDirectory
-from raftkv.node.forming_member import FormingMember
+from raftkv.node.drill_schedule import Drills
 from raftkv.node.links import Links
 from raftkv.node.measures import Measures
-from raftkv.node.running_member import RunningMember, time_to_write_s
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.store_duties import StoreDuties
 from raftkv.node.threads import Executors
-from raftkv.node.ticker import Ticker
-from raftkv.node.waiting import Waiting
+from raftkv.peers.transport import Transport
 from raftkv.peers.tunnel import Accept
 from raftkv.raft.engine import Engine
+from raftkv.raft.engine_setup import EngineSettings
 from raftkv.raft.health.fitness import Condition
-from raftkv.raft.membership import Change, Plan
-from raftkv.raft.ports import Hooks
+from raftkv.raft.membership import Change, Plan, Remove
+from raftkv.raft.messages import Message
+from raftkv.raft.ports import NO_ARCHIVE, Hooks
 from raftkv.raft.requests.forwarding import ForwardedWrites
 from raftkv.raft.requests.proposals import Done
-from raftkv.raft.status import NodeStatus
-from raftkv.system.clock import Deadline, seconds_until
+from raftkv.raft.status import Leadership, NodeStatus
+from raftkv.system.clock import Deadline, deadline_in, now_s, seconds_until
+from raftkv.system.futures import callback_for
 from raftkv.system.supervisor import Supervisor
 
 log = logging.getLogger("raftkv.node")
 
 TICK_S = 0.02  # The resolution of the engine's timers, such as those for heartbeats and elections.
 READY_READ_S_MAX = 30.0  # The timeout of the first read doubles up to this, in case reads are merely slow.
+MEMBERS_TICKS = 10  # five times a second
+VERIFY_DISK_TICKS = 50  # once a second
+CLOCK_STEP_S = 1.0  # A smaller difference between the two clocks may be drift or scheduling.
+LEADER_POLL_S = 0.02
+_ABANDONED_MAX = 1_000  # waiters tolerated between sweeps, in addition to one per live waiter
 
 
 class _Phase(IntEnum):
@@ -73,26 +89,15 @@ class _Phase(IntEnum):
 _STOPPED = _Phase.STOPPED  # Requests check this, and Python 3.11 looks up an enum's members slowly.
 
 
-class _Subscribers:
-    """The callbacks of the service and the API.
-
-    Both are built on a node that has already started, so they can't be arguments of its constructor. Until
-    they subscribe, forwarded writes are dropped and streams are refused.
-    """
-
-    def __init__(self) -> None:
-        self.on_applied: list[Callable[[], None]] = []
-        self.accept_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
-        self.accept_stream: Accept = lambda: None
-
-
 class RaftNode:
     """Implements `service.consensus.Consensus`, which documents the methods that have no docstring here.
     Only `halt` and `stop` may be called before `start`."""
 
-    # `start` creates these, because they need the open disk.
+    # `start` creates these, because they need the running loop or the open disk.
+    _loop: asyncio.AbstractEventLoop
     _disk: DataDirectory
     _links: Links
+    transport: Transport
     snapshots: Snapshots
 
     def __init__(
@@ -119,26 +124,40 @@ class RaftNode:
         self._on_room = on_room
         self._surroundings = surroundings
         self._phase = _Phase.SERVING
-        self._member: FormingMember | RunningMember = FormingMember(lambda: self._links.not_formed())
+
+        # These are None while the node is forming, and the drills also if they are turned off.
+        self.engine: Engine | None = None
+        self.disk_space: DiskSpace | None = None
+        self._drills: Drills | None = None
         # Every request reads these two, so the engine's hooks keep them up to date here.
         self.machine = Machine()
-        self.leadership = self._member.leadership()
+        self.leadership = Leadership(role="follower", term=0, leader=None, leader_url=None)
 
         self.supervisor = Supervisor()  # for all background jobs of the node
+        self.measures = Measures()
         self._executors = Executors()
-        self._waiting = Waiting()  # the tasks that wait for a revision, or for a change of leadership
-        self._measures = Measures()
-        self._ticker = Ticker(TICK_S, self._tick, self._measures.late_seconds)
+        self._waiting = Waiting()
         self._stores = (
-            None if remote is None else StoreDuties(settings, remote, self._executors, self.engine_if_formed)
+            None if remote is None else StoreDuties(settings, remote, self._executors, lambda: self.engine)
         )
         self.values = None if self._stores is None else self._stores.values
         # What `start` has opened. The files are closed last, when no thread uses them any more.
         self._sockets = AsyncExitStack()
         self._files = ExitStack()
 
-        self._subscribers = _Subscribers()
-        self._client_url_error = ""  # as last given to `note_client_url`
+        self._next_tick: asyncio.TimerHandle | None = None
+        self._ticks = 0  # of the engine
+        self._led_until = -math.inf  # when a majority was last known to follow this node
+        self._verifying_disk = False  # Only one check runs at a time, so that none queue up on a hung disk.
+        self._wall_clock_offset_s = 0.0  # It changes when the system clock is set.
+        self._was_ready = False  # It has been ready at some time, which the status calls "started".
+        self.client_url_error = ""  # for the status: why this node's client URL does not lead to it
+
+        # The service and the API are built on a node that has already started, so they subscribe later. Until
+        # then, forwarded writes are dropped and streams are refused.
+        self._on_applied: list[Callable[[], None]] = []
+        self._accept_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
+        self._accept_stream: Accept = lambda: None
 
     async def start(self) -> None:
         """Opens the disk and listens for peers. Does not wait for the cluster to form or elect a leader.
@@ -146,32 +165,34 @@ class RaftNode:
         Raises SnapshotDamaged, or a Fatal error such as ConfigError or JournalDamaged.
         """
         settings = self._settings
+        self._loop = asyncio.get_running_loop()
         self._disk = disk = await self._open_disk()
         self._links = Links(
             settings,
             disk,
             self._executors,
             credentials=self._credentials,
-            accept_stream=lambda: self._subscribers.accept_stream(),
+            accept_stream=lambda: self._accept_stream(),
             on_formed=self._start_engine,
             on_members=self._note_leadership,
             on_fatal=self._on_fatal,
             on_removed=self._on_removed,
         )
+        self.transport = self._links.transport
         self.snapshots = Snapshots(
             disk.opened.store,
             self._stores,
             self._executors,
-            running=lambda: self._running().engine,
+            running=self._running_engine,
             cluster=lambda: self._links.cluster,
         )
-        await self._sockets.enter_async_context(self._links.transport)
+        await self._sockets.enter_async_context(self.transport)
         self._links.start()
-        self._ticker.start()
+        self._tick(due=time.monotonic())
 
     async def _open_disk(self) -> DataDirectory:
         settings, limits = self._settings, self._settings.compaction
-        kernel_sync = KernelSync.open(asyncio.get_running_loop())
+        kernel_sync = KernelSync.open(self._loop)
         kept_bytes = limits.log_bytes_max
         if self._stores is not None:  # The backup may still need older entries.
             kept_bytes += limits.backlog_bytes_max
@@ -188,52 +209,157 @@ class RaftNode:
         finally:
             if kernel_sync is not None:  # It is closed before the journal, which it may still be syncing.
                 self._files.callback(kernel_sync.close)
-        # The journal keeps to its older format until `RunningMember.tick` knows the cluster's protocol level.
+        # The journal keeps to its older format until the engine knows the cluster's protocol level.
         disk.opened.wal.allow_spaced_frames(False)
         return disk
 
     def _start_engine(self, membership: Membership) -> None:
         """Called once, when the disk belongs to a cluster. After a restart, that is within `start`."""
-        self._member = member = RunningMember(
-            self._settings,
-            disk=self._disk,
-            links=self._links,
-            stores=self._stores,
-            snapshots=self.snapshots,
-            executors=self._executors,
-            supervisor=self.supervisor,
-            waiting=self._waiting,
+        disk, drill = self._disk, self._settings.drill
+        self._wall_clock_offset_s = time.time() - now_s()
+        self.engine = engine = self._make_engine()
+        self.machine = engine.machine
+        self.disk_space = DiskSpace(engine, disk.journal, disk.reserve)
+        if self._phase is not _Phase.SERVING:  # The node began to stop while it was forming.
+            engine.drain()
+        if self._stores is not None:
+            self._stores.start(engine, disk.opened.store, self.supervisor)
+        if drill is not None:
+            self._drills = Drills(drill, engine)
+            self.supervisor.repeat("drill", self._drills.step)
+        log.info(
+            "node_formed node=%s cluster=%s members=%s last_index=%d",
+            engine.name,
+            membership.cluster,
+            ",".join(membership.names),
+            self.last_index,
+        )
+        self._links.attach(engine)
+
+    def _make_engine(self) -> Engine:
+        settings, disk, opened, links = self._settings, self._disk, self._disk.opened, self._links
+        if not opened.configurations:  # The cluster has formed since the disk was opened.
+            configurations = startup.configurations_of(opened.wal, opened.snapshot, str(settings.data_dir))
+            opened = replace(opened, configurations=configurations)
+        return Engine(
+            name=settings.name,
+            instance=disk.stored.identity.instance,
+            state=opened,
+            settings=EngineSettings(
+                timing=settings.timing,
+                compaction=settings.compaction,
+                history=settings.history,
+                lasting_history=settings.lasting_history,
+            ),
+            ports=LoopPorts(links, self._executors, self._on_fatal),
+            clock=now_s,
+            rng=random.Random(),
+            backup_store=self.snapshots.published(),
             hooks=Hooks(
                 on_applied=self._entries_applied,
                 on_role=self._note_leadership,
-                on_forwarded=lambda writes: self._subscribers.accept_forwarded(writes),
+                on_forwarded=lambda writes: self._accept_forwarded(writes),
                 on_room=self._on_room,
-                on_sync=self._measures.synced,
-                condition=self._surroundings,
+                on_sync=self.measures.synced,
+                on_membership=links.membership_changed,
+                on_snapshot=disk.reserve.renew_journal_part,
+                archived=(lambda: NO_ARCHIVE) if self._stores is None else self._stores.archived,
+                condition=self._condition,
+                member_of=links.known.member,
+                awaiting_move=links.known.awaiting_move,
+                round_trip_s=lambda peer: links.transport.round_trip_s(peer) or 0.0,
+                unix_time=time.time,
             ),
-            on_fatal=self._on_fatal,
         )
-        if self._phase is not _Phase.SERVING:  # The node began to stop while it was forming.
-            member.drain()
-        self.machine = member.engine.machine
-        member.start(membership)
 
-    def _tick(self) -> None:
+    def _tick(self, due: float) -> None:
+        """How late a tick comes shows how long the event loop was blocked. Missed ones are not made up for,
+        because the engine reads the clock instead of counting them."""
+        now = time.monotonic()
+        self.measures.late_seconds.add(max(0.0, now - due))
+        # The next tick is scheduled first, so that this one can halt the node, and an exception can't.
+        self._next_tick = self._loop.call_later(TICK_S, self._tick, now + TICK_S)
         self._links.tick()
-        self._member.tick()
+        if self.engine is not None:
+            self._tick_engine(self.engine)
+
+    def _tick_engine(self, engine: Engine) -> None:
+        self._check_wall_clock(engine)
+        engine.wal.allow_spaced_frames(engine.core.committed_membership.level >= WITH_SPACED_FRAMES)
+        engine.tick()
+        if engine.core.is_leader:  # A leader without a majority steps down within an election timeout.
+            self._led_until = now_s() - engine.core.timing.election_timeout_s_max
+        self._ticks += 1
+        if self._ticks % VERIFY_DISK_TICKS == 0:
+            self._verify_disk(engine)
+        if self._stores is not None:
+            self._stores.advance(engine, self._disk.opened.store)
+        if self._ticks % MEMBERS_TICKS == 0:
+            self._maintain_members(engine)
+
+    def _maintain_members(self, engine: Engine) -> None:
+        """Lets a leader record what it has learned about the members, their protocol level and the stores."""
+        known = self._links.known
+        engine.maintain_members(
+            known.reconcile,
+            level=known.common_protocol(engine.name),
+            store=None if self._stores is None else self._stores.maintenance.wanted_stores(),
+        )
+
+    def _check_wall_clock(self, engine: Engine) -> None:
+        """Log time is monotonic, so its mapping to wall time goes wrong when the system clock is set."""
+        offset_s = time.time() - now_s()
+        if abs(offset_s - self._wall_clock_offset_s) > CLOCK_STEP_S:
+            self._wall_clock_offset_s = offset_s
+            engine.wall_clock_stepped()
+
+    def _verify_disk(self, engine: Engine) -> None:
+        """Stops the node if its files were removed, or writes its snapshot again if only that was."""
+        disk, snapshot = self._disk, engine.compaction.manifest
+
+        def verified(result: bool | BaseException) -> None:
+            self._verifying_disk = False
+            if isinstance(result, Fatal):
+                self._on_fatal(result)
+            elif result is False and snapshot is not None:
+                engine.compaction.replace(snapshot.id)
+
+        if not self._verifying_disk:
+            self._verifying_disk = True
+            self._executors.run("snapshot-read", lambda: disk.verify(snapshot), verified)
+
+    def _condition(self) -> Condition:
+        """Returns all that decides the node's fitness: its surroundings, disk, jobs, stores and data."""
+        engine, condition = self._formed_engine(), self._surroundings()
+        assert self.disk_space is not None
+        failing_jobs = sorted(self.supervisor.lasting_failures().items())
+        condition = structs.replace(
+            condition, space_bytes=self.disk_space.space_bytes, failing_jobs=failing_jobs
+        )
+        if self._stores is not None:
+            condition = self._stores.add_condition(condition)
+        elif engine.machine.objects.count:
+            error = "the cluster has values there, but this node was started without --snapshots"
+            condition = structs.replace(condition, store_silent_s=math.inf, store_error=error)
+        divergence = engine.agreement.divergence
+        if divergence is not None:
+            detail = f"at index {divergence.index} the state here differed from that of {divergence.leader}"
+            condition = structs.replace(condition, divergence=detail)
+        return condition
 
     def _note_leadership(self) -> None:
         """Called when the role, term, leader or membership changes."""
         self._waiting.changed()
-        self.leadership = self._member.leadership()
-        self._measures.note_leader(self.leadership.leader, self.leadership.term)
+        if self.engine is not None:
+            self.leadership = status.leadership_of(self.engine, self._links)
+        self.measures.note_leader(self.leadership.leader, self.leadership.term)
 
     def _entries_applied(self) -> None:
         """Called after each batch of entries, and after a snapshot from the leader was installed."""
-        assert isinstance(self._member, RunningMember)
-        self.machine = self._member.engine.machine  # A snapshot from the leader replaces it.
+        assert self.engine is not None
+        self.machine = self.engine.machine  # A snapshot from the leader replaces it.
         self._waiting.changed()
-        for callback in self._subscribers.on_applied:
+        for callback in self._on_applied:
             callback()
         self._waiting.reached(self.machine.revision)
 
@@ -245,9 +371,8 @@ class RaftNode:
         while True:
             reason = self._why_not_ready()
             if not reason:
-                member = self._running()
-                if await member.can_read(timeout_s):
-                    member.note_ready()
+                if await self._can_read(timeout_s):
+                    self._was_ready = True
                     return
                 timeout_s = min(2 * timeout_s, READY_READ_S_MAX)
             elif reason != last_reason:
@@ -255,26 +380,48 @@ class RaftNode:
                 on_waiting(reason)
             await asyncio.sleep(TICK_S)
 
+    async def _can_read(self, timeout_s: float) -> bool:
+        """Tries a linearizable read."""
+        engine = self._running_engine()
+        confirmed: asyncio.Future[None] = self._loop.create_future()
+        try:
+            engine.read_index(callback_for(confirmed), timeout_s)
+            await confirmed
+        except RaftkvError:
+            return False
+        return True
+
     def drain(self) -> None:
         """Stops accepting writes."""
         self._phase = max(self._phase, _Phase.DRAINING)
-        self._member.drain()
+        if self.engine is not None:
+            self.engine.drain()
 
     async def hand_over(self) -> None:
         """If this node is the leader, tries to transfer leadership. The node keeps serving."""
-        await self._member.hand_over()
+        if self.engine is not None and self.engine.core.is_leader:
+            with suppress(TransferFailed):
+                await self._transfer(self.engine, to=None)
 
     async def leave(self, *, timeout_s: float) -> None:
         """Finishes the accepted writes, then transfers leadership. Waits at most `timeout_s`."""
         self.drain()
-        await self._member.leave(timeout_s)
+        engine = self.engine
+        if engine is None:
+            return
+        deadline = self._loop.time() + timeout_s
+        await self._waiting.until(lambda: not engine.proposals.outstanding, deadline)
+        if engine.core.is_leader and engine.transfer_leadership():
+            await self._waiting.until(lambda: not engine.core.is_leader, deadline)
 
     def halt(self) -> None:
         """Stops taking part in consensus, without waiting for anything. `stop` must still be called."""
         self._phase = max(self._phase, _Phase.HALTED)
         self._executors.stop()
-        self._ticker.stop()
-        self._member.halt()
+        if self._next_tick is not None:
+            self._next_tick.cancel()
+        if self.engine is not None:
+            self.engine.stop()
 
     async def stop(self) -> None:
         """Stops at once, without transferring leadership or finishing pending requests. Idempotent."""
@@ -282,7 +429,7 @@ class RaftNode:
             return
         self._phase = _STOPPED
         self.halt()
-        self._measures.forget_collector()
+        self.measures.forget_collector()
         if self._stores is not None:
             self._stores.maintenance.stop()
         await self.supervisor.stop()
@@ -297,83 +444,71 @@ class RaftNode:
         """Whether `stop` has left threads behind that are blocked on the backup store."""
         return self._stores is not None and self._stores.was_abandoned
 
-    def engine_if_formed(self) -> Engine | None:
-        """For the metrics and the background jobs, which also run while the node is forming."""
-        return self._member.engine if isinstance(self._member, RunningMember) else None
-
     def check_formed(self) -> None:
         if self._phase is _STOPPED:
             raise Draining(f"{self._settings.name} is stopping")
-        if isinstance(self._member, FormingMember):
-            raise NotReady(self._member.why_not_ready())
+        if self.engine is None:
+            raise NotReady(self._links.not_formed())
 
-    def _running(self) -> RunningMember:
-        """Returns the member. Raises NotReady while it is forming, and Draining once it has stopped."""
+    def _formed_engine(self) -> Engine:
+        """Returns the engine. Raises NotReady while the node is forming."""
+        if self.engine is None:
+            raise NotReady(self._links.not_formed())
+        return self.engine
+
+    def _running_engine(self) -> Engine:
+        """Like `_formed_engine`, but also raises Draining once the node has stopped."""
         self.check_formed()
-        assert isinstance(self._member, RunningMember)
-        return self._member
-
-    def note_client_url(self, error: str) -> None:
-        """Records for the status why this node's client URL does not lead to it, or "" if it does."""
-        self._client_url_error = error
-
-    def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
-        """Replaces the secrets with which the members authenticate each other."""
-        self._links.transport.set_secrets(secrets)
-
-    def measure_collector(self) -> None:
-        """Times the garbage collector until `stop`, for the metrics. The hook is process-wide."""
-        self._measures.watch_collector()
-
-    @property
-    def disk_space(self) -> DiskSpace | None:
-        """Keeps room on the disk for the next snapshot. None while the node is forming."""
-        return self._member.disk_space
+        return self._formed_engine()
 
     def log_time_ms(self) -> int:
         """Returns the current log time on the leader, and 0 on other nodes."""
-        return self._member.log_time_ms()
+        engine = self.engine
+        return engine.proposals.log_time_ms if engine is not None and engine.core.leading else 0
 
     def samples(self) -> Iterable[Sample | Distribution]:
         """Yields this member's metrics for `Metrics.source`. The service layer reports those of the data."""
-        yield from measures.engine_samples(self.engine_if_formed())
-        yield from measures.node_samples(self._measures)
+        yield from measures.engine_samples(self.engine)
+        yield from measures.node_samples(self.measures)
         yield from measures.membership_samples(self.status())
         yield from measures.disk_samples(self._settings.data_dir)
-        yield from measures.link_samples(self._links.transport.links())
+        yield from measures.link_samples(self.transport.links())
 
     @property
     def last_index(self) -> int:
-        return self._member.last_index
+        return 0 if self.engine is None else self.engine.core.last_index
 
     @property
     def inherited_index(self) -> int:
-        return self._member.inherited_index
+        return 0 if self.engine is None else self.engine.core.noop_index
 
     def propose_soon(self, commands: Sequence[Command], done: Done, *, deadline: Deadline) -> None:
-        self._member.engine.propose(list(map(encode, commands)), done, time_to_write_s(deadline))
+        engine = self.engine or self._formed_engine()  # This saves a call for each request.
+        engine.propose(list(map(encode, commands)), done, _time_to_write_s(deadline))
 
     @property
     def forwards_writes(self) -> bool:
-        return self._member.engine.forwards_writes
+        return self.engine is not None and self.engine.forwards_writes
 
     def forward_soon(self, command: Command, done: Done, *, deadline: Deadline, owner: str) -> None:
-        self._member.engine.forward(encode(command), owner, done, time_to_write_s(deadline))
+        engine = self.engine or self._formed_engine()
+        engine.forward(encode(command), owner, done, _time_to_write_s(deadline))
 
     def on_forwarded(self, accept: Callable[[ForwardedWrites], None]) -> None:
-        self._subscribers.accept_forwarded = accept
+        self._accept_forwarded = accept
 
     async def open_tunnel(self, member: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         return await self._links.tunnel.open(member, protocol)
 
     def on_tunnel(self, accept: Accept) -> None:
-        self._subscribers.accept_stream = accept
+        self._accept_stream = accept
 
     def read_soon(self, done: Callable[[RaftkvError | None], None], *, deadline: Deadline) -> None:
-        self._member.engine.read_index(done, seconds_until(deadline))
+        engine = self.engine or self._formed_engine()
+        engine.read_index(done, seconds_until(deadline))
 
     def holds_read_lease(self) -> bool:
-        return self._settings.timing.read_lease and self._member.engine.holds_read_lease()
+        return self._settings.timing.read_lease and self.engine is not None and self.engine.holds_read_lease()
 
     async def wait_revision(self, revision: int, *, deadline: Deadline) -> None:
         self.check_formed()
@@ -382,56 +517,191 @@ class RaftNode:
 
     @property
     def leadership_moves(self) -> bool:
-        return self._member.engine.leadership_moves
+        return self.engine is not None and self.engine.leadership_moves
 
     async def wait_for_leader(self, *, deadline: Deadline) -> None:
-        await self._member.wait_for_leader(deadline=deadline)
+        """Waits for an election or a handover. No event reports its timeout, so this also polls."""
+        end = self._loop.time() + seconds_until(deadline)
+        until = -math.inf
+        while self.leadership_moves and until < end:
+            until = min(end, self._loop.time() + LEADER_POLL_S)
+            await self._waiting.until(lambda: not self.leadership_moves, until)
 
     def on_applied(self, callback: Callable[[], None]) -> None:
-        self._subscribers.on_applied.append(callback)
+        self._on_applied.append(callback)
 
     def keep_lease(self, lease: int) -> int | None:
-        return self._running().keep_lease(lease)
+        return self._running_engine().deadlines.keep(lease)
 
     def lease_left_ms(self, lease: int) -> int | None:
-        return self._running().lease_left_ms(lease)
+        return self._running_engine().deadlines.left_ms(lease)
 
     @property
     def expects_leader(self) -> bool:
-        return self._member.expects_leader
+        return self.engine is None or self.engine.core.expects_leader
 
     def staleness_ms(self) -> float:
-        return self._member.staleness_ms()
+        """A leader returns 0, because it steps down when it loses its majority."""
+        if self.engine is None:
+            return math.inf
+        core = self.engine.core
+        if core.is_leader:
+            return 0.0
+        return (now_s() - max(core.liveness.last_leader_contact, self._led_until)) * 1000
 
     def plan_membership(self, change: Change) -> Plan:
-        return self._running().plan_membership(change)
+        engine = self._running_engine()
+        return Plan(engine.membership, engine.changes.plan(change), engine.core.replication.reachable)
 
     async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership:
-        return await self._running().change_membership(change, deadline=deadline)
+        """A leader can't remove itself, so it hands over first. The engine then rejects the change as any
+        follower's does, and the caller repeats it at the new leader."""
+        engine = self._running_engine()
+        if change == Remove(engine.name) and engine.core.is_leader:
+            engine.changes.plan(change)  # A change that would be refused must not move leadership.
+            await self._transfer(engine, to=None)
+        applied: asyncio.Future[Sequence[Applied]] = self._loop.create_future()
+        after = engine.change_membership(change, callback_for(applied), _time_to_write_s(deadline))
+        await applied
+        return after
 
     async def transfer_leadership(self, to: str | None) -> None:
-        await self._running().transfer_leadership(to)
+        await self._transfer(self._running_engine(), to)
+
+    async def _transfer(self, engine: Engine, to: str | None) -> None:
+        """Returns once this node has stepped down. Raises TransferFailed."""
+        if not engine.transfer_leadership(to):
+            raise TransferFailed(
+                f"{to or 'every other voter'} is not connected, or not a voter: leadership was not "
+                "transferred"
+            )
+        # The successor may need this long once to catch up, and once more to be elected.
+        await self.wait_for_leader(deadline=deadline_in(2 * engine.core.timing.lag_s_max))
+        if engine.core.is_leader:
+            raise TransferFailed(engine.transfer.why_failed(to))
 
     def status(self) -> NodeStatus:
         why_not_ready = self._why_not_ready()
         if not why_not_ready:
             # `wait_ready` only polls. Without this, a status could say "ready" but not yet "started".
-            self._running().note_ready()
+            self._was_ready = True
         report = status.node_status(
             self._settings,
             self._disk.opened.wal,
             self._links,
             self.leadership,
             why_not_ready=why_not_ready,
-            client_url_error=self._client_url_error,
+            client_url_error=self.client_url_error,
             draining=self._phase is not _Phase.SERVING,
         )
         if self._stores is not None:
             report = self._stores.add_status(report)
-        return self._member.add_status(report)
+        if self.engine is None:
+            return report
+        drill = None if self._drills is None else self._drills.status()
+        return status.with_engine(report, self.engine, started=self._was_ready, drill=drill)
 
     def _why_not_ready(self) -> str:
         """Returns why the node is not ready, or "" if it is."""
         if self._phase is not _Phase.SERVING:
             return f"{self._settings.name} is stopping"
-        return self._member.why_not_ready()
+        engine = self.engine
+        if engine is None:
+            return self._links.not_formed()
+        if engine.core.leader is None:
+            refusals = (
+                f"; {peer}: {refused.refusal.reason}" for peer, refused in self._links.known.refusals.items()
+            )
+            return engine.core.liveness.why_no_leader() + "".join(refusals)
+        for defect in engine.fitness.defects:
+            if not defect.serves:
+                return defect.detail
+        if behind := engine.why_behind():
+            return behind
+        # A new cluster can serve reads one entry before it can serve watches and leases.
+        expects_history = not self._was_ready and engine.core.committed_membership.level >= WITH_HISTORY
+        if expects_history and engine.machine.history.window is None:
+            return "the cluster's first leader has yet to start the history"
+        return ""
+
+
+class LoopPorts:
+    """Implements `raft.ports.Ports` with the running event loop. The simulation has its own."""
+
+    def __init__(self, links: Links, executors: Executors, on_fatal: Callable[[Fatal], None]) -> None:
+        self._links = links
+        self._executors = executors
+        self._on_fatal = on_fatal
+        self._loop = asyncio.get_running_loop()  # On Python 3.11, each such call is a system call.
+
+    def send(self, peer: str, message: Message) -> None:
+        self._links.send(peer, message)
+
+    def run(self, worker: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
+        self._executors.run(worker, job, done)
+
+    def soon(self, callback: Callable[[], None]) -> None:
+        self._loop.call_soon(callback)
+
+    def fatal(self, error: Fatal) -> None:
+        self._on_fatal(error)
+
+
+class _Waiter(NamedTuple):
+    revision: int
+    number: int  # a tie-breaker, so that futures are never compared
+    future: asyncio.Future[None]  # It is cancelled if the caller has given up.
+
+
+class Waiting:
+    """The tasks that wait until this node has applied a revision, or until its role changes.
+
+    Waiters for a revision are woken in order, by `reached`. All others recheck after each `changed`.
+    """
+
+    def __init__(self) -> None:
+        self._changed = asyncio.Event()
+        self._revisions: list[_Waiter] = []  # a heap
+        self._numbers = itertools.count()
+        # Abandoned waiters behind a live one would pile up, so the heap is swept when it has this length.
+        self._sweep_at = _ABANDONED_MAX
+
+    def changed(self) -> None:
+        """Call this when entries are applied, or the role, term or leader changes."""
+        self._changed.set()
+
+    def reached(self, revision: int) -> None:
+        """Wakes the waiters for this revision and earlier ones."""
+        revisions = self._revisions
+        while revisions and (revisions[0].revision <= revision or revisions[0].future.done()):
+            future = heapq.heappop(revisions).future
+            if not future.done():
+                future.set_result(None)
+
+    async def for_revision(self, revision: int, *, deadline: Deadline) -> None:
+        """Raises TimeoutError."""
+        if len(self._revisions) >= self._sweep_at:
+            self._revisions = [waiter for waiter in self._revisions if not waiter.future.done()]
+            heapq.heapify(self._revisions)
+            self._sweep_at = 2 * len(self._revisions) + _ABANDONED_MAX
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        heapq.heappush(self._revisions, _Waiter(revision, next(self._numbers), future))
+        async with asyncio.timeout(seconds_until(deadline)):
+            await future
+
+    async def until(self, condition: Callable[[], bool], deadline: float) -> None:
+        """Waits for `condition` until `deadline` on the loop's clock. Only `changed` causes a recheck."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                while not condition():
+                    self._changed.clear()
+                    await self._changed.wait()
+
+
+def _time_to_write_s(deadline: Deadline) -> float:
+    """Converts a deadline for the engine, which has a clock of its own. Raises Overloaded if it has passed:
+    a write that began now could only be reported as unknown."""
+    seconds = deadline - time.monotonic()
+    if seconds <= 0:
+        raise Overloaded("the timeout ran out before the write could begin; nothing was written, try again")
+    return seconds

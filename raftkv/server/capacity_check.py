@@ -52,8 +52,8 @@ class CapacityCheck:
                 spare_bytes=space.usage().spare_history_bytes,
             )
         service.outcome_expiry.check(self._raft.log_time_ms())
-        if (engine := self._raft.engine_if_formed()) is not None:
-            engine.compaction.note_memory(is_tight=capacity.memory_is_tight)
+        if self._raft.engine is not None:
+            self._raft.engine.compaction.note_memory(is_tight=capacity.memory_is_tight)
         is_tight = capacity.memory_is_tight or capacity.disks.are_tight
         return TIGHT_POLL_S if is_tight or space is None else CAPACITY_POLL_S
 

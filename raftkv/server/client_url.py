@@ -168,7 +168,6 @@ class OwnUrl:
         self._member = member
         self._credentials = credentials
         self._resolver = Resolver()
-        self._error = ""  # what the last check found
         self._distrusted: ssl.SSLContext | None = None  # Trying it again would only fill the log.
 
     async def check(self) -> float:
@@ -185,10 +184,9 @@ class OwnUrl:
                 self._distrusted = tls
             elif failure.kind is Failure.CERTAIN:
                 error = f"the client URL of {member.name}, {member.client_url}, does not work: {failure}"
-        if error and error != self._error:
+        if error and error != raft.client_url_error:
             log.error('client_url_failing peer=%s reason="%s"', member.name, error)
-        elif self._error and not error:
+        elif raft.client_url_error and not error:
             log.info("client_url_works peer=%s", member.name)
-        self._error = error
-        raft.note_client_url(error)
+        raft.client_url_error = error
         return RECHECK_S

@@ -102,7 +102,7 @@ async def serve(config: Config) -> int:
 
 def _on_listening(server: NodeServer) -> None:
     collector.freeze_startup_objects()
-    server.raft.measure_collector()
+    server.raft.measures.watch_collector()
     if host_is_booting():
         asyncio.get_running_loop().call_later(BOOT_WAIT_S, notify, "READY=1")
 

@@ -144,7 +144,7 @@ class NodeServer:
         self._watch_files(stack)
         stack.push_async_callback(raft.stop)
         await raft.start()
-        self._follow_secrets(raft.set_secrets)
+        self._follow_secrets(raft.transport.set_secrets)
         self._service = service = make_service(config, raft)
         audit = self._open_audit(stack)
         self._capacity = capacity = CapacityCheck(service, raft, config)

@@ -167,7 +167,7 @@ class StoredValues:
     async def _share_marks(self, mover: Mover, announcements: _Announcements) -> float:
         """Publishes this member's marks, and adopts the lowest ones of all members."""
         mover.adopt_lowest_marks()
-        self._writes.throttle.stall_at(mover.marks.stall)
+        self._writes.throttle.stall_bytes = mover.marks.stall
         await announcements.announce_marks(self._marks)
         return RETRY_S
 

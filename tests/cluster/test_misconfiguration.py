@@ -32,7 +32,6 @@ from raftkv.client import Client, tls_context
 from raftkv.config.load import load
 from raftkv.errors import Fatal
 from raftkv.http.app import ApiServer
-from raftkv.node.forming_member import FormingMember
 from raftkv.server import client_url, preflight
 from raftkv.server.node import NodeServer
 from tests.certificates import Certificates
@@ -341,7 +340,7 @@ async def running(site: Site) -> AsyncIterator[dict[str, str]]:
         finally:
             for server in servers:
                 server.raft.halt()  # skips the leadership transfer
-                server.raft._member = FormingMember(lambda: "halted")
+                server.raft.engine = None
                 server.stop()
     # A TLS connection that was closed at the last moment still waits for its other end.
     transports = asyncio.get_running_loop()._transports

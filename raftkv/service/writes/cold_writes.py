@@ -139,13 +139,9 @@ class Throttle:
 
     def __init__(self, machine: Callable[[], Machine], stall_bytes: int) -> None:
         self._machine = machine
-        self.stall_bytes = stall_bytes
+        self.stall_bytes = stall_bytes  # Responses that are held see a new value after the next change.
         # The responses that are held back, each with the timer that sends it at the latest.
         self._delayed: dict[Callable[[], None], asyncio.TimerHandle] = {}
-
-    def stall_at(self, stall_bytes: int) -> None:
-        """Moves the threshold. Responses that are held already see it after the next change."""
-        self.stall_bytes = stall_bytes
 
     def delaying(self, command: Command, done: Done, deadline: Deadline) -> Done:
         """Returns the callback to use for the command. It holds the response back if memory is short, and

@@ -27,9 +27,7 @@ from raftkv.journal.replay import Overflow
 from raftkv.journal.wal import Wal
 from raftkv.model import Member
 from raftkv.node import raft_node, startup
-from raftkv.node.forming_member import FormingMember
-from raftkv.node.ports import LoopPorts
-from raftkv.node.raft_node import RaftNode
+from raftkv.node.raft_node import LoopPorts, RaftNode
 from raftkv.peers.identity import load_or_create
 from raftkv.raft.messages import AppendReply, Message, RequestVote, SnapshotInstalled, VoteReply
 from raftkv.server import main as server
@@ -144,9 +142,10 @@ class Node:
                 disk.kill()
         self.host.network.end_process(process, power_cut=power_cut)
         if self.raft is not None:
-            self.raft._member.halt()  # Closing its coroutines after the run must not drive the engine.
+            if self.raft.engine is not None:
+                self.raft.engine.stop()  # Closing its coroutines after the run must not drive the engine.
             # This frees the engine, whose queued work the garbage collector can't see.
-            self.raft._member = FormingMember(lambda: "killed")
+            self.raft.engine = self.raft.disk_space = self.raft._drills = None
             self.raft = None
 
     def lose_disk(self) -> None:
@@ -176,7 +175,7 @@ class Node:
 
     @property
     def formed(self) -> bool:
-        return self.raft is not None and self.raft.engine_if_formed() is not None
+        return self.raft is not None and self.raft.engine is not None
 
     @property
     def knows_leader(self) -> bool:
@@ -189,7 +188,7 @@ class Node:
 
     def on_formed(self) -> None:
         assert self.raft is not None
-        self.engine: Any = self.raft.engine_if_formed()
+        self.engine: Any = self.raft.engine
         self.core = self.engine.core
         self.wal: Wal = self.engine.wal
         self._world.node_formed(self)
@@ -311,7 +310,7 @@ def observed(world: World) -> Iterator[None]:
         world.shape.values.applied() if world.shape.values else contextlib.nullcontext(),
         mock.patch.object(ObservedNode, "world", world, create=True),
         mock.patch("raftkv.server.node.RaftNode", ObservedNode),
-        mock.patch("raftkv.node.running_member.LoopPorts", partial(ObservedPorts, world)),
+        mock.patch("raftkv.node.raft_node.LoopPorts", partial(ObservedPorts, world)),
         mock.patch.object(wiring, "open_bucket", lambda *_: world.store),
         mock.patch.object(restoring, "open_bucket", lambda *_: world.store),
         mock.patch.object(server, "print_line", lambda *_: None),

@@ -25,7 +25,7 @@ from raftkv.errors import (
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.model import Identity, Membership
-from raftkv.node import running_member
+from raftkv.node import raft_node
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.store_duties import StoreProbe
 from raftkv.peers.admission import DUPLICATE, AdmissionState, Refusal
@@ -86,7 +86,7 @@ async def test_a_forming_node_rejects_requests_and_names_whom_it_waits_for(tmp_p
 
 async def test_a_node_that_began_to_stop_while_it_was_forming_accepts_no_write(tmp_path: Path) -> None:
     async with started(tmp_path, ALONE) as node:
-        assert node.engine_if_formed() is None
+        assert node.engine is None
         node.drain()
         await until(lambda: node.leadership.role == "leader")
         with pytest.raises(Draining):
@@ -102,9 +102,9 @@ async def test_a_node_that_stops_while_it_writes_its_first_membership_starts_no_
         if halts_first:
             node.halt()
             await node._executors.close()  # The write has reported its result when this returns.
-    assert node.engine_if_formed() is None
+    assert node.engine is None
     async with started(tmp_path, ALONE) as restarted:
-        assert restarted.engine_if_formed() is not None
+        assert restarted.engine is not None
 
 
 @pytest.mark.parametrize("end", [RaftNode.drain, RaftNode.halt])
@@ -133,7 +133,7 @@ async def test_a_write_wakes_those_who_wait_for_its_revision(leader: RaftNode) -
 
 
 async def test_subscribers_see_the_state_that_a_snapshot_has_brought(leader: RaftNode) -> None:
-    engine, seen = leader.engine_if_formed(), []
+    engine, seen = leader.engine, []
     leader.halt()
     leader.on_applied(lambda: seen.append(leader.machine))
     engine.applier.machine = Machine()
@@ -149,7 +149,8 @@ async def test_a_leader_whose_removal_is_refused_does_not_try_to_hand_over(leade
 
 async def test_changes_get_the_right_time_after_the_clock_is_set(tmp_path: Path, monkeypatch) -> None:
     step_s = 0
-    monkeypatch.setattr(running_member, "time", SimpleNamespace(time=lambda: time.time() + step_s))
+    clock = SimpleNamespace(time=lambda: time.time() + step_s, monotonic=time.monotonic)
+    monkeypatch.setattr(raft_node, "time", clock)
     async with started(tmp_path, ALONE) as node:
         await node.wait_ready()
         step_s = 86_400
@@ -157,7 +158,7 @@ async def test_changes_get_the_right_time_after_the_clock_is_set(tmp_path: Path,
 
 
 async def test_a_node_stops_when_it_could_not_restart(leader, fatals, tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(running_member, "VERIFY_DISK_TICKS", 1)
+    monkeypatch.setattr(raft_node, "VERIFY_DISK_TICKS", 1)
     (tmp_path / IDENTITY_FILE).unlink()
     await until(lambda: fatals)
     assert IDENTITY_FILE in str(fatals[0])
@@ -169,10 +170,10 @@ async def test_the_snapshot_that_a_restart_needs_is_kept_or_written_again(
     manifest = await leader.snapshots.create()
     with pytest.raises(BadRequest, match="starts from"):
         await leader.snapshots.delete(manifest.id)
-    store, compaction = leader._disk.opened.store, leader.engine_if_formed().compaction
+    store, compaction = leader._disk.opened.store, leader.engine.compaction
     taken = compaction.snapshots_taken
     await leader._executors.call("snapshot", lambda: store.delete(manifest.id))
-    monkeypatch.setattr(running_member, "VERIFY_DISK_TICKS", 1)
+    monkeypatch.setattr(raft_node, "VERIFY_DISK_TICKS", 1)
     await until(lambda: compaction.snapshots_taken > taken)
     assert not fatals
 
@@ -180,7 +181,7 @@ async def test_the_snapshot_that_a_restart_needs_is_kept_or_written_again(
 async def test_the_journal_keeps_what_the_backup_lacks(tmp_path: Path) -> None:
     async with started(tmp_path, ALONE, remote=BackupStore(MemoryBucket("file:///store"))) as node:
         await node.wait_ready()
-        assert node.engine_if_formed()._hooks.archived() <= node.last_index
+        assert node.engine._hooks.archived() <= node.last_index
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])
@@ -193,7 +194,7 @@ async def test_an_empty_place_is_an_error_only_where_the_cluster_has_its_store(i
 
 async def test_only_the_leader_can_tell_a_node_that_it_was_removed(tmp_path: Path, fatals) -> None:
     async with with_silent_peer(tmp_path, fatals) as (n1, _):
-        engine = n1.engine_if_formed()
+        engine = n1.engine
         removed = Removed(changed(engine.membership, Remove("n1"), term=1, index=2))
         n1._links._on_message(N2, removed)
         assert not fatals

@@ -134,8 +134,8 @@ async def test_consensus_detects_system_suspend(tmp_path: Path) -> None:
     )
     try:
         await n1.start()
-        await until(lambda: n1.engine_if_formed() is not None)
-        assert n1.engine_if_formed().core.clock is now_s
+        await until(lambda: n1.engine is not None)
+        assert n1.engine.core.clock is now_s
     finally:
         await n1.stop()
 
@@ -153,7 +153,7 @@ async def test_a_new_cluster_is_not_ready_before_it_can_serve_watches(
         await n1.start()
         await until(lambda: "has yet to start the history" in n1.status().ready_reason)
         monkeypatch.undo()
-        n1.engine_if_formed().wall_clock_stepped()  # logs the first commands again
+        n1.engine.wall_clock_stepped()  # logs the first commands again
         await n1.wait_ready()
         assert n1.machine.history.window is not None
     finally:

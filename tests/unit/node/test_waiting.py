@@ -7,7 +7,7 @@ import gc
 
 import pytest
 
-from raftkv.node.waiting import Waiting
+from raftkv.node.raft_node import Waiting
 from raftkv.system.clock import deadline_in
 
 
