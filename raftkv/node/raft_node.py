@@ -56,7 +56,7 @@ from raftkv.peers.tunnel import Accept
 from raftkv.raft.engine import Engine
 from raftkv.raft.engine_setup import EngineSettings
 from raftkv.raft.health.fitness import Condition
-from raftkv.raft.membership import Change, Plan, Remove
+from raftkv.raft.membership import Change, MembershipPlan, Remove
 from raftkv.raft.messages import Message
 from raftkv.raft.ports import NO_ARCHIVE, Hooks
 from raftkv.raft.requests.forwarding import ForwardedWrites
@@ -549,9 +549,11 @@ class RaftNode:
             return 0.0
         return (now_s() - max(core.liveness.last_leader_contact, self._led_until)) * 1000
 
-    def plan_membership(self, change: Change) -> Plan:
+    def plan_membership(self, change: Change) -> MembershipPlan:
         engine = self._running_engine()
-        return Plan(engine.membership, engine.changes.plan(change), engine.core.replication.reachable)
+        return MembershipPlan(
+            engine.membership, engine.changes.plan(change), engine.core.replication.reachable
+        )
 
     async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership:
         """A leader can't remove itself, so it hands over first. The engine then rejects the change as any

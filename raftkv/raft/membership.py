@@ -111,7 +111,7 @@ class Remember:
 Change = Add | Reserve | Introduce | Bind | Promote | Remove | Move | Redirect | Raise | Remember
 
 
-class Plan(NamedTuple):
+class MembershipPlan(NamedTuple):
     """What a change would do, and which members respond to the leader now."""
 
     before: Membership

@@ -18,7 +18,7 @@ from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.model import Membership
-from raftkv.raft.membership import Change, Plan
+from raftkv.raft.membership import Change, MembershipPlan
 from raftkv.raft.requests.forwarding import ForwardedWrites
 from raftkv.raft.requests.proposals import Done
 from raftkv.raft.status import Leadership, NodeStatus
@@ -157,7 +157,7 @@ class Consensus(Protocol):
         """Returns when another member leads. After NotReady or TransferFailed, this node still leads."""
         ...
 
-    def plan_membership(self, change: Change) -> Plan:
+    def plan_membership(self, change: Change) -> MembershipPlan:
         """Returns the old and new membership, and who is reachable. Raises like `change_membership`."""
         ...
 

@@ -29,7 +29,7 @@ from raftkv.kv.operations import BeginTerm, Command, KeepHistory
 from raftkv.model import Applied, Member, Membership
 from raftkv.peers.tunnel import Tunnel
 from raftkv.raft.core.quorum import quorum_of
-from raftkv.raft.membership import Change, Plan, Promote, changed, check_quorum
+from raftkv.raft.membership import Change, MembershipPlan, Promote, changed, check_quorum
 from raftkv.raft.requests.lease_deadlines import Deadlines
 from raftkv.raft.requests.proposals import Done
 from raftkv.raft.status import (
@@ -259,13 +259,13 @@ class LocalConsensus:
     def drain(self) -> None:
         self.drained = True
 
-    def plan_membership(self, change: Change) -> Plan:
+    def plan_membership(self, change: Change) -> MembershipPlan:
         reachable = frozenset({"n1", "n2"})
         if isinstance(change, Promote) and change.name in self.membership.learners:
             raise NotCaughtUp(f"{change.name} has the log up to 0 of 9")
         after = changed(self.membership, change, term=1, index=self.membership.index + 1)
         check_quorum(self.membership, after, reachable)
-        return Plan(self.membership, after, reachable)
+        return MembershipPlan(self.membership, after, reachable)
 
     async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership:
         _, self.membership, _ = self.plan_membership(change)
