@@ -35,7 +35,8 @@ Each package's `__init__.py` explains its purpose, its design, and where to star
     metrics.py            counters and histograms, and their Prometheus export
 
 Imports point one way: http -> {rest, etcd} -> api -> service -> raft -> {journal, snapshot} -> kv, and
-node -> peers -> raft. `server/` sees everything. The command line is in `cluster/`, outside of this package.
+node -> peers -> raft. Both service and node use disk -> raft. `server/` sees everything. The command
+line is in `cluster/`, outside of this package.
 
 One asyncio event loop owns a node's state, so that state needs no locks. Blocking work, such as compression,
 runs on an executor thread and returns to the loop as a callback. On Linux, most journal syncs need no thread,

@@ -27,6 +27,7 @@ from raftkv.disk.stages import (
     stage_of,
     successor_room_bytes_min,
 )
+from raftkv.errors import DiskSpaceLow
 from raftkv.raft.status import Room
 
 log = logging.getLogger("raftkv.service.capacity")
@@ -138,6 +139,20 @@ class Disks:
     def hold(self, value_bytes: int, copies: int = COPIES_ON_DISK) -> bool:
         """Whether this node, and the followers that it depends on, have room for values of this size."""
         return self._reading.room is None or holds(self.least_room_bytes(copies), value_bytes)
+
+    def error_for(self, value_bytes: int) -> DiskSpaceLow | None:
+        """Returns the error for a rejected write of this size, if the cause is a shortage of disk space that
+        does not end by itself."""
+        if self.own_stage >= Stage.LOW:
+            return DiskSpaceLow(self.describe_shortage())
+        if self.stage >= Stage.LOW:
+            return DiskSpaceLow(FOLLOWERS_ARE_LOW)
+        if self.stage is Stage.RECLAIMING or self.hold(value_bytes, copies=0):  # without the writes in flight
+            return None
+        return DiskSpaceLow(
+            "the disk of the leader, or of a follower that it needs, has no room for this write: free some "
+            "space, or delete keys"
+        )
 
     def successor_room_bytes_min(self) -> int | None:
         """Returns the room that makes another member a better leader, or None unless this disk is LOW."""

@@ -46,9 +46,9 @@ GAIN_SHARE_DIVISOR: Final = 8  # An early snapshot should free at least this sha
 KEPT_SHARE_DIVISOR: Final = 8  # The history is cut to this share of the data.
 KEPT_BYTES_MIN: Final = 64 << 10
 
-CUT_PATIENCE_S: Final = 5.0  # Long enough for an early snapshot, or a handover to a member that has room.
+CUT_DELAY_S: Final = 5.0  # Long enough for an early snapshot, or a handover to a member that has room.
 # What a node can reclaim is an estimate, and its snapshots may fail. After this long, an operator must know.
-RECLAIMING_S_MAX: Final = 2 * CUT_PATIENCE_S
+RECLAIMING_S_MAX: Final = 2 * CUT_DELAY_S
 
 
 class Stage(IntEnum):
@@ -192,11 +192,11 @@ def cut_delay_s(
     if stage is Stage.RECLAIMING and not _recovers(disk, cut_bytes=0):
         return 0.0  # Only the cut ends this shortage, so any other leader would make it too.
     if stage >= Stage.RECLAIMING:
-        return CUT_PATIENCE_S
+        return CUT_DELAY_S
     # A member that the cluster can do without costs everybody's history only if that ends its shortage.
     lacking = [clear_level(disk.room_bytes_min) - room for room in low_rooms]
     lacking += [disk.usage.image_bytes - space for space in spaces]
-    return CUT_PATIENCE_S if any(0 < each <= disk.usage.history_bytes for each in lacking) else math.inf
+    return CUT_DELAY_S if any(0 < each <= disk.usage.history_bytes for each in lacking) else math.inf
 
 
 def _recovers(disk: Disk, *, cut_bytes: int) -> bool:

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 
 from raftkv.disk.admission import FOLLOWERS_ARE_LOW, TIGHT_FACTOR, Disks, log_shortage
 from raftkv.disk.stages import Stage, clear_level
-from raftkv.errors import DiskSpaceLow, MemoryLow, NoRoom, Overloaded, QuotaExceeded
+from raftkv.errors import MemoryLow, NoRoom, Overloaded, QuotaExceeded
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.operation import Sizes
@@ -163,19 +163,11 @@ class Capacity:
 
     def _reject_for_good(self, command: Command, machine: Machine, in_flight_bytes: int) -> NoRoom | None:
         """Returns the error for a shortage that somebody must resolve, or None if it ends by itself."""
-        if self.disks.own_stage >= Stage.LOW:
-            return DiskSpaceLow(self.disks.describe_shortage())
-        if self._memory.is_low:
+        if self._memory.is_low and self.disks.own_stage < Stage.LOW:
             return MemoryLow(self._memory.describe_shortage())
-        if self.disks.stage >= Stage.LOW:
-            return DiskSpaceLow(FOLLOWERS_ARE_LOW)
-        if self.disks.stage is Stage.RECLAIMING:
-            return None
-        if not self.disks.hold(command.size_bytes, copies=0):  # even without the writes in flight
-            return DiskSpaceLow(
-                "the disk of the leader, or of a follower that it needs, has no room for this write: free "
-                "some space, or delete keys"
-            )
+        error = self.disks.error_for(command.size_bytes)
+        if error is not None or self.disks.stage is Stage.RECLAIMING:
+            return error
         growth = command.growth(Sizes(machine))
         if growth <= 0 or not self.quota.is_exceeded_by(machine.bytes + in_flight_bytes + growth):
             return None

@@ -7,7 +7,7 @@ from math import inf
 import pytest
 
 from raftkv.disk.stages import (
-    CUT_PATIENCE_S,
+    CUT_DELAY_S,
     RECLAIMING_S_MAX,
     Disk,
     Shortage,
@@ -74,14 +74,14 @@ def test_readings_give_a_stage(readings: Disk, shortage: Shortage | None, stage:
 
 CUTS = {
     "enough room": (disk(100), [], [], inf),
-    "a handover may still come": (disk(30), [], [], CUT_PATIENCE_S),
-    "a snapshot is enough": (disk(60, history=30, journal=50), [], [], CUT_PATIENCE_S),
+    "a handover may still come": (disk(30), [], [], CUT_DELAY_S),
+    "a snapshot is enough": (disk(60, history=30, journal=50), [], [], CUT_DELAY_S),
     "only the cut helps": (disk(60, history=30), [], [], 0),
     "the last megabytes": (disk(3), [], [], 0),
-    "it helps a follower": (disk(100), [62], [], CUT_PATIENCE_S),
+    "it helps a follower": (disk(100), [62], [], CUT_DELAY_S),
     "it would not help the follower": (disk(100), [61], [], inf),
     "the follower lacks inodes": (disk(100), [900], [], inf),
-    "a full follower could then take a snapshot": (disk(100), [], [80], CUT_PATIENCE_S),
+    "a full follower could then take a snapshot": (disk(100), [], [80], CUT_DELAY_S),
     "it still could not": (disk(100), [], [79], inf),
     "it can already": (disk(100), [], [90], inf),
 }

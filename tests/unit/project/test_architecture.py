@@ -1,6 +1,7 @@
 """Imports point one way, and each heavy library lives in one place. The source is parsed, never imported.
 
 `http -> {rest, etcd} -> api -> service -> raft -> {journal, snapshot} -> kv`, and `node -> peers -> raft`.
+`service` and `node` use `disk -> raft`.
 `server` may import everything. `cluster` starts processes and may import `raftkv`, never the other way. No
 two modules of `raftkv` import each other, not even for their types.
 """
