@@ -1,7 +1,7 @@
 """Inbound peer connections, over which this node receives messages.
 
-An `InboundConnection` runs the handshake, and then feeds a `Receiver`. The `Listener` holds all connections,
-and decides what concerns more than one of them. Each is in one of its three collections:
+An `InboundConnection` runs the handshake, and then feeds a `FrameReceiver`. The `Listener` holds all
+connections, and decides what concerns more than one of them. Each is in one of its three collections:
 
     unauthenticated ──handshake──> admitted
            └───────────reject─────────┴──> closing
@@ -59,11 +59,11 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Admitted:
+class AdmittedPeer:
     """A connection whose peer has proven `secret`."""
 
     connection: InboundConnection
-    receiver: Receiver
+    receiver: FrameReceiver
     peer: Hello
     secret: bytes = field(repr=False)
 
@@ -82,7 +82,7 @@ class Listener:
         self._on_admitted = on_admitted
         self._throttled_log = ThrottledLog(logger)
         self._server: asyncio.Server | SecurePort | None = None  # None until `open`
-        self.admitted: dict[str, Admitted] = {}  # by the peer's name
+        self.admitted: dict[str, AdmittedPeer] = {}  # by the peer's name
         # These two serve as ordered sets, oldest first.
         self.unauthenticated: dict[InboundConnection, None] = {}
         self._closing: dict[InboundConnection, None] = {}  # still sending a refusal or shutting down TLS
@@ -139,7 +139,7 @@ class Listener:
         admitted = self.admitted.get(name)
         return None if admitted is None else admitted.peer
 
-    def _active(self, name: str) -> Admitted | None:
+    def _active(self, name: str) -> AdmittedPeer | None:
         """Ignores a silent connection, which some kernels and proxies keep long after its peer has died."""
         admitted = self.admitted.get(name)
         return None if admitted is None or admitted.receiver.is_silent else admitted
@@ -189,7 +189,7 @@ class Listener:
             oldest.reject("too many connections are waiting for their handshake; this is the oldest")
         self.unauthenticated[connection] = None
 
-    def admit(self, admitted: Admitted) -> None:
+    def admit(self, admitted: AdmittedPeer) -> None:
         """Makes this the peer's only inbound connection."""
         peer = admitted.peer
         self.unauthenticated.pop(admitted.connection, None)
@@ -216,7 +216,7 @@ class Listener:
 
 class InboundConnection(asyncio.Protocol):
     """One inbound connection. Its state is the object that consumes its bytes: first the handshake's
-    `Acceptor`, then a `Receiver`, and nothing once it is closed, although the socket may still be open."""
+    `Acceptor`, then a `FrameReceiver`, and nothing once it is closed, though the socket may still be open."""
 
     # asyncio supplies these with `connection_made`, before the listener learns of the connection.
     _transport: asyncio.Transport
@@ -229,7 +229,7 @@ class InboundConnection(asyncio.Protocol):
         self._peer_name: str | None = None  # None until the peer has proven the secret
         self._accepted_at = asyncio.get_running_loop().time()  # before the TLS handshake, if there is one
         self._deadline: asyncio.TimerHandle | None = None  # for the handshake, from `connection_made` on
-        self._consumer: Acceptor | Receiver | None = Acceptor(
+        self._consumer: Acceptor | FrameReceiver | None = Acceptor(
             secrets=context.secrets,
             nonce=os.urandom(NONCE_BYTES),
             introduce=context.hello,
@@ -267,7 +267,7 @@ class InboundConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         consumer = self._consumer
-        if isinstance(consumer, Receiver):
+        if isinstance(consumer, FrameReceiver):
             try:
                 consumer.feed(data)
             except FrameError as error:
@@ -301,8 +301,8 @@ class InboundConnection(asyncio.Protocol):
             # The dialer's pings now detect a dead connection, so the kernel need not give up on a slow one.
             set_socket_options(self._transport, STALL_TIMEOUTS_MAX * self._context.limits.peer_timeout_ms)
         self._cancel_deadline()
-        self._consumer = Receiver(self._context, self._transport, event, self._listener.probe)
-        self._listener.admit(Admitted(self, self._consumer, event.peer, event.secret))
+        self._consumer = FrameReceiver(self._context, self._transport, event, self._listener.probe)
+        self._listener.admit(AdmittedPeer(self, self._consumer, event.peer, event.secret))
 
     def pause_writing(self) -> None:
         """asyncio calls this if the peer does not read its pongs, which would pile up without a limit."""
@@ -334,7 +334,7 @@ class InboundConnection(asyncio.Protocol):
 
     def _detach(self) -> None:
         """Ends all delivery, and takes the connection out of the listener."""
-        if isinstance(self._consumer, Receiver):
+        if isinstance(self._consumer, FrameReceiver):
             self._consumer.stop()
         self._consumer = None
         self._listener.remove(self)
@@ -344,7 +344,7 @@ class InboundConnection(asyncio.Protocol):
             self._deadline.cancel()
 
 
-class Receiver:
+class FrameReceiver:
     """Delivers one peer's messages to the context's callbacks, in order, until `stop`.
 
     It is also the acceptor's half of the protocol in `pings.py`. It tells the peer that its bytes arrive,

@@ -89,9 +89,7 @@ class Connector:
         self._on_closed_port = on_closed_port
         self._context = context
         self._tasks = tasks
-        self._dialing = Dialing(
-            context, name, tasks=tasks, resolver=resolver, on_closed_port=self._port_closed
-        )
+        self._resolver = resolver
         self._backoff = _Backoff(context.limits, rng)
         self._name = name
         self._address = address  # as the membership records it
@@ -136,15 +134,89 @@ class Connector:
         return outcome
 
     async def _open(self, address: str, secret: bytes) -> OutboundConnection | Refused | Unreachable:
-        """Dials one address, and remembers it if the peer is there."""
-        outcome = await self._dialing.open(address, secret)
-        if isinstance(outcome, OutboundConnection):
-            self._found_at = address
-        return outcome
+        """Dials one address, and remembers it if the peer is there.
 
-    def _port_closed(self, address: str) -> None:
-        if address == self._found_at:  # Any other address is only a guess, and says nothing about the peer.
-            self._on_closed_port()
+        A proxy accepts a connection at once, so silence may mean a lost attempt as well as a slow one. New
+        attempts are therefore started beside the earlier ones. The first to get a response ends the others,
+        because the peer would keep only the last to finish.
+        """
+        attempts: dict[OutboundConnection, asyncio.Task[Established | Refused | Unreachable]] = {}
+
+        def keep_only(kept: OutboundConnection | None) -> None:
+            for link in [link for link in attempts if link is not kept]:
+                attempts.pop(link).cancel()
+                link.end("closed")
+
+        established = None
+        try:
+            while not any(task.done() for task in attempts.values()):
+                if not any(link.has_responded for link in attempts):
+                    link = OutboundConnection(self._context, self._name, address, secret, keep_only)
+                    attempts[link] = self._tasks.create_task(self._dial(link, address))
+                pause_s = self._context.limits.redial_seconds
+                await asyncio.wait(attempts.values(), timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
+            first = next(link for link, task in attempts.items() if task.done())
+            outcome = attempts[first].result()
+            if not isinstance(outcome, Established):
+                return outcome
+            established, self._found_at = first, address
+            return established
+        finally:
+            keep_only(established)
+
+    async def _dial(self, link: OutboundConnection, address: str) -> Established | Refused | Unreachable:
+        """Makes one attempt: name resolution, TCP, TLS and the handshake."""
+        limits = self._context.limits
+        credentials = self._context.credentials
+        try:
+            # With TLS, `link` takes over only once that is up, or it would greet in plain text.
+            transport = await self._connect(link if credentials is None else asyncio.Protocol(), address)
+            async with asyncio.timeout(limits.handshake_seconds_max):
+                if credentials is not None:
+                    await self._start_tls(transport, link, credentials)
+                await asyncio.wait((link.ready, link.lost), return_when=asyncio.FIRST_COMPLETED)
+        except TimeoutError:
+            return Unreachable(f"no response from {address} in time")
+        except ConnectionRefusedError:
+            if address == self._found_at:  # Any other is only a guess, and says nothing about the peer.
+                self._on_closed_port()
+            return Unreachable(f"can't connect to {address}: connection refused")
+        except (ssl.SSLError, ConnectionError) as error:
+            return Unreachable(f"can't connect to {address}: {reason_of(error)}")
+        except OSError as error:  # after ssl.SSLError, which is one
+            return Unreachable(f"can't connect to {address}: {error.strerror or error}")
+        return link.ready.result() if link.ready.done() else Unreachable(link.lost.result())
+
+    async def _connect(self, protocol: asyncio.BaseProtocol, address: str) -> asyncio.Transport:
+        """Connects to the first of the host's addresses that responds. Raises OSError."""
+        loop = asyncio.get_running_loop()
+        host, port = split_address(address)
+        problem = OSError(f"{host} has no address")
+        for resolved in await self._resolver.resolve(host):
+            try:
+                async with asyncio.timeout(self._context.limits.connect_seconds_max):
+                    transport, _ = await loop.create_connection(lambda: protocol, resolved["host"], port)
+                return transport
+            except OSError as error:
+                problem = error
+        raise problem
+
+    async def _start_tls(
+        self, transport: asyncio.Transport, link: OutboundConnection, credentials: Credentials
+    ) -> None:
+        """Starts TLS on an open connection. This is safe because the other end never speaks first."""
+        if transport.is_closing():  # the loop would not notice before the deadline
+            raise ConnectionResetError("the other end hung up")
+        secured = await asyncio.get_running_loop().start_tls(
+            transport,
+            link,
+            credentials.client,
+            server_hostname=self._name,
+            ssl_handshake_timeout=self._context.limits.handshake_seconds_max,
+            ssl_shutdown_timeout=SHUTDOWN_S,
+        )
+        assert secured is not None
+        link.tls_started(secured, tcp_transport=transport)
 
     async def _use(self, link: OutboundConnection) -> str:
         """Sends over an authenticated connection until it ends, and returns why it did."""
@@ -267,111 +339,6 @@ class Connector:
                 task.cancel()
         if self._renewed is not None:
             self._renewed.end("closed")
-
-
-class Dialing:
-    """Makes authenticated connections to the member `name`: name resolution, TCP, TLS and the handshake.
-
-    A proxy accepts a connection at once, so silence may mean a lost attempt as well as a slow one. New
-    attempts are therefore started beside the earlier ones. The first to get a response ends the others,
-    because the peer would keep only the last to finish.
-
-    `on_closed_port` is called with an address at which nothing listens.
-    """
-
-    def __init__(
-        self,
-        context: PeerContext,
-        name: str,
-        *,
-        tasks: asyncio.TaskGroup,
-        resolver: Resolver,
-        on_closed_port: Callable[[str], None],
-    ) -> None:
-        self._context = context
-        self._name = name
-        self._tasks = tasks
-        self._resolver = resolver
-        self._on_closed_port = on_closed_port
-
-    async def open(self, address: str, secret: bytes) -> OutboundConnection | Refused | Unreachable:
-        """Returns the outcome of the first attempt that ends, and closes all others."""
-        attempts: dict[OutboundConnection, asyncio.Task[Established | Refused | Unreachable]] = {}
-
-        def keep_only(kept: OutboundConnection | None) -> None:
-            for link in [link for link in attempts if link is not kept]:
-                attempts.pop(link).cancel()
-                link.end("closed")
-
-        established = None
-        try:
-            while not any(task.done() for task in attempts.values()):
-                if not any(link.has_responded for link in attempts):
-                    link = OutboundConnection(self._context, self._name, address, secret, keep_only)
-                    attempts[link] = self._tasks.create_task(self._dial(link, address))
-                pause_s = self._context.limits.redial_seconds
-                await asyncio.wait(attempts.values(), timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
-            first = next(link for link, task in attempts.items() if task.done())
-            outcome = attempts[first].result()
-            if not isinstance(outcome, Established):
-                return outcome
-            established = first
-            return established
-        finally:
-            keep_only(established)
-
-    async def _dial(self, link: OutboundConnection, address: str) -> Established | Refused | Unreachable:
-        """Makes one attempt."""
-        limits = self._context.limits
-        credentials = self._context.credentials
-        try:
-            # With TLS, `link` takes over only once that is up, or it would greet in plain text.
-            transport = await self._connect(link if credentials is None else asyncio.Protocol(), address)
-            async with asyncio.timeout(limits.handshake_seconds_max):
-                if credentials is not None:
-                    await self._start_tls(transport, link, credentials)
-                await asyncio.wait((link.ready, link.lost), return_when=asyncio.FIRST_COMPLETED)
-        except TimeoutError:
-            return Unreachable(f"no response from {address} in time")
-        except ConnectionRefusedError:
-            self._on_closed_port(address)
-            return Unreachable(f"can't connect to {address}: connection refused")
-        except (ssl.SSLError, ConnectionError) as error:
-            return Unreachable(f"can't connect to {address}: {reason_of(error)}")
-        except OSError as error:  # after ssl.SSLError, which is one
-            return Unreachable(f"can't connect to {address}: {error.strerror or error}")
-        return link.ready.result() if link.ready.done() else Unreachable(link.lost.result())
-
-    async def _connect(self, protocol: asyncio.BaseProtocol, address: str) -> asyncio.Transport:
-        """Connects to the first of the host's addresses that responds. Raises OSError."""
-        loop = asyncio.get_running_loop()
-        host, port = split_address(address)
-        problem = OSError(f"{host} has no address")
-        for resolved in await self._resolver.resolve(host):
-            try:
-                async with asyncio.timeout(self._context.limits.connect_seconds_max):
-                    transport, _ = await loop.create_connection(lambda: protocol, resolved["host"], port)
-                return transport
-            except OSError as error:
-                problem = error
-        raise problem
-
-    async def _start_tls(
-        self, transport: asyncio.Transport, link: OutboundConnection, credentials: Credentials
-    ) -> None:
-        """Starts TLS on an open connection. This is safe because the other end never speaks first."""
-        if transport.is_closing():  # the loop would not notice before the deadline
-            raise ConnectionResetError("the other end hung up")
-        secured = await asyncio.get_running_loop().start_tls(
-            transport,
-            link,
-            credentials.client,
-            server_hostname=self._name,
-            ssl_handshake_timeout=self._context.limits.handshake_seconds_max,
-            ssl_shutdown_timeout=SHUTDOWN_S,
-        )
-        assert secured is not None
-        link.tls_started(secured, tcp_transport=transport)
 
 
 class OutboundConnection(asyncio.Protocol):

@@ -16,7 +16,7 @@ from raftkv.model import Member
 from raftkv.net.tls.credentials import Credentials
 from raftkv.net.tls.files import PeerFiles
 from raftkv.peers import inbound
-from raftkv.peers.outbound import Dialing
+from raftkv.peers.outbound import Connector
 from raftkv.peers.transport import Limits
 from raftkv.raft.messages import Echo, SnapshotPart
 from tests.certificates import Certificates, old_tls
@@ -54,10 +54,10 @@ def test_a_peer_that_disconnects_immediately_is_redialed_immediately(
     loop: str, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The kernel does this for a process that has just died."""
-    connect = Dialing._connect
+    connect = Connector._connect
 
     async def connect_and_reset(
-        caller: Dialing, protocol: asyncio.BaseProtocol, address: str
+        caller: Connector, protocol: asyncio.BaseProtocol, address: str
     ) -> asyncio.Transport:
         transport = await connect(caller, protocol, address)
         dead, _ = listening.accept()
@@ -66,7 +66,7 @@ def test_a_peer_that_disconnects_immediately_is_redialed_immediately(
         await until(transport.is_closing)
         return transport
 
-    monkeypatch.setattr(Dialing, "_connect", connect_and_reset)
+    monkeypatch.setattr(Connector, "_connect", connect_and_reset)
 
     async def main() -> None:
         async with Node("n1", credentials=certificates.peer("n1")) as n1:
