@@ -16,7 +16,7 @@ from raftkv.kv.leases import Lease
 from raftkv.kv.operations import EndLease, Fenced, GrantLease, Put
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.kv.record import Key
-from raftkv.service.locks import Client
+from raftkv.service.locks import WaitingClient
 
 PER_STEP: Final = 1_000  # leases or keys that a listing handles before other requests may run
 
@@ -52,8 +52,8 @@ async def lock_turn(request: Request, prefix: bytes) -> None:
     turns.charge(request, keys=await turns.range_turn(request, fenced_write))
 
 
-def lock_client(request: Request) -> Client:
-    return Client(
+def lock_client(request: Request) -> WaitingClient:
+    return WaitingClient(
         is_gone=request.body.abandoned,
         recheck_token=partial(request.admission.recheck_token, request.caller),
         waited=request.exclude_from_latency,

@@ -55,7 +55,7 @@ def is_due_here(name: str, leader: str | None, voters: Iterable[str]) -> bool:
 
 
 class Drills:
-    """Runs this node's drills, one at a time. The supervisor repeats `step` on the event loop."""
+    """Runs this node's drills, one at a time. The supervisor repeats `step`."""
 
     def __init__(self, settings: DrillSettings, engine: Engine) -> None:
         self._settings = settings

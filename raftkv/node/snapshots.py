@@ -36,7 +36,7 @@ class Snapshots:
     `stores` is None on a node without a backup store. `running` returns the engine, and `cluster` the cluster
     id. While the node is forming, the first raises NotReady, and the second returns "".
 
-    Call it on the event loop. The methods that use `Executors.call_store` may also raise Overloaded.
+    The methods that use `Executors.call_store` may also raise Overloaded.
     """
 
     def __init__(

@@ -37,7 +37,7 @@ STOP_IDLE_S = 0.05  # after that time, how long it still waits for each thread
 
 
 class Executors:
-    """The threads of one node, by name. Call its methods on the event loop."""
+    """The threads of one node, by name."""
 
     def __init__(self) -> None:
         self._threads = {name: ExecutorThread(f"raftkv-{name}") for name in DISK_THREADS}

@@ -1,7 +1,7 @@
 """The interface between the service and the node that it runs on.
 
 `service/` never imports `node/`. So it does not depend on how the log is stored or replicated, and its tests
-can run on a stand-in. Every method is called on the node's event loop.
+can run on a stand-in.
 
 A method that ends in `_soon` reports its result to a callback, which saves a task for each request. It either
 raises at once, or calls the callback exactly once.

@@ -117,7 +117,7 @@ class LockRequest:
         return Deadline(min(deadline_in(seconds), self.deadline + self.wait_s))
 
 
-class Client(NamedTuple):
+class WaitingClient(NamedTuple):
     """What a waiter needs from the connection of its request."""
 
     is_gone: Callable[[], bool]
@@ -133,7 +133,7 @@ class Acquired(NamedTuple):
     ttl_ms: int  # of the lease, which may have existed before with another TTL
 
 
-async def acquire(service: KVService, request: LockRequest, client: Client) -> Acquired:
+async def acquire(service: KVService, request: LockRequest, client: WaitingClient) -> Acquired:
     """Joins the queue, and returns once the request holds the lock.
 
     Raises LockHeld when `wait_s` is over, NoSuchLease, Draining, and ConnectionResetError if the client is
@@ -166,7 +166,7 @@ def _comes_back(comeback: Comeback, error: BaseException) -> bool:
 class _Waiter:
     """Takes one request through the three steps above."""
 
-    def __init__(self, service: KVService, request: LockRequest, client: Client, claim: Claim) -> None:
+    def __init__(self, service: KVService, request: LockRequest, client: WaitingClient, claim: Claim) -> None:
         self._service = service
         self._request = request
         self._client = client

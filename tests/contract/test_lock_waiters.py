@@ -68,7 +68,7 @@ def lock_request(lease: int, **options: Any) -> LockRequest:
 
 
 def start_acquire(node: Node, lease: int, **options: Any) -> asyncio.Task[locks.Acquired]:
-    client = locks.Client(lambda: False, lambda: None, lambda seconds: None)
+    client = locks.WaitingClient(lambda: False, lambda: None, lambda seconds: None)
     return asyncio.create_task(locks.acquire(node.service, lock_request(lease, **options), client))
 
 
@@ -141,7 +141,7 @@ async def test_a_late_removal_spares_the_claim_of_a_newer_request(node: Node) ->
 
 async def test_a_failed_request_does_not_release_the_lock_that_its_client_holds(node: Node) -> None:
     await start_acquire(node, 1)
-    disconnected = locks.Client(lambda: True, lambda: None, lambda seconds: None)
+    disconnected = locks.WaitingClient(lambda: True, lambda: None, lambda seconds: None)
     with pytest.raises(ConnectionResetError):
         await locks.acquire(node.service, lock_request(1), disconnected)
     assert queue(node) == [b"jobs/1"]
@@ -293,7 +293,7 @@ async def test_a_waiter_whose_token_is_revoked_does_not_get_the_lock(node: Node)
             raise Unauthenticated("revoked", presented=True)
 
     await start_acquire(node, 1)
-    client = locks.Client(lambda: False, recheck_token, lambda seconds: None)
+    client = locks.WaitingClient(lambda: False, recheck_token, lambda seconds: None)
     second = asyncio.create_task(locks.acquire(node.service, lock_request(2), client))
     await until(lambda: node.service.watches.count)
     await write(node, Delete(b"jobs/1"))
