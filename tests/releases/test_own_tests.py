@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
@@ -14,8 +15,21 @@ pytestmark = pytest.mark.needs("git history")
 
 MISSING = {
     # The runner of this manual was a part of the product. `test_readmes.py` runs its README.
-    "e1de67b": ("import", "objects", "embedding", "manual"),
+    "e1de67b": ("import", "objects", "embedding", "etcd", "manual"),
     "683bbb5": ("import", "objects", "embedding"),
+}
+# A test is skipped when an internal name that it uses is gone. If a whole file depends on that name, the gate
+# would shrink unnoticed. So this many of the latest release's tests must pass: nine tenths of what did.
+PASSED_MIN = {
+    "commands": 140,
+    "import": 290,
+    "client": 250,
+    "objects": 135,
+    "embedding": 34,
+    "http": 335,
+    "etcd": 100,
+    "chart": 200,
+    "manual": 1,
 }
 
 
@@ -29,15 +43,42 @@ MISSING = {
     ],
     ids=str,
 )
-@pytest.mark.filterwarnings("default:flaky tests of a release")
+@pytest.mark.filterwarnings("default:a known race")
 def test_the_tests_of_a_release_pass(release: Release, part: str, tmp_path: Path) -> None:
-    """A race in a released test can never be fixed, so the tests that failed run once more, with a warning.
-    A changed behaviour fails both times. Today's copies of these tests get no second run."""
-    cache = f"--override-ini=cache_dir={tmp_path}"
-    status = own_tests.run(release, part, cache)
-    if status == pytest.ExitCode.TESTS_FAILED:
-        failed = (tmp_path / "v/cache/lastfailed").read_text()
+    """A race in a released test can never be fixed, so a test that is listed with its race may run twice."""
+    report, cache = tmp_path / "report.xml", f"--override-ini=cache_dir={tmp_path}"
+    status = own_tests.run(release, part, cache, f"--junitxml={report}")
+    passed, races = read_report(report.read_text())
+    if status == pytest.ExitCode.TESTS_FAILED and all(races.values()):
+        warnings.warn(f"a known race: {races}", stacklevel=1)
         status = own_tests.run(release, part, cache, "--last-failed")
-        if status == pytest.ExitCode.OK:
-            warnings.warn(f"flaky tests of a release: {failed}", stacklevel=1)
-    assert status == pytest.ExitCode.OK, f"repeat with: python -m {own_tests.__name__} {release} {part}"
+    advice = f"repeat with: python -m {own_tests.__name__} {release} {part} -rs"
+    assert status == pytest.ExitCode.OK, advice
+    assert passed >= (PASSED_MIN[part] if release is RELEASES[-1] else 1), advice
+
+
+def read_report(xml: str) -> tuple[int, dict[str, bool]]:
+    """Returns how many tests passed, and for each one that failed, whether it is listed with a race."""
+    passed, races = 0, {}
+    for case in ElementTree.fromstring(xml).iter("testcase"):
+        outcomes = {child.tag for child in case}
+        if outcomes & {"failure", "error"}:
+            test = f"{case.get('classname')}.{case.get('name')}"
+            races[test] = case.find("properties/property[@name='race']") is not None
+        else:
+            passed += "skipped" not in outcomes
+    return passed, races
+
+
+def test_only_a_listed_test_counts_as_a_race() -> None:
+    race = '<properties><property name="race" value="why"/></properties>'
+    cases = {
+        "a": "",
+        "b": "<skipped/>",
+        "c": "<failure/>",
+        "d": f"{race}<failure/>",
+        "e": "<error/>",
+        "f": race,
+    }
+    xml = "".join(f'<testcase classname="t" name="{name}">{body}</testcase>' for name, body in cases.items())
+    assert read_report(f"<all>{xml}</all>") == (2, {"t.c": False, "t.d": True, "t.e": False})

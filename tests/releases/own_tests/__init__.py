@@ -6,7 +6,7 @@ from its internal parts:
 
     plugin.py          becomes `tests/conftest.py`, and applies the exceptions
     nodes.py           becomes `tests/contract/conftest.py`, and starts real nodes through `raftkv.embedded`
-    exceptions.toml    says which tests need not pass, and why
+    exceptions.toml    says which tests need not pass or may run twice, and why
 
 To run one part or one file, with any options of pytest:
 
@@ -21,21 +21,24 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.releases.history import CACHE, TODAY, Release, extracting
+from tests.releases.history import CACHE, TODAY, Release, checkout, extracting
+from tests.waiting import TEST_HANG_S
 
 HERE = Path(__file__).parent
 
-# The files that test public behaviour, as `folder/NAME` for `tests/folder/test_NAME.py`. No release has all.
+# The files of public behaviour, as `folder/NAME` for `test_NAME.py` below that folder. No release has all.
 PARTS = {
     "commands": "unit/cli unit/context unit/editing unit/certs cluster/cli_on_nodes",
     "import": "unit/import_formats contract/import_export",
     "client": "unit/client unit/client_bulk unit/client_cache unit/client_environment contract/client_* "
     "contract/keys_of_any_bytes embedded/mirror embedded/queues",
     "objects": "embedded/objects embedded/attributes embedded/calls embedded/divergence embedded/porting "
-    "embedded/timeouts",
-    "embedding": "embedded/node embedded/hosts embedded/page",
+    "embedded/timeouts embedded/hooks embedded/compat",
+    "embedding": "embedded/node embedded/hosts embedded/forks embedded/page",
     "http": "contract/http contract/bad_requests contract/byte_ranges contract/http_history "
     "contract/http_leases contract/http_watch",
+    "etcd": "etcd/access etcd/beside_etcd etcd/calls etcd/client_certificates etcd/gateway etcd/grpc "
+    "etcd/members etcd/monitoring etcd/nodes etcd/ranges etcd/raw_requests etcd/restarts etcd/users",
     "chart": "chart/chart",
     "manual": "cluster/documentation",
 }
@@ -44,7 +47,7 @@ PARTS = {
 def run(release: Release, part: str, *options: str) -> int:
     """Runs one of `PARTS`, or a path within the release's `tests/`. Returns pytest's exit code."""
     stage = _stage(release)
-    patterns = [name.replace("/", "/test_") + ".py" for name in PARTS.get(part, "").split()]
+    patterns = [name.replace("/", "/**/test_") + ".py" for name in PARTS.get(part, "").split()]
     files = [file for pattern in patterns for file in sorted((stage / "tests").glob(pattern))]
     environment = {
         name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "PYTEST_"))
@@ -52,12 +55,16 @@ def run(release: Release, part: str, *options: str) -> int:
         "PYTHONPATH": f"{stage}:{TODAY.root}",
         "RAFTKV_COMPAT": release.compat,
         "RELEASE_COMMIT": release.commit,
+        "RELEASE_ROOT": str(checkout(release).root),
+        "TEST_HANG_S": str(TEST_HANG_S),
     }
     if not (TODAY.root / "raftkv/client/compat.py").exists():
         del environment["RAFTKV_COMPAT"]  # A commit from before that variable would warn about it.
     command = [
         *(sys.executable, "-m", "pytest", "-q", "-rfE", "--tb=short"),
         *("--disable-plugin-autoload", "-p", "asyncio", "-p", "hypothesispytest"),
+        # A test that is skipped halfway leaves its sockets open. Today's tests look for such leaks.
+        *("-p", "no:unraisableexception"),
         *(files or [stage / "tests" / part]),
         *options,
     ]

@@ -1,12 +1,15 @@
 """The `tests/conftest.py` of a release's own tests. Here, the package `tests` is that of the release.
 
-A file often imports an internal name for just one of its tests. If that name is gone, the import yields an
-`Internal`, so that the other tests still run.
+Tests of public behaviour also import internal names, such as a constant for a limit. Those are free to move
+and to go. A name that has moved is looked up in today's source. A name that is gone yields an `Internal`, so
+that only the tests that use it are skipped. `test_own_tests.py` checks that enough tests remain.
 """
 
 from __future__ import annotations
 
 import builtins
+import importlib
+import inspect
 import os
 import re
 import signal
@@ -14,7 +17,8 @@ import threading
 import tomllib
 import traceback
 from collections.abc import Generator, Iterator
-from importlib import import_module
+from contextlib import ExitStack
+from functools import cache
 from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,15 +27,16 @@ from typing import Any, NoReturn
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
-import raftkv.client
-from cluster.commands import connection, failures
-from raftkv.client import mirror
-from raftkv.client.loop_thread import LoopThread
+import raftkv
 from raftkv.objects import Replica
 
 EXCEPTIONS = tomllib.loads(Path(__file__).resolve().with_name("exceptions.toml").read_text())
+PACKAGES = ("raftkv", "cluster")
 PUBLIC_MODULES = ("raftkv.client", "raftkv.embedded", "raftkv.objects", "raftkv.testing")
-HANG_SECONDS = 600
+RELEASE_ROOT = Path(os.environ["RELEASE_ROOT"])
+TODAY_ROOT = Path(raftkv.__file__).resolve().parents[1]
+TEST_HANG_S = float(os.environ["TEST_HANG_S"])
+NODES = ExitStack()  # those of the current test
 
 settings.register_profile(
     "release",
@@ -44,10 +49,10 @@ settings.register_profile(
 settings.load_profile("release")
 
 
-def excuse(field: str, subject: str) -> str | None:
-    """Returns the reason of the exception whose `tests`, `names` or `failures` match the subject."""
+def excuse(field: str, subject: str, kinds: tuple[str, ...] = ("corrected", "internal")) -> str | None:
+    """Returns the reason of the exception whose `tests` or `failures` match the subject."""
     commit = os.environ["RELEASE_COMMIT"]
-    for kind in ("corrected", "internal"):
+    for kind in kinds:
         for entry in EXCEPTIONS[kind]:
             patterns = (re.escape(pattern).replace(r"\*", ".*") for pattern in entry.get(field, ()))
             if commit in entry["releases"] and any(
@@ -58,56 +63,83 @@ def excuse(field: str, subject: str) -> str | None:
 
 
 class Internal:
-    """Stands for something that isn't public. Using it skips the test if it is listed, and else fails it."""
+    """Stands for something that isn't public. Using it skips the test, except for the `available` parts."""
 
     def __init__(self, name: str, **available: object) -> None:
         vars(self).update(available, _name=name)
 
     def use(self, *arguments: object, **keywords: object) -> NoReturn:
-        if reason := excuse("names", self._name):
-            pytest.skip(reason)
-        pytest.fail(f"{self._name} is not available; if it was internal, list it in exceptions.toml")
+        pytest.skip(f"internal: {self._name}", allow_module_level=True)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith(("__", "_pytest")):  # Collection probes every global of a test file.
             raise AttributeError(name)
         self.use()
 
-    __call__ = __setattr__ = __getitem__ = __iter__ = __index__ = __format__ = use
+    __call__ = __setattr__ = __getitem__ = __iter__ = __index__ = __format__ = __mro_entries__ = use
     __add__ = __radd__ = __sub__ = __mul__ = __rmul__ = __lt__ = __le__ = __gt__ = __ge__ = use
+    __floordiv__ = __truediv__ = __eq__ = use
+    __hash__ = object.__hash__
 
 
 def _import(module: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
     in_test = fromlist and globals and globals.get("__name__", "").startswith(("tests.", "test_"))
-    if not in_test or module.partition(".")[0] not in ("raftkv", "cluster") or module in PUBLIC_MODULES:
+    if not in_test or module.partition(".")[0] not in PACKAGES:
         return _original_import(module, globals, locals, fromlist, level)
     return SimpleNamespace(**{name: _find(module, name) for name in fromlist})
 
 
-def _find(module: str, name: str) -> object:
-    moved = EXCEPTIONS["moved"]
-    module = moved.get(f"{module}.{name}", moved.get(module, module))
-    try:
-        return getattr(_original_import(module, fromlist=[name]), name)
-    except (ModuleNotFoundError, AttributeError):
-        return Internal(f"{module}.{name}")
+def _find(module: str, name: str) -> Any:
+    """Returns today's counterpart of what `from module import name` yielded in the release."""
+    path, old, new = f"{module}.{name}", _definitions(RELEASE_ROOT), _definitions(TODAY_ROOT)
+    if path in PUBLIC_MODULES:
+        return importlib.import_module(path)
+    if path in old:
+        homes = [path] if path in new else _most_alike(path, list(new))
+        return importlib.import_module(homes[0]) if homes else Internal(path)
+    if module in PUBLIC_MODULES or (module in new and hasattr(importlib.import_module(module), name)):
+        return getattr(importlib.import_module(module), name)
+    for spelling in (name, f"_{name}"):
+        homes = [each for each in new if spelling in new[each]]
+        if homes := homes if len(homes) == 1 and spelling == name else _most_alike(module, homes):
+            return getattr(importlib.import_module(homes[0]), spelling)
+    return Internal(path)
+
+
+def _most_alike(module: str, candidates: list[str]) -> list[str]:
+    """Returns today's modules that define names which the release's module defined, the most first."""
+    names, new = _definitions(RELEASE_ROOT).get(module, set()), _definitions(TODAY_ROOT)
+    shared = {each: len(names & new[each] - {"log", "T"}) for each in candidates}
+    return sorted(filter(shared.get, candidates), key=shared.get, reverse=True)
+
+
+@cache
+def _definitions(root: Path) -> dict[str, set[str]]:
+    """Returns the names that each module of a source tree defines at its top level."""
+    definition = re.compile(r"(?m)^(?:(?:async def|def|class) (\w+)|(\w+)(?::| =))")
+    return {
+        ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): {
+            "".join(groups) for groups in definition.findall(file.read_text())
+        }
+        for package in PACKAGES
+        for file in sorted((root / package).rglob("*.py"))
+    }
 
 
 _original_import, builtins.__import__ = builtins.__import__, _import
 
-# Tests of public behaviour reach these modules as attributes of their package, to shorten a timeout.
-for _name in ("bulk", "failover", "requests"):
-    setattr(raftkv.client, _name, import_module(EXCEPTIONS["moved"][f"raftkv.client.{_name}"]))
-mirror.PATIENCE_S = mirror.SILENCE_S  # Patching its old name has no effect, so that one test takes longer.
 
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     for item in items:
         test = item.nodeid.removeprefix("tests/")
         if item.get_closest_marker("soak"):  # `-m` would fail where the marker doesn't exist yet.
             item.add_marker(pytest.mark.skip(reason="a soak test"))
         elif reason := excuse("tests", test) or excuse("tests", test.partition("[")[0]):
             item.add_marker(pytest.mark.skip(reason=reason))
+        elif test.startswith("etcd/") and "monkeypatch" in inspect.signature(item.function).parameters:
+            item.add_marker(pytest.mark.skip(reason="internal: it patches a threshold of the node"))
+        elif race := excuse("tests", test.partition("[")[0], kinds=("race",)):
+            item.user_properties.append(("race", race))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -118,7 +150,23 @@ def pytest_runtest_call() -> Generator[None, object, object]:
         statement = traceback.extract_tb(error.__traceback__)[-1].line or ""
         if reason := excuse("failures", statement) or excuse("failures", str(error)):
             pytest.skip(reason)
+        if _is_about_a_missing_internal(error):
+            pytest.skip(f"internal: {error}")
         raise
+
+
+pytest_runtest_setup = pytest_runtest_call
+
+
+def _is_about_a_missing_internal(error: Exception) -> bool:
+    """Whether the test itself, and not the product, has reached for a private field or an internal module."""
+    if not isinstance(error, AttributeError | ImportError):
+        return False
+    place = Path(traceback.extract_tb(error.__traceback__)[-1].filename).resolve()
+    if any(place.is_relative_to(TODAY_ROOT / package) for package in PACKAGES):
+        return False
+    module = re.search(r"(?:module|named|object at) '?((?:raftkv|cluster)\.[\w.]+)", str(error))
+    return bool(re.search(r"attribute '_[^_]", str(error)) or (module and module[1] not in PUBLIC_MODULES))
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -127,39 +175,48 @@ def _without_the_users_contexts(tmp_path_factory: pytest.TempPathFactory) -> Non
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _with_moved_fields_of_replica() -> None:
-    """Tests of public behaviour read these private fields to wait for a checkpoint."""
+def _with_moved_private_fields() -> None:
+    """Tests of 0.3.0 and earlier read these to wait for a checkpoint, or for a thread's start and end."""
     moved = {
         "_checkpoints": "_replicator._checkpointer._saves_running",
         "_log_bytes": "_replicator._player._log_bytes",
         "_segment": "_replicator._player.segment.number",
     }
-    for name, path in moved.items():
-        setattr(Replica, name, property(attrgetter(path)))
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _with_moved_fields_of_loop_thread() -> None:
-    """Tests of public behaviour read these private fields to wait for the thread's start and end."""
-    LoopThread._loop = property(lambda self: self._runner and self._runner.loop)
-    LoopThread._thread = property(
-        lambda self: next(each for each in threading.enumerate() if each.ident == self._runner.ident)
+    _add_fields(Replica, {name: attrgetter(path) for name, path in moved.items()})
+    _add_fields(
+        _find("raftkv.client.loop_thread", "LoopThread"),
+        {
+            "_loop": lambda self: self._runner and self._runner.loop,
+            "_thread": lambda self: next(
+                each for each in threading.enumerate() if each.ident == self._runner.ident
+            ),
+        },
     )
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _with_moved_names_of_connection() -> None:
-    """Tests of the command line reach these as attributes of the module, which `[moved]` does not cover."""
-    for name in ("advise", "report_retries", "sys", "time"):
-        setattr(connection, name, getattr(failures, name))
+def _add_fields(kind: Any, getters: dict[str, Any]) -> None:
+    """Unlike properties, these give way if the class has a field of the same name."""
+
+    def fall_back(self: object, name: str) -> object:
+        return getters[name](self) if name in getters else object.__getattribute__(self, name)
+
+    if not isinstance(kind, Internal):
+        kind.__getattr__ = fall_back
+
+
+@pytest.fixture(autouse=True)
+def _stop_the_nodes() -> Iterator[None]:
+    """A test that is skipped halfway does not reach the line that stops its node."""
+    with NODES:
+        yield
 
 
 @pytest.fixture(autouse=True)
 def _fail_on_hang() -> Iterator[None]:
     def on_alarm(*_: object) -> None:
-        raise SystemExit(f"the test timed out after {HANG_SECONDS} s")  # Event loops pass this one on.
+        raise SystemExit(f"the test timed out after {TEST_HANG_S:g} s")  # Event loops pass this one on.
 
     signal.signal(signal.SIGALRM, on_alarm)
-    signal.alarm(HANG_SECONDS)
+    signal.alarm(int(TEST_HANG_S))
     yield
     signal.alarm(0)
