@@ -1,0 +1,217 @@
+"""Requests to raftkv's own API. The status, every header and the body of each response count."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import re
+from pathlib import Path
+from string import Template
+from typing import Any
+
+from tests.releases.history import MixedCluster
+from tests.releases.workload.observing import describe, describe_text, steps
+from tests.waiting import HANG_S
+
+# After the request, and separated by " | ", come any of: a body, headers, "at NODE" for another node than the
+# leader, "N lines" to read of a stream, "NAME=FIELD" to remember a field,
+# and "only FIELD …" for a response whose other fields depend on timing.
+# Revision 2 has created the administrator's token.
+STEPS = r"""
+PUT /v1/kv/a | one
+PUT /v1/kv/a?prev=true | two | Content-Type: text/plain
+GET /v1/kv/a
+HEAD /v1/kv/a
+GET /v1/kv/a?format=json | Request-Id: mine
+GET /v1/kv?key=a
+GET /v1/kv/a?revision=3&format=json
+GET /v1/kv/a?revision=999
+GET /v1/kv/a | Range: bytes=1-
+GET /v1/kv/a | Range: bytes=9-
+GET /v1/kv/a | If-None-Match: "4"
+GET /v1/kv/a?after=2
+GET /v1/kv/a?consistency=stale&min_revision=4 | at n2
+GET /v1/kv/a?consistency=sometimes
+GET /v1/kv/a?unknown=1
+GET /v1/kv/missing
+PATCH /v1/kv/a
+OPTIONS /v1/kv/a
+GET /v1/nothing
+PUT /v1/kv/a | no | If-Match: "2"
+PUT /v1/kv/a | no | If-None-Match: *
+PUT /v1/kv/a?if_revision=4 | three
+PUT /v1/kv/a | no | Content-MD5: AAAAAAAAAAAAAAAAAAAAAA==
+PUT /v1/kv/a | no | Content-Encoding: br
+PUT /v1/kv/a | no | Origin: https://other.example
+PUT /v1/kv/$LONG | no
+POST /v1/kv/a?op=append | !
+POST /v1/kv/a?op=incr
+POST /v1/kv/a?op=unknown
+POST /v1/kv/n?op=incr
+POST /v1/kv/n?op=incr&by=-5 | Idempotency-Key: once
+POST /v1/kv/n?op=incr&by=-5 | Idempotency-Key: once
+POST /v1/kv/n?op=incr&by=-6 | Idempotency-Key: once
+GET /v1/kv/n
+PUT /v1/kv?key_base64=/w== | bytes
+PUT /v1/kv/d/1 | {"a": 1}
+PUT /v1/kv/d/2/x
+PUT /v1/kv/d/%C3%BC | forwarded | at n2
+PUT /v1/kv/d/4 | no | at n2 | Raftkv-Route: redirect
+PUT /v1/kv/d/4 | no | at n2 | Raftkv-Route: local
+GET /v1/kv/d/1 | at n3
+GET /v1/kv
+GET /v1/kv?prefix=d/&limit=2 | CURSOR=next_cursor
+GET /v1/kv?prefix=d/&limit=2&cursor=$CURSOR
+GET /v1/kv?prefix=d/&delimiter=/&keys_only=true
+GET /v1/kv?start=a&end=d/2/x | Accept: application/x-ndjson
+GET /v1/kv?limit=0
+GET /v1/kv?limit=1000000
+GET /v1/kv?prefix=d/&revision=10
+POST /v1/txn | {"compare": [{"key": "a", "target": "version", "op": "==", "value": 4}],
+  "success": [{"put": {"key": "t", "value": "1"}}, {"incr": {"key": "n"}}, {"get": {"key": "t"}},
+  {"append": {"key": "a", "value": "?"}}, {"delete": {"key": "d/1"}}, {"get": {"key": "missing"}}]}
+POST /v1/txn | {"compare": [{"key": "a", "target": "value", "op": "==", "value": "no"}],
+  "failure": [{"get": {"key": "a"}}]}
+POST /v1/txn | {"compare": [{"key": "n", "target": "value", "value": "-3"}],
+  "success": [{"get": {"prefix": "d/"}}]}
+POST /v1/txn | {"success": [{"unknown": {}}]}
+POST /v1/txn | {} | Content-Type: text/plain
+POST /v1/batch | {"key": "b", "value": "1"} | Content-Type: application/x-ndjson
+POST /v1/batch | {"op": "incr", "key": "a"} | Content-Type: application/x-ndjson
+GET /v1/export
+GET /v1/history?prefix=&previous=true
+GET /v1/history?key=a&limit=2
+GET /v1/watch?key=a&after=2&previous=true | Accept: application/x-ndjson | 3 lines
+GET /v1/watch?prefix=d/&initial=true | Accept: application/x-ndjson | 1 lines
+GET /v1/watch?prefix=d/&after=2&types=delete | 6 lines
+DELETE /v1/history?before=4
+GET /v1/kv/a?revision=2
+GET /v1/watch?key=a&after=1
+DELETE /v1/kv/b?prev=true
+DELETE /v1/kv/b
+DELETE /v1/kv/a?if_revision=1
+DELETE /v1/kv?prefix=d/&limit=1
+DELETE /v1/kv
+
+POST /v1/leases | {"ttl": "1d"} | LEASE=id
+POST /v1/leases | {"ttl": 0}
+PUT /v1/kv/leased?lease=$LEASE | v
+GET /v1/kv/leased?format=json
+GET /v1/leases
+GET /v1/leases/$LEASE
+POST /v1/leases/$LEASE/keepalive
+POST /v1/locks/job | {"lease": "$LEASE", "value": "me"} | FENCE=token
+POST /v1/locks/job | {"ttl": "1d", "wait": 0}
+GET /v1/locks/job
+PUT /v1/kv/fenced?lock=job&token=$FENCE | v
+PUT /v1/kv/fenced?lock=job&token=1 | no
+DELETE /v1/locks/job?token=$FENCE
+GET /v1/locks/job
+POST /v1/locks/defaults | {} | OWN=lease
+DELETE /v1/leases/$OWN
+POST /v1/elections/db | {"ttl": "1d", "value": "me"} | FENCE=token
+GET /v1/elections/db
+DELETE /v1/elections/db?token=$FENCE
+DELETE /v1/leases/$LEASE
+GET /v1/leases/$LEASE
+POST /v1/leases/$LEASE/keepalive
+PUT /v1/kv/leased?lease=$LEASE | no
+GET /v1/history?key=leased
+PUT /v1/kv/expiring?ttl=1d | v
+GET /v1/kv/expiring?format=json | only key version mod_revision
+POST /v1/kv/expiring?op=touch
+POST /v1/kv/missing?op=touch&ttl=1d
+PUT /v1/kv/expiring?ttl=1d | v
+
+PUT /v1/roles/readers | {"grants": [{"role": "read", "prefix": "d/"}]}
+GET /v1/roles
+POST /v1/tokens | {"name": "app", "grants": [{"role": "readers"}], "rate": 100} | TOKEN=token | ID=id
+GET /v1/tokens/self | Authorization: Bearer $TOKEN
+GET /v1/kv?prefix=d/ | Authorization: Bearer $TOKEN
+GET /v1/kv/a | Authorization: Bearer $TOKEN
+PUT /v1/kv/d/5 | no | Authorization: Bearer $TOKEN
+GET /v1/tokens | Authorization: Bearer $TOKEN
+GET /v1/kv/a | Authorization:
+DELETE /v1/tokens/$ID | at n2
+GET /v1/kv/a | Authorization: Bearer $TOKEN
+DELETE /v1/tokens/$ID
+DELETE /v1/roles/readers
+DELETE /v1/roles/readers
+
+GET /v1/status | only name role leader ready revision keys
+GET /v1/kv/a | at n2
+GET /v1/status | at n2 | only name role leader ready revision keys
+GET /v1/cluster/values
+POST /v1/cluster/members?dry_run=true
+  | {"name": "n2", "peer": "127.0.0.1:1", "client_url": "http://127.0.0.1:1"}
+DELETE /v1/cluster/members/n9
+POST /v1/cluster/leader | {"to": "n9"}
+GET /v1/snapshots/missing
+GET /v1/operations/missing
+GET /livez | Authorization:
+GET /readyz | Authorization:
+GET /startupz | Authorization:
+GET /health | Authorization:
+GET /version | Authorization:
+"""
+# Only their presence counts. The length grows with each new field.
+VARYING_HEADERS = ("date", "request-id", "raftkv-term", "content-length", "server", "raftkv-next-cursor")
+
+
+def observe(cluster: MixedCluster) -> dict[str, Any]:
+    variables = {"LONG": "k" * 4097}
+    return {name: send(cluster, line, variables) for name, line in steps(STEPS)}
+
+
+def observe_audit(path: Path) -> dict[str, list[str]]:
+    """Returns the fields of the audit log's line for each route. The setup may have called one more."""
+    lines = re.findall(r'(?m)^\S+ (\w+ \S+ \w+) (.*what="(\w+ /v1/.*?)".*)$', path.read_text())
+    assert lines
+    events = (
+        (f"{event} {route}", fields) for event, fields, route in lines if "/cluster/leader" not in route
+    )
+    return {event: re.findall(r"(\w+)=", fields) for event, fields in events}
+
+
+def send(cluster: MixedCluster, line: str, variables: dict[str, Any]) -> dict[str, Any]:
+    request, *parts = Template(line).substitute(variables).split(" | ")
+    headers, remembered = {"Authorization": f"Bearer {cluster.token}"}, {}
+    node, body, lines, fields = "n1", None, None, None
+    for part in parts:
+        if match := re.fullmatch(r"([A-Z][\w-]+): ?(.*)", part):
+            headers[match[1]] = match[2]
+        elif match := re.fullmatch(r"([A-Z]+)=(\w+)", part):
+            remembered[match[1]] = match[2]
+        elif match := re.fullmatch(r"(\d+) lines", part):
+            lines = int(match[1])
+        elif part.startswith("at "):
+            node = part.removeprefix("at ")
+        elif part.startswith("only "):
+            fields = part.split()[1:]
+        else:
+            body = part.encode()
+            if part.startswith("{"):
+                headers["Content-Type"] = "application/json"
+    response, text = fetch(cluster.api_port(node), request, body, headers, lines)
+    variables |= {name: json.loads(text)[field] for name, field in remembered.items()}
+    if fields:
+        text = json.dumps({field: json.loads(text)[field] for field in fields})
+    described = {
+        name.lower(): None if name.lower() in VARYING_HEADERS else describe(value)
+        for name, value in response.getheaders()
+    }
+    return {"status": response.status, "headers": described, "body": describe_text(text)}
+
+
+def fetch(
+    port: int, request: str, body: bytes | None, headers: dict[str, str], lines: int | None = None
+) -> tuple[http.client.HTTPResponse, str]:
+    """Leaves out empty headers. Reads the whole response, or this many lines of a stream."""
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=HANG_S)
+    try:
+        connection.request(*request.split(), body, {name: value for name, value in headers.items() if value})
+        with connection.getresponse() as response:
+            data = b"".join(response.readline() for _ in range(lines)) if lines else response.read()
+        return response, data.decode()
+    finally:
+        connection.close()
