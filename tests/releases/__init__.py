@@ -4,7 +4,9 @@
     own_tests/       runs a release's own tests against today's code
     file_script.py   imports and exports generated files, so that two releases can be compared
     object_programs.py generates object programs for that purpose; `object_host.py` runs them
-    surface.py       collects the public surface of a build, and compares two surfaces
+    surface.py       collects the public surface of a build; `deployments.py`: that of its chart and image
+    workload/        runs the same requests, commands and calls on two builds, and describes the results
+    comparison.py    the rule for comparing both: only additions are allowed
     stored_data.py   makes a release store data with every feature that it has
     stored_values.py the same with values in the store; `replicated_objects.py`: with a `Replica`
     record.py        records a release's surface and data in `tests/golden/releases/<commit>/`

@@ -84,9 +84,10 @@ class Build:
 
 def checkout(release: Release) -> Build:
     """Extracts a release into `.cache/`, once. Mark a test that calls this with `needs("git history")`."""
-    root = CACHE / release.commit
+    root = CACHE / "sources" / release.commit
     if not root.exists():
-        with extracting(release.commit, ("raftkv", "cluster", "helm", "docs", "README.md"), root) as tree:
+        paths = ("raftkv", "cluster", "helm", "docs", "README.md", "docker-compose.cluster.yml")
+        with extracting(release.commit, paths, root) as tree:
             # A release reads its version and its entry point from the package metadata.
             metadata = tree / f"raftkv-{release.version}.dist-info"
             metadata.mkdir()

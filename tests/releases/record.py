@@ -1,6 +1,10 @@
 """Records a release in `tests/golden/releases/<commit>/`. Run it once, when the release is made:
 
-python -m tests.releases.record COMMIT
+    python -m tests.releases.record COMMIT
+
+When `surface.py` or `deployments.py` learns to see more, record the surfaces of all releases again:
+
+    python -m tests.releases.record --surfaces
 """
 
 from __future__ import annotations
@@ -15,6 +19,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from tests.releases import deployments
 from tests.releases.history import RELEASES, Build, MixedCluster, Release, checkout
 from tests.releases.stored_data import record_data
 from tests.releases.stored_values import record_values
@@ -57,7 +62,7 @@ def collect_surface(
         }
         command = build.python("-m", "tests.releases.surface", str(build.root))
         result = subprocess.run(command, cwd=directory, env=environment, stdout=subprocess.PIPE, check=True)
-    return json.loads(result.stdout)
+    return json.loads(result.stdout) | deployments.collect(build.root)
 
 
 def record_surface(release: Release, directory: Path) -> None:
@@ -88,7 +93,13 @@ def _formatted(value: Any, depth: int) -> str:
     return "{\n" + ",\n".join(lines) + "\n}"
 
 
-def main(commit: str) -> None:
+def record_surfaces() -> None:
+    for release in RELEASES:
+        with tempfile.TemporaryDirectory() as directory:
+            record_surface(release, Path(directory))
+
+
+def record_release(commit: str) -> None:
     (release,) = (release for release in RELEASES if release.commit == commit)
     release.golden.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as directory:
@@ -104,4 +115,7 @@ def main(commit: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    if sys.argv[1:] == ["--surfaces"]:
+        record_surfaces()
+    else:
+        record_release(*sys.argv[1:])

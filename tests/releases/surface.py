@@ -1,14 +1,8 @@
-"""The public surface of a build, as a JSON document, and the rules for comparing two of them.
+"""The public surface of a build, as a JSON document. `comparison.py` has the rules for comparing two.
 
 `python -m tests.releases.surface ROOT` prints the surface of the build in ROOT, whose nodes are running at
 RAFTKV_ENDPOINTS. The same code must work for every release, so it uses only the `raftkv` command, the public
 packages, HTTP and the files of the chart.
-
-A surface is compatible with a recorded one if it only adds to it:
-
-- An object keeps all its keys, a list keeps all its elements, and any other value stays equal.
-- A list under the key "requires" may only shrink.
-- null means "not observed", and is compatible with everything.
 """
 
 from __future__ import annotations
@@ -99,25 +93,9 @@ journal verify $DATA -o json
 STDIN = '{"success": [{"put": {"key": "t", "value": "v"}}, {"get": {"key": "t"}}]}'
 # The exit codes of these commands depend on timing or on the machine.
 UNSTABLE_EXIT_CODES = ("doctor", "cluster health", "backup status", "journal")
+PROTOCOLS = r"__(a?enter|a?iter|len|getitem|contains|await|call|hash)__"
+UNITS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 SCRAPES_MAX = 30  # Some metrics appear only once the leader has finished a background job.
-
-
-def incompatibilities(recorded: Any, current: Any, path: str = "") -> Iterator[str]:
-    """Yields one sentence for each thing that `recorded` offers and `current` does not."""
-    if recorded is None or current is None:
-        return
-    if isinstance(recorded, dict) and isinstance(current, dict):
-        for key, value in recorded.items():
-            if key not in current:
-                yield f"{path}{key} is gone"
-            elif key == "requires":
-                yield from (f"{path}{item} is now required" for item in current[key] if item not in value)
-            else:
-                yield from incompatibilities(value, current[key], f"{path}{key} > ")
-    elif isinstance(recorded, list) and isinstance(current, list):
-        yield from (f"{path}{item} is gone" for item in recorded if item not in current)
-    elif recorded != current:
-        yield f"{path}was {recorded!r}, is {current!r}"
 
 
 def collect(root: Path) -> dict[str, Any]:
@@ -127,11 +105,15 @@ def collect(root: Path) -> dict[str, Any]:
         "variables": _variables(commands),
         "output": dict(_run_scenario()),
         "openapi": _openapi(json.loads(_get(_endpoints()[0], "/openapi.json"))),
-        "limits": sorted(_shape(json.loads(_get(_endpoints()[0], "/v1/limits")))),
+        "limits": {
+            limit["name"]: {**limit, "help": None}
+            for limit in json.loads(_get(_endpoints()[0], "/v1/limits"))["limits"]
+        },
         "metrics": _metrics(root),
         "client": {name: _signature(getattr(raftkv.client, name)) for name in raftkv.client.__all__},
         "embedding": embedding() if (root / "raftkv/embedded").exists() else None,
-        "chart": _accepted(json.loads((root / "helm/raftkv/values.schema.json").read_text()))["accepts"],
+        "chart": _accepted(json.loads((root / "helm/raftkv/values.schema.json").read_text()))
+        | {"requires": None},  # The chart's defaults supply whatever its schema requires.
     }
 
 
@@ -147,7 +129,7 @@ def _commands(command: click.Command, name: str) -> Iterator[tuple[str, click.Co
 
 
 def _command(command: click.Command) -> dict[str, Any]:
-    accepts, requires = [], []
+    accepts, requires, defaults, ranges = [], [], {}, {}
     arguments = [parameter for parameter in command.params if isinstance(parameter, click.Argument)]
     for parameter in command.params:
         if isinstance(parameter, click.Option):
@@ -160,7 +142,33 @@ def _command(command: click.Command) -> dict[str, Any]:
         accepts += [f"{forms[0]} = {choice}" for choice in getattr(parameter.type, "choices", ())]
         if parameter.required:
             requires.append(forms[0])
-    return {"accepts": sorted(accepts), "requires": sorted(requires)}
+        accepts += [f"{forms[0]} from {variable}" for variable in _variables_of(parameter)]
+        if not parameter.required:
+            defaults[forms[0]] = _default_of(parameter)
+        for bound, name in (("min", "minimum"), ("max", "maximum")):
+            if (value := getattr(parameter.type, bound, None)) is not None:
+                ranges[f"{forms[0]} {name}"] = value
+    return {"accepts": sorted(accepts), "requires": sorted(requires), "defaults": defaults, **ranges}
+
+
+def _default_of(parameter: click.Parameter) -> str | float:
+    """Settings, and options whose default is applied later, state it only in their help."""
+    if isinstance(parameter.default, str | int | float | Path):
+        text = str(parameter.default)
+    elif stated := re.search(r"default: ([^ ;\]]+)[;\]]", getattr(parameter, "help", None) or ""):
+        text = stated[1]
+    else:
+        return "false" if getattr(parameter, "is_flag", False) else "none"
+    if amount := re.fullmatch(rf"(\d+(?:\.\d+)?)({'|'.join(UNITS)})?", text):  # 1s is the same as 1000ms.
+        implied = "ms" if "-ms" in parameter.opts[0] else "s"
+        return float(amount[1]) * UNITS[amount[2] or implied]
+    return text.lower()
+
+
+def _variables_of(parameter: click.Parameter) -> list[str]:
+    """The help of a setting ends with its variable, in brackets."""
+    notes = (getattr(parameter, "help", None) or "").rpartition("[")[1:]
+    return re.findall(r"RAFTKV_[A-Z_]+", f"{parameter.envvar} {notes[1] if notes[0] else ''}")
 
 
 def _variables(commands: dict[str, click.Command]) -> list[str]:
@@ -241,7 +249,7 @@ def _get(endpoint: str, path: str) -> str:
 
 
 def _metrics(root: Path) -> dict[str, Any]:
-    """Returns the type and labels of each metric.
+    """Returns the type, labels and buckets of each metric.
 
     Some metrics appear only after a failure or with a certain setting, so the manual's list is included too.
     """
@@ -250,7 +258,8 @@ def _metrics(root: Path) -> dict[str, Any]:
         for endpoint in _endpoints():
             for family in text_string_to_metric_families(_get(endpoint, "/metrics")):
                 labels = (label for sample in family.samples for label in sample.labels)
-                served.setdefault(family.name, set()).update([f"a {family.type}", *labels])
+                buckets = (f"le={each.labels['le']}" for each in family.samples if "le" in each.labels)
+                served.setdefault(family.name, set()).update([f"a {family.type}", *labels, *buckets])
         if served.keys() >= set(os.environ["EXPECTED_METRICS"].split()):
             break
         time.sleep(1)
@@ -274,8 +283,14 @@ def _operation(operation: dict[str, Any], document: dict[str, Any]) -> dict[str,
     }
     bodies = operation.get("requestBody", {}).get("content", {})
     return {
+        "id": operation.get("operationId"),  # Generated clients name their methods after it.
         "parameters": {
             name: _accepted(parameter["schema"], document) for name, parameter in parameters.items()
+        },
+        "defaults": {
+            name: str(default).lower()
+            for name, parameter in parameters.items()
+            if (default := _stated_default(parameter)) is not None
         },
         "requires": [name for name, parameter in parameters.items() if parameter["required"]],
         "body": {kind: _accepted(body.get("schema", {}), document) for kind, body in bodies.items()},
@@ -285,11 +300,18 @@ def _operation(operation: dict[str, Any], document: dict[str, Any]) -> dict[str,
     }
 
 
+def _stated_default(parameter: dict[str, Any]) -> object:
+    """Since 0.4.0 it is in the description, because client generators mishandle a schema's default."""
+    stated = re.search(r"The default is `(.*?)`", parameter.get("description", ""))
+    default = stated[1] if stated else parameter["schema"].get("default")
+    return None if default is False else default
+
+
 def _response(response: dict[str, Any], document: dict[str, Any]) -> dict[str, Any]:
     described: dict[str, Any] = {"headers": sorted(response["headers"]), "codes": response.get("x-codes", [])}
     for kind, content in response.get("content", {}).items():
         facts = set(_facts(content.get("schema", {}), document))
-        described[kind] = sorted(facts)
+        described[kind] = sorted(fact for fact in facts if not re.search(r" (minimum|maximum): ", fact))
     return described
 
 
@@ -297,7 +319,9 @@ def _accepted(schema: dict[str, Any], document: dict[str, Any] | None = None) ->
     """Describes the input that a JSON schema accepts."""
     facts = set(_facts(schema, document or schema))
     required = {fact for fact in facts if fact.endswith(" always")}
-    described = {"accepts": sorted(facts - required)}
+    bounds = {fact for fact in facts if re.search(r" (minimum|maximum): ", fact)}
+    described: dict[str, Any] = {"accepts": sorted(facts - required - bounds)}
+    described |= {name: float(value) for name, value in (fact.split(": ") for fact in sorted(bounds))}
     # Fields that are required inside a new, optional object break nobody. So only the top level counts.
     return described | {"requires": sorted(fact for fact in required if fact.count(".") == 1)}
 
@@ -316,6 +340,7 @@ def _facts(
     kinds = schema.get("type", [])
     yield from (f"{path}: {kind}" for kind in ([kinds] if isinstance(kinds, str) else kinds))
     yield from (f"{path} = {value}" for value in schema.get("enum", ()))
+    yield from (f"{path} {key}: {schema[key]}" for key in ("minimum", "maximum") if key in schema)
     yield from (f"{path}.{name} always" for name in schema.get("required", ()))
     for name, field in schema.get("properties", {}).items():
         yield f"{path}.{name}"
@@ -341,7 +366,10 @@ def embedding() -> dict[str, Any]:
     names = {
         name: _signature(getattr(module, name)) for module in (embedded, objects) for name in module.__all__
     }
-    return {**names, "keywords of Node": _node_keywords(embedded)}
+    fixtures = [
+        name for name in vars(importlib.import_module("raftkv.testing")) if name.startswith("raftkv_")
+    ]
+    return {**names, "keywords of Node": _node_keywords(embedded), "fixtures": fixtures}
 
 
 def _node_keywords(embedded: Any) -> list[str]:
@@ -368,11 +396,14 @@ def _signature(obj: Any) -> dict[str, Any]:
             f".{name}": _signature(member) for name, member in members.items() if name not in inherited
         }
         described |= {f".{name}": {} for name in getattr(obj, "__dataclass_fields__", ())}
-        bases = [base.__name__ for base in obj.__mro__[1:] if base.__name__ in raftkv.client.__all__]
-        return {**_signature(obj.__init__), **described, "bases": bases}
+        bases = [base.__name__ for base in obj.__mro__[1:] if _is_public(base)]
+        protocols = [name for name in dir(obj) if re.fullmatch(PROTOCOLS, name) and getattr(obj, name)]
+        return {**_signature(obj.__init__), **described, "bases": bases, "protocols": protocols}
+    if isinstance(obj, str | int | float | tuple):
+        return {"value": repr(obj)}
     if not inspect.isfunction(obj):
         return {}
-    accepts, requires = [], []
+    accepts, requires, defaults = [], [], {}
     for position, parameter in enumerate(inspect.signature(obj).parameters.values()):
         if parameter.name == "self":
             continue
@@ -382,7 +413,19 @@ def _signature(obj: Any) -> dict[str, Any]:
         variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         if parameter.default is parameter.empty and not variadic:
             requires.append(parameter.name)
-    return {"accepts": accepts, "requires": requires, "async": inspect.iscoroutinefunction(obj)}
+        elif not variadic:
+            is_literal = isinstance(parameter.default, str | bytes | int | float | tuple | None)
+            defaults[parameter.name] = repr(parameter.default) if is_literal else "an object"
+    is_async = inspect.iscoroutinefunction(obj)
+    return {"accepts": accepts, "requires": requires, "defaults": defaults, "async": is_async}
+
+
+def _is_public(kind: type) -> bool:
+    """Programs may catch or test for the exported classes, and for those of Python itself."""
+    if kind.__module__ in ("builtins", "collections.abc", "io"):
+        return True
+    modules = (sys.modules.get(f"raftkv.{name}") for name in ("client", "embedded", "objects"))
+    return any(kind.__name__ in module.__all__ for module in modules if module)
 
 
 if __name__ == "__main__":

@@ -9,13 +9,31 @@ from typing import Any
 
 import pytest
 
+from tests.releases.comparison import assert_compatible, incompatibilities
 from tests.releases.history import RELEASES, TODAY, Release, checkout
 from tests.releases.record import collect_surface
-from tests.releases.surface import incompatibilities
 
-# Differences that break no program, as patterns for each release.
+# `RAFTKV_COMPAT` decides at run time. Without it, the default is still 10.
+ATTEMPTS = r"(queue|Queue) > defaults > attempts_max > was '10'"
+# The probe has more time, since its start is slow on a busy host.
+PROBE = r"^compose > .* > healthcheck > timeout > was '3s'"
+# One port serves both HTTP/1.1 and gRPC. `service.appProtocol` sets a protocol.
+APP_PROTOCOL = r"> ports > api > appProtocol is gone"
+# A node is one process: see "Deprecated names" in docs/upgrading.md.
+WORKERS = r"serve > defaults > --workers |^image > ENV > RAFTKV_WORKERS"
+
+# Differences that break no program, or that a later release has published already, as patterns.
 DELIBERATE = {
     "e1de67b": [
+        # The second release rebuilt the deployments and their alerts. Its own are compared instead.
+        r"^(rendered|chart defaults|compose) > ",
+        r"^alerts > Raftkv(NoLeader|NodeDown) is gone",
+        # See "From 0.1.0" in docs/upgrading.md.
+        r"serve > defaults > --(route|snapshots-kept|snapshots-age-seconds-max) ",
+        # It was listed with a flag that no node took.
+        r"^limits > idempotency_key_bytes_max is gone",
+        # These defaults are the same, but are stated in another place.
+        r"Client > defaults > endpoints|debug bundle > defaults > -f ",
         # The document listed responses that a node never sent.
         r"GET /v1/kv > responses > 304 > headers > X-Content-Type-Options is gone",
         r"DELETE /v1/kv > responses > 412 > (headers > ETag|codes > precondition_failed) is gone",
@@ -30,12 +48,21 @@ DELIBERATE = {
     "683bbb5": [
         # Problem has the first release's order again, and also accepts this one: see test_deprecated.py.
         r"Problem > accepts > (settled|request_id|fields) at position \d is gone",
+        APP_PROTOCOL,
+        PROBE,
+        WORKERS,
     ],
     "347a8e21": [
         # Only the package's own decorators called it, and the manual never named it.
         r"Replica > \.check_may_block is gone",
+        # See "Earlier behaviours" in docs/upgrading.md.
+        r"kv export > defaults > --format ",
+        APP_PROTOCOL,
+        ATTEMPTS,
+        PROBE,
+        WORKERS,
     ],
-    "a7144801": [],
+    "a7144801": [ATTEMPTS],
     "3a30fc97": [],
 }
 
@@ -54,11 +81,7 @@ def current_surface(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 def test_nothing_that_a_release_offered_was_removed(
     release: Release, current_surface: dict[str, Any]
 ) -> None:
-    actual = list(incompatibilities(recorded_surface(release), current_surface))
-    allowed = DELIBERATE[release.commit]
-
-    assert [fact for fact in actual if not any(re.search(pattern, fact) for pattern in allowed)] == []
-    assert [pattern for pattern in allowed if not any(re.search(pattern, fact) for fact in actual)] == []
+    assert_compatible(recorded_surface(release), current_surface, DELIBERATE[release.commit])
 
 
 @pytest.mark.soak
@@ -76,19 +99,3 @@ def test_the_command_of_a_release_works_during_and_after_an_upgrade(
         line: child for line, child in recorded.items() if not re.search(r"\$(STORE|DATA)", line)
     }
     assert list(incompatibilities(through_nodes, actual)) == []
-
-
-@pytest.mark.parametrize(
-    ("recorded", "current", "expected"),
-    [
-        ({"a": {"b": [1]}}, {"a": {"b": [1, 2], "c": 3}, "d": 4}, []),
-        ({"a": {"b": 1}}, {"a": {}}, ["a > b is gone"]),
-        ({"flags": ["--a", "--b"]}, {"flags": ["--b", "--c"]}, ["flags > --a is gone"]),
-        ({"exit": 3}, {"exit": 1}, ["exit > was 3, is 1"]),
-        ({".ready": {"[]": "string"}}, {".ready": "number"}, [".ready > was {'[]': 'string'}, is 'number'"]),
-        ({"requires": ["a", "b"]}, {"requires": ["b", "c"]}, ["c is now required"]),
-        ({"a": None, "b": "string"}, {"a": "string", "b": None}, []),
-    ],
-)
-def test_only_additions_are_compatible(recorded: Any, current: Any, expected: list[str]) -> None:
-    assert list(incompatibilities(recorded, current)) == expected
