@@ -1,7 +1,7 @@
 """Operator tools: the command line, and everything that manages more than one process.
 
 cli.py                      the entry point of the `raftkv` command
-commands/                   one module per command or command group
+commands/                   the commands, in a folder for each task
 formats/                    the file formats of `raftkv kv import` and `raftkv kv export`
 local/                      a cluster on this machine
 backups/                    restores and restore drills

@@ -61,8 +61,35 @@ _SECTIONS = {
 # Earlier names that still work, but that the help no longer lists.
 _MOVED = {"restore": "Now `raftkv backup restore`."}
 _SUMMARIES = {name: line for section in (*_SECTIONS.values(), _MOVED) for name, line in section.items()}
-# A command is in the module of `cluster.commands` that has its name, except for these.
-_MODULES = {"elect": "lock", "etcd-config": "etcd_config"}
+# The module of `cluster.commands` that defines each command.
+_MODULES = {
+    "backup": "backups.backup",
+    "certs": "access.certs",
+    "cluster": "members.cluster",
+    "completion": "setup.completion",
+    "context": "access.context",
+    "debug": "diagnosis.debug",
+    "doctor": "diagnosis.doctor",
+    "elect": "coordination.lock",
+    "etcd-config": "setup.etcd_config",
+    "init": "setup.init",
+    "journal": "diagnosis.journal",
+    "kv": "keys.kv",
+    "lease": "coordination.lease",
+    "lock": "coordination.lock",
+    "member": "members.member",
+    "probe": "diagnosis.probe",
+    "queue": "coordination.queue",
+    "restore": "backups.restore",
+    "role": "access.role",
+    "serve": "setup.serve",
+    "snapshot": "backups.snapshot",
+    "status": "diagnosis.status",
+    "token": "access.token",
+    "top": "diagnosis.top",
+    "up": "setup.up",
+    "watch": "keys.watch",
+}
 
 NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _CA_FILE_VARIABLE = "SSL_CERT_FILE"  # OpenSSL reads it
@@ -81,7 +108,7 @@ class _Commands(Group):
             assert isinstance(keys, Group)
             return keys.get_command(click.Context(keys), name)
         with _without_system_authorities():
-            module = importlib.import_module(f"cluster.commands.{_MODULES.get(name, name)}")
+            module = importlib.import_module(f"cluster.commands.{_MODULES[name]}")
         command = getattr(module, name.replace("-", "_"))
         assert isinstance(command, click.Command)
         return command

@@ -71,10 +71,7 @@ class Part:
 
 
 class Budget:
-    """A shared resource of `capacity` units, of which `taken` are in use.
-
-    It is used only on the node's event loop, so it needs no lock.
-    """
+    """A shared resource of `capacity` units, of which `taken` are in use."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity

@@ -99,10 +99,7 @@ class _Collected:
 
 
 class Metrics:
-    """The metrics registry. `process` adds the standard process metrics.
-
-    Counting and scraping both run on the node's event loop, so the counters need no lock.
-    """
+    """The metrics registry. `process` adds the standard process metrics."""
 
     def __init__(self, *, process: bool = True, derive: Derive | None = None) -> None:
         self.requests: dict[tuple[str, str], RequestTimes] = {}  # by route and method

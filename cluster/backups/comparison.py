@@ -108,7 +108,7 @@ class Write(NamedTuple):
 
 
 @dataclass(slots=True)
-class Plan:
+class RevertPlan:
     """The writes that revert a range of keys. They have no values: those are looked up when they are sent."""
 
     only_missing: bool = False  # Keys that exist now are left as they are.

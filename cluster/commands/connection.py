@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 import click
 from click.core import ParameterSource
 
-from cluster.commands.duration import Duration
+from cluster.commands.arguments import Duration
 from cluster.commands.failures import exit_on_error
 from raftkv.client import (
     SyncClient,

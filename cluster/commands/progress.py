@@ -1,15 +1,31 @@
-"""A running count on stderr, for commands that handle many keys."""
+"""Shows progress on stderr: of many keys, of one large value, and of long work on a node."""
 
 from __future__ import annotations
 
+import io
+import itertools
+import os
 import sys
 import time
-from typing import Self
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import BinaryIO, Final, Self, cast
 
 import click
 
+from cluster.backups.progress import ProgressBar
+from cluster.commands.connection import timeout_was_given
+from cluster.commands.exit_codes import EXIT_UNAVAILABLE
+from cluster.commands.output import size
+from raftkv.client import Item, NotFound, SyncClient, ValueFile
+
 REDRAW_SECONDS = 0.2
 PLAIN_PROGRESS_SECONDS = 5.0  # between two lines in a log
+
+BLOCK_BYTES: Final = 1 << 20  # A value that is no longer than this gets no bar.
+
+# A node reports no progress while it reads a snapshot back, and one of an earlier release never does.
+STALL_S: Final = 600.0
 
 
 class Progress:
@@ -43,3 +59,92 @@ class Progress:
     def _clear(self) -> None:
         if self._on_terminal:
             click.echo("\r\x1b[K", err=True, nl=False)
+
+
+def copy_value(value: ValueFile, write: Callable[[bytes], object]) -> None:
+    with _progress("download", value.size) as on_progress:
+        while block := value.read(BLOCK_BYTES):
+            write(block)
+            on_progress(value.tell())
+
+
+def copy_item(client: SyncClient, item: Item, file: BinaryIO) -> None:
+    """Copies the value that a listed item had. It comes from the history if the key has changed since."""
+    with suppress(NotFound), client.open(item.key) as value:
+        if value.revision == item.mod_revision:
+            copy_value(value, file.write)
+            return
+    with client.open(item.key, revision=item.mod_revision) as value:
+        copy_value(value, file.write)
+
+
+@contextmanager
+def upload_progress(file: BinaryIO) -> Iterator[BinaryIO]:
+    """Wraps a file, so that reading it moves a progress bar."""
+    total = None
+    with suppress(io.UnsupportedOperation):
+        total = os.fstat(file.fileno()).st_size or None  # A pipe has no size.
+    with _progress("upload", total) as on_progress:
+        yield cast(BinaryIO, _ProgressFile(file, on_progress))
+
+
+class _ProgressFile:
+    """The part of a file that the client uses for an upload. If a retry seeks back, so does the progress."""
+
+    def __init__(self, file: BinaryIO, on_progress: Callable[[int], None]) -> None:
+        self.seekable, self.seek, self.tell = file.seekable, file.seek, file.tell
+        self._file = file
+        self._on_progress = on_progress
+        self._position = 0
+
+    def read(self, count: int) -> bytes:
+        block = self._file.read(count)
+        self._position = self.tell() if self.seekable() else self._position + len(block)
+        self._on_progress(self._position)
+        return block
+
+
+@contextmanager
+def _progress(label: str, total: int | None) -> Iterator[Callable[[int], None]]:
+    """Yields a function that takes the number of bytes done. `total` is None for a pipe."""
+    bar = click.progressbar(
+        # Click needs a length or an iterable. An endless one gives a bar without a percentage.
+        itertools.count() if total is None else None,
+        length=total,
+        label=label,
+        file=sys.stderr,
+        item_show_func=lambda done: size(done or 0) + (f" of {size(total)}" if total else ""),
+    )
+    with ExitStack() as stack:
+
+        def on_progress(done: int) -> None:
+            if sys.stderr.isatty() and done > BLOCK_BYTES:
+                if not bar.entered:
+                    stack.enter_context(bar)
+                bar.update(done - bar.pos, done)
+
+        yield on_progress
+
+
+class _Stalled(click.ClickException):
+    exit_code = EXIT_UNAVAILABLE
+
+
+@contextmanager
+def showing_progress(step: str) -> Iterator[Callable[[float], None] | None]:
+    """Yields a client's `on_progress`, or None if the user has limited the whole work with `--timeout`."""
+    if timeout_was_given():
+        yield None
+        return
+    last_share, changed_at = 0.0, time.monotonic()
+
+    def on_progress(share: float) -> None:
+        nonlocal last_share, changed_at
+        if share != last_share:
+            last_share, changed_at = share, time.monotonic()
+        elif time.monotonic() > changed_at + STALL_S:
+            raise _Stalled(f"{step} has made no progress for {STALL_S:g} s: see `raftkv status`")
+        bar.show(step, round(share * 1000), 1000)
+
+    with ProgressBar(click.echo) as bar:
+        yield on_progress

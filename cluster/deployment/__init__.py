@@ -6,8 +6,7 @@ looks at the directory and the cluster, and does what is left. So an interrupted
 
 plan.py         the hosts and options
 directory.py    the administrator's directory: the CA, the secrets, and a folder for each host
-settings.py     a host's raftkv.toml, which the administrator may edit
-templates.py    the systemd unit, and the two scripts with a host's name in them
+host_files.py   a host's raftkv.toml, which the administrator may edit, its systemd unit and its scripts
 hosts.py        adding, removing and replacing a host
 rotation.py     replacing the cluster's secret
 install.sh      runs on the administrator's machine, and copies a folder to its host

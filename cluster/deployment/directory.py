@@ -24,8 +24,8 @@ from pathlib import Path
 import msgspec
 
 from cluster.certificate_authority import LOCAL_HOSTS, Authority
-from cluster.deployment import settings, templates
-from cluster.deployment.plan import Plan
+from cluster.deployment import host_files
+from cluster.deployment.plan import DeploymentPlan
 from cluster.private_files import replace_private, write_private
 from raftkv.access.secret import hash_token, new_token
 from raftkv.system.text_files import read_text
@@ -52,7 +52,7 @@ class ClusterDirectory:
         self.token_file = path / "admin-token"
         self.secret_file = path / "secret"
 
-    def create(self, plan: Plan, wheel: Path | None) -> None:
+    def create(self, plan: DeploymentPlan, wheel: Path | None) -> None:
         """Generates a new cluster. The directory must be empty or missing.
 
         Without a `wheel`, each host runs the raftkv that it already has.
@@ -66,26 +66,26 @@ class ClusterDirectory:
             building.save_plan(plan)
             for name in plan.hosts:
                 (path / name).mkdir(mode=0o700)
-                write_private(path / name / settings.TOKEN_HASH_FILE, f"{hash_token(token)}\n".encode())
+                write_private(path / name / host_files.TOKEN_HASH_FILE, f"{hash_token(token)}\n".encode())
                 _write_defaults(plan, name, path / name)
                 building._write_identity(plan, name, path / name)
             if wheel is not None:
                 building.set_wheel(plan, wheel)
 
-    def plan(self) -> Plan:
+    def plan(self) -> DeploymentPlan:
         try:
-            return msgspec.json.decode(read_text(self.path / PLAN_FILE), type=Plan)
+            return msgspec.json.decode(read_text(self.path / PLAN_FILE), type=DeploymentPlan)
         except msgspec.MsgspecError as error:
             raise ValueError(f"{PLAN_FILE}: {error}") from error
 
-    def save_plan(self, plan: Plan) -> None:
+    def save_plan(self, plan: DeploymentPlan) -> None:
         replace_private(self.path / PLAN_FILE, msgspec.json.format(msgspec.json.encode(plan)) + b"\n")
 
-    def folders(self, plan: Plan) -> dict[str, Path]:
+    def folders(self, plan: DeploymentPlan) -> dict[str, Path]:
         """Returns the folder of each host that has one."""
         return {name: self.path / name for name in plan.hosts if (self.path / name).is_dir()}
 
-    def write_joiner(self, plan: Plan, name: str, *, model: Path) -> None:
+    def write_joiner(self, plan: DeploymentPlan, name: str, *, model: Path) -> None:
         """Writes a new member's folder as a copy of `model`, because members need the same limits, stores,
         keys and release. The model may be the member's own folder, for a move to another host."""
         folder = self.path / name
@@ -98,9 +98,9 @@ class ClusterDirectory:
                     write_private(building / file.name, file.read_bytes())
             self._make_joiner(plan, name, building)
 
-    def _make_joiner(self, plan: Plan, name: str, folder: Path) -> None:
+    def _make_joiner(self, plan: DeploymentPlan, name: str, folder: Path) -> None:
         (folder / ".ssh-destination").unlink(missing_ok=True)  # install.sh saved it, for another host
-        _edit_settings(folder, partial(settings.for_joiner, plan=plan, name=name))
+        _edit_settings(folder, partial(host_files.for_joiner, plan=plan, name=name))
         self._write_identity(plan, name, folder)
 
     def retire(self, name: str) -> None:
@@ -114,28 +114,28 @@ class ClusterDirectory:
     def is_retired(self, name: str) -> bool:
         return name in {folder.name for folder in self.path.glob(".retired/*")}
 
-    def set_members(self, plan: Plan, *, moved: str | None = None) -> None:
-        """Writes the member list to every folder. `moved` is as for `settings.with_members`.
+    def set_members(self, plan: DeploymentPlan, *, moved: str | None = None) -> None:
+        """Writes the member list to every folder. `moved` is as for `host_files.with_members`.
 
         Running nodes know their members from the log. The lists must be current all the same, because a
         restore creates a cluster with exactly these members.
         """
         for name, folder in self.folders(plan).items():
-            _edit_settings(folder, partial(settings.with_members, plan=plan, moved=moved))
+            _edit_settings(folder, partial(host_files.with_members, plan=plan, moved=moved))
             _write_scripts(plan, name, folder)
 
-    def remove_tokens(self, plan: Plan) -> None:
+    def remove_tokens(self, plan: DeploymentPlan) -> None:
         """Removes the administrator's token from the folders that release 0.2.0 put it into.
 
         The cluster must have formed, since its founders need the token until then.
         """
         for folder in self.folders(plan).values():
-            text = _edit_settings(folder, settings.without_token)
-            is_still_used = f'/{settings.TOKEN_FILE}"' in text
+            text = _edit_settings(folder, host_files.without_token)
+            is_still_used = f'/{host_files.TOKEN_FILE}"' in text
             if not is_still_used:
-                (folder / settings.TOKEN_FILE).unlink(missing_ok=True)
+                (folder / host_files.TOKEN_FILE).unlink(missing_ok=True)
 
-    def set_wheel(self, plan: Plan, wheel: Path) -> None:
+    def set_wheel(self, plan: DeploymentPlan, wheel: Path) -> None:
         """Makes this the release that every host installs."""
         content = wheel.read_bytes()
         for name, folder in self.folders(plan).items():
@@ -145,7 +145,7 @@ class ClusterDirectory:
                 if other.name != wheel.name:
                     other.unlink()
 
-    def copy_secret(self, plan: Plan) -> None:
+    def copy_secret(self, plan: DeploymentPlan) -> None:
         for name, folder in self.folders(plan).items():
             _write_scripts(plan, name, folder)
             replace_private(folder / "secret", self.secret_file.read_bytes())
@@ -161,7 +161,7 @@ class ClusterDirectory:
         replace_private(self.ca_file, authority.extended().pair.certificate)
         return authority.expires
 
-    def renew(self, plan: Plan) -> None:
+    def renew(self, plan: DeploymentPlan) -> None:
         """Issues new certificates, and copies the current CA and secret."""
         for name, folder in self.folders(plan).items():
             self._write_identity(plan, name, folder)
@@ -169,12 +169,12 @@ class ClusterDirectory:
         # must not hold up the renewal: that folder's install.sh will report it.
         for folder in self.folders(plan).values():
             with suppress(ValueError):
-                _edit_settings(folder, partial(settings.with_members, plan=plan, moved=None))
+                _edit_settings(folder, partial(host_files.with_members, plan=plan, moved=None))
 
     def _authority(self) -> Authority:
         return Authority.read(self.ca_file, self.path / "ca.key")
 
-    def _write_identity(self, plan: Plan, name: str, folder: Path) -> None:
+    def _write_identity(self, plan: DeploymentPlan, name: str, folder: Path) -> None:
         """Gives a folder a new key and certificate, and the current CA, secret and scripts."""
         hosts = (plan.hosts[name], *plan.aliases, *LOCAL_HOSTS)
         pair = self._authority().node(name, hosts, days=CERTIFICATE_DAYS)
@@ -185,14 +185,14 @@ class ClusterDirectory:
         _write_scripts(plan, name, folder)
 
 
-def _write_defaults(plan: Plan, name: str, folder: Path) -> None:
-    write_private(folder / SETTINGS_FILE, settings.for_founder(plan, name).encode())
-    write_private(folder / "raftkv.service", templates.unit().encode())
+def _write_defaults(plan: DeploymentPlan, name: str, folder: Path) -> None:
+    write_private(folder / SETTINGS_FILE, host_files.for_founder(plan, name).encode())
+    write_private(folder / "raftkv.service", host_files.unit().encode())
 
 
-def _write_scripts(plan: Plan, name: str, folder: Path) -> None:
+def _write_scripts(plan: DeploymentPlan, name: str, folder: Path) -> None:
     """Called along with other changes, so that a folder of an earlier release gets the current scripts."""
-    for file, text in templates.scripts(name, plan.hosts[name]).items():
+    for file, text in host_files.scripts(name, plan.hosts[name]).items():
         replace_private(folder / file, text.encode())
     (folder / "install.sh").chmod(0o700)
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster.deployment.directory import ClusterDirectory
-from cluster.deployment.plan import Plan
+from cluster.deployment.plan import DeploymentPlan
 from raftkv.client import NotFound, SyncClient
 
 
@@ -42,7 +42,7 @@ class Hosts:
         """Returns the members by name. Any node knows which of them respond to the leader."""
         return {member["name"]: member for member in self.client.cluster()["members"]}
 
-    def admit(self, plan: Plan, name: str) -> Admission:
+    def admit(self, plan: DeploymentPlan, name: str) -> Admission:
         """Makes sure that the node of `name` can join, whether its disk is empty or the one that it had.
 
         A member that doesn't respond is removed and added again, since the cluster accepts only the disk that
@@ -57,7 +57,7 @@ class Hosts:
         self._add(plan, name)
         return Admission.ADDED if known is None else Admission.REPLACED
 
-    def move(self, plan: Plan, old: str, name: str) -> None:
+    def move(self, plan: DeploymentPlan, old: str, name: str) -> None:
         """Replaces `old` with `name` on another host. `plan` has only the latter."""
         members = self.members()
         # The leader would reject a conflict too, but only after `old` is gone.
@@ -73,7 +73,7 @@ class Hosts:
         self.directory.save_plan(plan)
         self._add(plan, name)
 
-    def remove(self, plan: Plan, name: str) -> None:
+    def remove(self, plan: DeploymentPlan, name: str) -> None:
         if name in self.members():
             self._remove_member(name, f"Remove {name} from the cluster? Its node stops.")
         plan = plan.without(name)
@@ -88,26 +88,26 @@ class Hosts:
             self.confirm(question)
             self.client.remove_member(name)
 
-    def _add(self, plan: Plan, name: str) -> None:
+    def _add(self, plan: DeploymentPlan, name: str) -> None:
         """Begins with a dry run, so that a member that the leader rejects gets no folder."""
         new = plan.member(name)
         self.client.add_member(name, peer=new.peer, client_url=new.client_url, dry_run=True)
         self._add_to_directory(plan, name)
         self.client.add_member(name, peer=new.peer, client_url=new.client_url, auto_promote=True)
 
-    def _add_to_directory(self, plan: Plan, name: str) -> None:
+    def _add_to_directory(self, plan: DeploymentPlan, name: str) -> None:
         if name not in self.directory.folders(plan):
             self.directory.write_joiner(plan, name, model=self._model(plan, prefer=name))
         self.directory.save_plan(plan)
         self._update_folders(plan, moved=name)
 
-    def _model(self, plan: Plan, *, prefer: str) -> Path:
+    def _model(self, plan: DeploymentPlan, *, prefer: str) -> Path:
         """Returns the folder that a new one starts from."""
         for folder in (self.directory.path / prefer, *self.directory.folders(plan).values()):
             if folder.is_dir():
                 return folder
         raise ValueError("no host has a folder to copy the settings from")
 
-    def _update_folders(self, plan: Plan, *, moved: str | None = None) -> None:
+    def _update_folders(self, plan: DeploymentPlan, *, moved: str | None = None) -> None:
         self.directory.set_members(plan, moved=moved)
         self.directory.remove_tokens(plan)

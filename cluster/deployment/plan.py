@@ -16,7 +16,7 @@ _LABEL = r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?"  # one part of a DNS name
 _DNS_NAME_LENGTH_MAX = 253
 
 
-class Plan(msgspec.Struct, frozen=True):
+class DeploymentPlan(msgspec.Struct, frozen=True):
     """What the cluster should look like. The field names are the keys of `cluster.json`."""
 
     hosts: dict[str, str]  # each member's host, by name; no two members share one
@@ -37,7 +37,7 @@ class Plan(msgspec.Struct, frozen=True):
     def members(self) -> list[Member]:
         return [self.member(name) for name in self.hosts]
 
-    def with_host(self, text: str) -> tuple[Plan, str]:
+    def with_host(self, text: str) -> tuple[DeploymentPlan, str]:
         """Returns the plan with `[NAME=]HOST` in it, and that member's name.
 
         Adding a member again changes nothing. Raises ValueError if the text is malformed, or if the name or
@@ -56,7 +56,7 @@ class Plan(msgspec.Struct, frozen=True):
             raise ValueError(f"{name} is already the member at {self.hosts[name]}")
         return msgspec.structs.replace(self, hosts={**self.hosts, name: host}), name
 
-    def without(self, name: str) -> Plan:
+    def without(self, name: str) -> DeploymentPlan:
         hosts = {other: host for other, host in self.hosts.items() if other != name}
         return msgspec.structs.replace(self, hosts=hosts)
 

@@ -19,10 +19,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from cluster.deployment.directory import ClusterDirectory
-from cluster.deployment.plan import Plan
+from cluster.deployment.plan import DeploymentPlan
 from cluster.private_files import replace_private
 from raftkv.client import ClientError, SyncClient
-from raftkv.config.secret_file import parse_secrets
+from raftkv.config.secrets import parse_secrets
 
 SETTLE_SECONDS_MAX = 60.0  # nodes reread the file and reconnect within a few seconds
 POLL_INTERVAL_SECONDS = 0.25
@@ -39,7 +39,7 @@ class Rotation:
     """Starts or continues a rotation. `install` installs the folders of the named hosts, or raises."""
 
     directory: ClusterDirectory
-    plan: Plan
+    plan: DeploymentPlan
     client: SyncClient
     install: Callable[[list[str]], None]
 

@@ -7,7 +7,8 @@ A survey does the requests, and pure functions judge its result, so that tests n
     health.py           healthy, degraded or down: the verdict that all commands share
     activity.py         the samples of `raftkv top`
     check.py            the result of a check of `raftkv doctor`
-    checks.py, metric_checks.py     its checks of a cluster, and of one node's metrics
-    machine_checks.py, store.py     its trials of this machine, and of a backup store
-    bundle.py, redaction.py         `raftkv debug bundle`
+    cluster_checks.py   its checks of a running cluster
+    machine_checks.py   its trials of this machine
+    store_checks.py     its trials of a backup store
+    bundle.py           `raftkv debug bundle`
 """

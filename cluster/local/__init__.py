@@ -1,19 +1,14 @@
 """A local cluster of real `raftkv serve` processes.
 
 layout.py           the nodes' names, addresses and files
-credentials.py      their secret, token and certificates
-nodes.py            starts, stops, kills, pauses and queries the nodes
-launcher.py         starts processes that die with their parent
-probe.py            a GET that never raises
-supervisor.py       restarts the nodes of `raftkv up`
-announcer.py        tells its user what they do
+nodes.py            starts, stops, kills, pauses and queries the nodes, and creates their credentials
+supervisor.py       restarts the nodes of `raftkv up`, and tells its user what they do
 ports.py            finds free ports, and the owners of ports in use
 data_directory.py   saves the cluster's settings between runs of `raftkv up`
 """
 
-from cluster.local.nodes import LocalCluster, NodeFailed
+from cluster.local.nodes import LocalCluster, NodeFailed, get
 from cluster.local.ports import PORTS_PER_NODE, find_base_port, port_is_free, port_owner, ports_of
-from cluster.local.probe import get
 
 __all__ = [
     "PORTS_PER_NODE",

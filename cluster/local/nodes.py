@@ -9,26 +9,39 @@ node that doesn't respond is a normal result of a query. Only the waits for read
 
 from __future__ import annotations
 
+import ctypes
+import http.client
 import json
 import os
+import secrets
 import signal
 import ssl
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
 
-from cluster.local.credentials import Credentials
-from cluster.local.launcher import Launcher
 from cluster.local.layout import Layout
-from cluster.local.probe import Reply, get
+from cluster.private_files import write_private
+from raftkv.access.secret import new_token
+from raftkv.net.tls.contexts import client_context
+from raftkv.system.text_files import read_text, strip_comments
 
 POLL_SECONDS = 0.05
 STOP_TIMEOUT_SECONDS = 30.0  # until SIGKILL; a node exits within 10 s of SIGTERM unless the machine is busy
 READY_TIMEOUT_SECONDS = 120.0  # guards against hangs; startup takes a second or two
 LOG_TAIL_BYTES = 64 << 10
+
+_PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
+_libc = ctypes.CDLL(None, use_errno=True)
+
+STATUS_TIMEOUT_SECONDS = 5.0  # a starved node is slow, not down
+NO_RESPONSE = 0  # in place of an HTTP status
 
 
 class NodeFailed(Exception):
@@ -225,7 +238,7 @@ class LocalCluster(Layout):
         return document if isinstance(document, dict) else None
 
     def get(self, name: str, path: str) -> Reply:
-        """Sends a GET and never raises."""
+        """Polls a node that may be starting, stopping or dead. It blocks, and never raises."""
         return get(self.api_url(name) + path, tls=self.client_tls, token=self.token)
 
     def statuses(self) -> dict[str, dict[str, Any] | None]:
@@ -280,3 +293,122 @@ def leader_among(statuses: Mapping[str, Mapping[str, Any] | None]) -> str | None
         name: status["term"] for name, status in statuses.items() if status and status.get("role") == "leader"
     }
     return max(terms, key=lambda name: terms[name], default=None)
+
+
+class Credentials:
+    """The secret, the token and the certificates. No file is ever replaced, so a restarted cluster keeps its
+    credentials, and a user can supply others."""
+
+    def __init__(self, layout: Layout) -> None:
+        self._layout = layout
+        self._client_context: ssl.SSLContext | None = None  # loaded on first use
+
+    def create_missing(self, *, with_token: bool) -> None:
+        with suppress(FileExistsError):
+            write_private(self._layout.secret_path, f"{secrets.token_hex(32)}\n".encode())
+        if with_token:
+            with suppress(FileExistsError):
+                write_private(self._layout.token_path, f"{new_token().text}\n".encode())
+        if self._layout.tls:
+            self._create_missing_certificates()
+
+    def read_token(self) -> str | None:
+        path = self._layout.token_path
+        return strip_comments(read_text(path)) if path.exists() else None
+
+    def client_context(self) -> ssl.SSLContext:
+        """Creates the certificates if no node has started yet."""
+        if self._client_context is None:
+            self._create_missing_certificates()
+            files = self._layout.tls_dir
+            self._client_context = client_context(
+                files / "ca.pem", files / "client.pem", files / "client.key"
+            )
+        return self._client_context
+
+    def _create_missing_certificates(self) -> None:
+        from cluster.certificate_authority import LOCAL_HOSTS, make_all  # slow to import, and rarely needed
+
+        layout = self._layout
+        new = [name for name in layout.names if not (layout.tls_dir / f"{name}.pem").exists()]
+        if new:
+            make_all(layout.tls_dir, [(name, (*LOCAL_HOSTS, layout.host(name))) for name in new])
+
+
+class Launcher:
+    """Starts children with one environment. Any thread may use it."""
+
+    def __init__(self, environment: Mapping[str, str]) -> None:
+        self._environment = environment
+        # A parent-death signal fires when the *thread* that forked ends, so one thread forks them all
+        # and lives as long as this object.
+        self._forker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftkv-forker")
+
+    def start(self, command: Sequence[str], log_path: Path) -> subprocess.Popen[bytes]:
+        """The child appends its stdout and stderr to `log_path`."""
+        return self._forker.submit(self._fork, command, log_path).result()
+
+    def close(self) -> None:
+        """Ends the forking thread. On Linux, that kills any child that still runs."""
+        self._forker.shutdown()
+
+    def _fork(self, command: Sequence[str], log_path: Path) -> subprocess.Popen[bytes]:
+        with log_path.open("ab") as log:
+            return subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                env=self._environment,
+                start_new_session=True,
+                preexec_fn=_die_with_parent(os.getpid()),
+            )
+
+
+def _die_with_parent(parent: int) -> Callable[[], None] | None:
+    """Returns a hook that runs in the child between fork and exec. It uses SIGKILL, because a paused node
+    would never act on SIGTERM, and a node must tolerate SIGKILL anyway. Returns None without prctl, as on
+    macOS, where the nodes outlive a killed parent."""
+    if not hasattr(_libc, "prctl"):
+        return None
+
+    def prepare() -> None:
+        _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        if os.getppid() != parent:  # the parent died before the line above
+            os._exit(1)
+
+    return prepare
+
+
+class Reply(NamedTuple):
+    status: int  # or NO_RESPONSE
+    body: bytes
+
+
+def get(
+    url: str,
+    timeout_s: float = STATUS_TIMEOUT_SECONDS,
+    *,
+    tls: ssl.SSLContext | None = None,
+    token: str | None = None,
+) -> Reply:
+    """Sends a GET and never raises."""
+    parts = urlsplit(url)
+    assert parts.hostname is not None
+    if parts.scheme == "https":
+        connection: http.client.HTTPConnection = http.client.HTTPSConnection(
+            parts.hostname, parts.port, timeout=timeout_s, context=tls
+        )
+    else:
+        connection = http.client.HTTPConnection(parts.hostname, parts.port, timeout=timeout_s)
+    try:
+        headers = {"Connection": "close"}
+        if token is not None:
+            headers["Authorization"] = f"Bearer {token}"
+        connection.request("GET", parts.path, headers=headers)
+        response = connection.getresponse()
+        return Reply(response.status, response.read())
+    except (OSError, http.client.HTTPException):
+        return Reply(NO_RESPONSE, b"")
+    finally:
+        connection.close()

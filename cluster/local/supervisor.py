@@ -7,23 +7,32 @@ exits with an error would only fail again, so it stays down. In each case the en
 from __future__ import annotations
 
 import contextlib
+import json
 import os
+import re
+import shlex
 import signal
+import sys
 import threading
 import time
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
+from pathlib import Path
 from types import FrameType
+from typing import Any
 
 import click
 
-from cluster.local.announcer import Announcer, report
-from cluster.local.nodes import LocalCluster
+from cluster.local.nodes import NO_RESPONSE, LocalCluster, leader_among
 
 POLL_SECONDS = 0.5
 RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # per consecutive crash; the last one repeats
 RESTARTS_MAX = 10  # consecutive crashes; the count resets once a node stays up for STEADY_SECONDS
 STEADY_SECONDS = 60.0
+
+SILENCE_SECONDS = 3.0  # the grace period before a starting node is reported as unresponsive
+_SILENT = "it does not respond yet"
 
 
 class _Phase(Enum):
@@ -126,3 +135,142 @@ def cause_of(code: int) -> str:
         with contextlib.suppress(ValueError):
             return f"killed by {signal.Signals(-code).name}"
     return f"exit code {code}"
+
+
+class Announcer:
+    """Tells the user who leads, what the nodes wait for, and how to use them once they are ready.
+
+    The nodes are polled, but a line is printed only when something has changed. With `values_in_store`, a
+    node counts as ready only once its store is set up.
+    """
+
+    def __init__(self, cluster: LocalCluster, *, values_in_store: bool = False) -> None:
+        self._cluster = cluster
+        self._values_in_store = values_in_store
+        self._leader_pid = cluster.data_dir / "leader.pid"  # for the printed example of a failover
+        self._started_at: dict[str, float] = {}  # of each node's latest process, on the monotonic clock
+        # What the user was last told.
+        self._leader: str | None = None
+        self._term = 0
+        self._is_ready = False  # holds until a node dies, or there is no leader
+        self._waits_for: dict[str, str] = {}  # by the name of a node that is not ready
+
+    def on_start(self, name: str) -> None:
+        self._started_at[name] = time.monotonic()
+
+    def on_death(self) -> None:
+        self._is_ready = False
+
+    def close(self) -> None:
+        self._leader_pid.unlink(missing_ok=True)  # Another process may get that id.
+
+    def print_nodes(self) -> None:
+        cluster = self._cluster
+        click.echo(f"raftkv: {len(cluster.names)} node(s) in {cluster.data_dir}")
+        for name in cluster.names:
+            click.echo(
+                f"  {name}  {cluster.api_url(name)}  raft {cluster.raft_address(name)}"
+                f"  log {cluster.log_path(name)}"
+            )
+
+    def report_changes(self, statuses: Mapping[str, Mapping[str, Any] | None]) -> None:
+        """`statuses` has each node's /v1/status, or None if it did not respond."""
+        leader = leader_among(statuses)
+        status = None if leader is None else statuses[leader]
+        term = self._term if status is None else status["term"]
+        if (leader, term) != (self._leader, self._term):
+            self._report_leader(leader, term)
+        if not self._is_ready:
+            self._report_readiness()
+
+    def _report_leader(self, leader: str | None, term: int) -> None:
+        self._leader, self._term = leader, term
+        report(f"{leader} leads, term {term}" if leader else f"no leader, term {term}")
+        pid = self._cluster.pid(leader) if leader else None
+        self._leader_pid.write_text(f"{pid or ''}\n")
+        if leader is None:
+            self._is_ready = False
+
+    def _report_readiness(self) -> None:
+        ready = 0
+        for name in filter(self._cluster.alive, self._cluster.names):
+            reason = self._why_not_ready(name)
+            if reason is None:
+                ready += 1
+                self._waits_for.pop(name, None)
+            else:
+                self._report_wait(name, reason)
+        # The examples need the leader's pid, but the nodes may have elected it after the last poll.
+        if ready == len(self._cluster.names) and self._leader is not None:
+            self._is_ready = True
+            report(f"ready: {ready} of {ready} nodes")
+            self._print_examples()
+
+    def _report_wait(self, name: str, reason: str) -> None:
+        if reason == _SILENT and time.monotonic() - self._started_at[name] < SILENCE_SECONDS:
+            return
+        cause = re.sub(r"[0-9]+ s\b", "", reason)  # don't report a change in the duration alone
+        if cause != self._waits_for.get(name):
+            report(f"{name} waits: {reason}")
+        self._waits_for[name] = cause
+
+    def _why_not_ready(self, name: str) -> str | None:
+        """Asks the node. Returns None if it is ready."""
+        code, body = self._cluster.get(name, "/readyz")
+        if code == 200:
+            # A ready node already has its tokens. A restored cluster has those of the original.
+            rejects_our_token = self._cluster.auth and self._cluster.get(name, "/v1/status").status == 401
+            if rejects_our_token:
+                return f"this cluster has other tokens: put yours into {self._cluster.token_path}"
+            if self._values_in_store and not (self._cluster.status(name) or {}).get("values"):
+                return "the store is not set up yet"
+            return None
+        if code == NO_RESPONSE:
+            return _SILENT
+        return _describe_response(code, body)
+
+    def _environment(self) -> Iterator[str]:
+        """Yields the variables that point commands and clients at this cluster."""
+        yield f"RAFTKV_ENDPOINTS={','.join(self._cluster.api_urls())}"
+        if self._cluster.tls:
+            yield f"RAFTKV_CA_FILE={_quoted(self._cluster.tls_dir / 'ca.pem')}"
+        if self._cluster.auth:
+            yield f"RAFTKV_TOKEN_FILE={_quoted(self._cluster.token_path)}"
+
+    def _print_examples(self) -> None:
+        urls = self._cluster.api_urls()
+        curl = f"curl --cacert {_quoted(self._cluster.tls_dir / 'ca.pem')}" if self._cluster.tls else "curl"
+        if self._cluster.auth:
+            # This keeps the token out of curl's command line, which other users can see. echo is a shell
+            # builtin, so it starts no process.
+            token = _quoted(self._cluster.token_path)
+            curl += f' --location-trusted -H @<(echo "Authorization: Bearer $(cat {token})")'
+        click.echo("  in another shell:")
+        click.echo(f"    export {' '.join(self._environment())}")
+        click.echo("  or, on any node:")  # The two requests go to different nodes, if there are several.
+        click.echo(f"    {curl} -X PUT --data-binary world {urls[1 % len(urls)]}/v1/kv/hello")
+        click.echo(f"    {curl} {urls[2 % len(urls)]}/v1/kv/hello")
+        if len(urls) > 2:
+            click.echo("  to see a failover, kill the leader; it is restarted:")
+            click.echo(f"    kill -9 $(cat {_quoted(self._leader_pid)})")
+
+
+def _describe_response(code: int, body: bytes) -> str:
+    """Returns the detail of a JSON error, or else the start of the body, or else the status."""
+    with contextlib.suppress(ValueError):
+        problem = json.loads(body)
+        if isinstance(problem, dict):
+            return str(problem.get("detail") or problem.get("code") or code)
+    first_line, _, _ = body.decode(errors="replace").strip().partition("\n")
+    return first_line[:200] or str(code)
+
+
+def report(text: str) -> None:
+    """Prints a timestamped line, and flushes it in case stdout is a file."""
+    click.echo(f"{time.strftime('%H:%M:%S')}  {text}")
+    sys.stdout.flush()
+
+
+def _quoted(path: Path) -> str:
+    """Quotes a path for a shell."""
+    return shlex.quote(str(path))

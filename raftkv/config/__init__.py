@@ -6,9 +6,8 @@ manual, and these must never disagree.
     settings.py     declares every setting, and `limits.py` every configurable limit, as one dataclass field
     kinds.py        the kinds of values that they take; `durations.py` parses `30s` and `1h30m`
     setting.py      derives a setting's flag, variable and error messages
-    load.py         reads flags, environment variables and a TOML file into a frozen `Config`
-    consistency.py  checks the rules between settings
-    secrets.py      reads secrets and keys; `secret_file.py` is the format of `--secret-file`
+    load.py         reads flags, environment variables and a TOML file into a frozen `Config`, and checks it
+    secrets.py      reads secrets and keys
     deprecated.py   keeps the settings of earlier releases working
     variables.py    warns about misspelled variables
 """

@@ -50,7 +50,7 @@ class Loop(Protocol):
 
 
 class KernelSync:
-    """Runs one sync at a time. `begin` and its callback both run on the event loop, so it needs no lock."""
+    """Runs one sync at a time. `begin` and its callback both run on the event loop."""
 
     @classmethod
     def open(cls, loop: Loop) -> KernelSync | None:

@@ -48,8 +48,8 @@ RELEASED_PER_STEP = 1000  # entries freed before yielding to other threads: abou
 class Wal:
     """A node's log, term and vote. Create one with `Wal.open`. As a sequence, it is the entries in memory.
 
-    It needs no lock. `write` gets a batch that the loop no longer changes, and `cut` hands out no other
-    until `synced`.
+    `write` may run on another thread: it gets a batch that the loop no longer changes, and `cut` hands out no
+    other until `synced`.
 
     Its public fields are for reading. A change is durable once `durable_position` has reached the value that
     `position` had just after the change.

@@ -87,7 +87,7 @@ class _OpenSegment:
 
 
 class Writer:
-    """Owns the segment files. One write runs at a time, so it needs no lock.
+    """Owns the segment files. One write runs at a time.
 
     The first write is `begin` or `resume`. `number` and `sequence` are those of the next segment and frame.
     """

@@ -36,7 +36,7 @@ class _Failure:
 
 
 class Supervisor:
-    """Owns one task for each job. It is used only on the node's event loop, so it needs no lock."""
+    """Owns one task for each job."""
 
     def __init__(self) -> None:
         self._tasks: list[asyncio.Task[None]] = []

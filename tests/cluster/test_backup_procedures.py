@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.commands import backup_store
+from cluster.commands.backups import maintenance
 from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.cluster.manual import follows
@@ -207,7 +207,7 @@ def test_several_machines_are_restored_at_once_or_one_by_one(
     assert old in site.manual("raftkv backup status", *store)
     refused = site.manual("raftkv backup remove-cluster ID", *store, names={"ID": old}, code=2)
     assert "try again an hour after that time" in refused
-    monkeypatch.setattr(backup_store, "ENDED_MS", 0)
+    monkeypatch.setattr(maintenance, "ENDED_MS", 0)
     site.manual("raftkv backup remove-cluster ID --delete-values", *store, names={"ID": old})
     with site.bucket("store") as bucket:
         assert [name for name in bucket.names("") if old in name] == []

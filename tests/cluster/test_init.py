@@ -177,7 +177,7 @@ def test_adding_a_host_whose_name_is_taken_says_how_to_correct_a_typo(
     host: str, warns: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run("init", *THREE)
-    monkeypatch.setattr("cluster.commands.init_hosts._admit", lambda *_, yes: None)  # it needs running hosts
+    monkeypatch.setattr("cluster.commands.setup.init._admit", lambda *_, yes: None)  # it needs running hosts
     assert ("--replace kv3 kv3.example.org" in run("init", "--add", host).stderr) == warns
 
 

@@ -7,7 +7,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import BadRequest, SyncClient
 from tests.contract.large_values import THREE_PARTS
-from tests.unit.cluster.test_cli import run
+from tests.unit.cluster.commands.test_cli import run
 from tests.waiting import wait_settled, wait_until
 
 

@@ -22,11 +22,11 @@ import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from cluster.certificate_authority import Pair
-from cluster.diagnosis.checks import node_checks
+from cluster.diagnosis.cluster_checks import node_checks
 from cluster.diagnosis.health import assess_health
 from cluster.diagnosis.survey import survey
 from cluster.local import find_base_port
-from cluster.local.probe import get
+from cluster.local.nodes import get
 from raftkv.access.secret import new_token
 from raftkv.client import Client, tls_context
 from raftkv.config.load import load

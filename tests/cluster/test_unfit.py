@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local import LocalCluster, find_base_port
-from cluster.local.probe import get
+from cluster.local.nodes import get
 from tests.certificates import reissue
 from tests.cluster.advice import operating
 from tests.waiting import wait_until

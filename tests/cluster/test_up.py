@@ -24,8 +24,7 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from cluster.local import LocalCluster, NodeFailed, find_base_port, get, port_is_free, port_owner, ports_of
-from cluster.local.announcer import Announcer
-from cluster.local.supervisor import Supervisor, cause_of
+from cluster.local.supervisor import Announcer, Supervisor, cause_of
 from raftkv.client import SyncClient
 from tests.waiting import HANG_S
 

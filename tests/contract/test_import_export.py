@@ -12,7 +12,7 @@ import yaml
 from hypothesis import HealthCheck, given, settings
 
 from cluster.formats import EXPORT_FORMATS
-from tests.unit.cluster.test_cli import run
+from tests.unit.cluster.commands.test_cli import run
 from tests.unit.cluster.test_import_formats import DATA
 
 RELEASED_EXPORTS = sorted((Path(__file__).parents[1] / "golden/exports").iterdir())

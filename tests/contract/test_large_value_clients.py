@@ -8,14 +8,14 @@ import zipfile
 
 import pytest
 
-from cluster.commands.transfers import upload_progress
+from cluster.commands.progress import upload_progress
 from raftkv.client import BadRequest, Client, PreconditionFailed, StreamCut, SyncClient, Unavailable
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout
 from raftkv.values.objects import Objects
 from tests.contract.conftest import client_of_new_node
 from tests.contract.large_values import CLUSTER, LARGE, THREE_PARTS, FaultyBucket, start_large_node
-from tests.unit.cluster.test_cli import run
+from tests.unit.cluster.commands.test_cli import run
 
 SHA256 = hashlib.sha256(LARGE).hexdigest()
 

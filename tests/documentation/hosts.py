@@ -131,8 +131,11 @@ def running(site: Path, names: Sequence[str], build: Build = TODAY) -> Iterator[
     `site/bin` gets the administrator's `ssh`, `raftkv`, `curl` and `python`, which know the hosts' names.
     """
     # The hosts can't write bytecode, so each of their processes would compile these modules again.
-    modules = "raftkv.server.main, raftkv.server.preflight, cluster.commands.probe, cluster.commands.serve"
-    subprocess.run(build.python("-c", f"import {modules}, cluster.diagnosis.store"), check=True)
+    modules = (
+        "raftkv.server.main, raftkv.server.preflight, "
+        "cluster.commands.diagnosis.probe, cluster.commands.setup.serve"
+    )
+    subprocess.run(build.python("-c", f"import {modules}, cluster.diagnosis.store_checks"), check=True)
     with Network([name for name in names if name != HUB]) as network, network.entered(), ExitStack() as stack:
         _write_shared_files(site, network)
         hosts = {name: Host(site, name, network, build) for name in names}

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from cluster.commands.top_screen import render
+from cluster.commands.diagnosis.top import render
 from cluster.diagnosis.activity import Sampler
 from cluster.local import LocalCluster, find_base_port
 from loadtest.bench.load import wrk

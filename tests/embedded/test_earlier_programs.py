@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 from pysyncobj.batteries import ReplDict
 
-from cluster.commands.queue import work
+from cluster.commands.coordination.queue import work
 from raftkv.embedded import Node
 from raftkv.objects import Replica
 

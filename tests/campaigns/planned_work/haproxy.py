@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 
 from cluster.local import LocalCluster, find_base_port
-from cluster.local.probe import get
+from cluster.local.nodes import get
 from tests.waiting import wait_until
 
 PROGRAM = shutil.which("haproxy") or "/usr/sbin/haproxy"

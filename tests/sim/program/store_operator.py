@@ -20,8 +20,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from cluster.commands import past, revert
-from cluster.commands.backup import backup
+from cluster.commands.backups import past, revert
+from cluster.commands.backups.backup import backup
 from raftkv.backup.restore.recovery import History, Target
 from raftkv.client import ClientError
 from raftkv.errors import RaftkvError, ValueLost

@@ -22,7 +22,7 @@ import click
 from click import testing
 
 from cluster.backups import restore as restoring
-from cluster.commands.recover import recover
+from cluster.commands.members.recover import recover
 from raftkv.backup.buckets.bucket import Bucket
 from raftkv.backup.layout import stored_log
 from raftkv.config.load import Config

@@ -8,8 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from cluster.diagnosis.bundle import LOG_BYTES_MAX, packed, tail
-from cluster.diagnosis.redaction import REDACTED, redact, redact_environment, redact_settings
+from cluster.diagnosis.bundle import (
+    LOG_BYTES_MAX,
+    REDACTED,
+    packed,
+    redact,
+    redact_environment,
+    redact_settings,
+    tail,
+)
 
 SECRET = "5f0c1e7a9b3d4c2f8e6a1b0d9c8e7f6a5b4c3d2e1f0a9b8c7d6e5f4a3b2c1d0e"
 KEY = """-----BEGIN EC PRIVATE KEY-----

@@ -9,17 +9,17 @@ from pathlib import Path
 import pytest
 
 from cluster.diagnosis.check import Check
-from cluster.diagnosis.checks import (
+from cluster.diagnosis.cluster_checks import (
     backup_check,
     capacity_check,
     clocks_check,
     disk_key_check,
     members_check,
     node_checks,
+    readings_checks,
     secret_check,
 )
 from cluster.diagnosis.machine_checks import file_system_check, files_check, room_check, sync_check
-from cluster.diagnosis.metric_checks import readings_checks
 from cluster.diagnosis.readings import Readings
 from cluster.diagnosis.survey import Node
 from raftkv.metrics import SHORT_BUCKETS, Distribution, Histogram, Metrics, Sample

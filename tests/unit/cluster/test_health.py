@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from cluster.commands.top_screen import duration, render, size
+from cluster.commands.diagnosis.top import duration, render, size
 from cluster.diagnosis.activity import History, cluster_now
 from cluster.diagnosis.health import EXIT_CODES, assess_health, document
 from cluster.diagnosis.readings import Delta, Readings, quantile

@@ -9,11 +9,11 @@ import pytest
 
 from cluster.deployment import rotation
 from cluster.deployment.directory import ClusterDirectory
-from cluster.deployment.plan import Plan
+from cluster.deployment.plan import DeploymentPlan
 from cluster.deployment.rotation import Rotation, RotationStopped
 from raftkv.client.responses import ClientError, Problem
 
-PLAN = Plan({name: f"{name}.example" for name in ("n1", "n2", "n3")}, 8400)
+PLAN = DeploymentPlan({name: f"{name}.example" for name in ("n1", "n2", "n3")}, 8400)
 
 
 class Hosts:

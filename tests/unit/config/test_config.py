@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from cluster.commands.serve import COMMON, serve
+from cluster.commands.setup.serve import COMMON, serve
 from raftkv.config.kinds import size
 from raftkv.config.limits import MEMORY_SHARES, Limits
 from raftkv.config.load import Config, load

@@ -111,7 +111,7 @@ LIBRARIES = {
     ),
     "jwt": ("raftkv.access.issuers",),
     "yaml": ("cluster.formats.yaml_file", "cluster.migration.etcd_settings"),
-    "tomlkit": ("cluster.formats.toml_file", "cluster.deployment.settings"),
+    "tomlkit": ("cluster.formats.toml_file", "cluster.deployment.host_files"),
     "javaproperties": ("cluster.formats.properties_file",),
     "dotenv": ("cluster.formats.env_file", "cluster.migration.etcd_settings"),
     "click": ("cluster",),

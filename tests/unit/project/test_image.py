@@ -19,7 +19,7 @@ import yaml
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.commands.probe import local_address
+from cluster.commands.diagnosis.probe import local_address
 from scripts.image_build import vulnerabilities
 from scripts.image_build.archive import Image, configuration, write_image, write_layer
 from scripts.image_build.debian import SNAPSHOT, sources, upgrades

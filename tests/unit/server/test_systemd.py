@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from cluster.commands.serve import serve
+from cluster.commands.setup.serve import serve
 from raftkv.server.systemd import is_journal, with_priority
 
 

@@ -28,8 +28,8 @@ from urllib.parse import urlsplit
 import cryptography.x509  # noqa: F401 (the members inherit these two)
 
 import raftkv.server.main  # noqa: F401
-from cluster.commands.etcd_config import etcd_config
-from cluster.commands.serve import serve
+from cluster.commands.setup.etcd_config import etcd_config
+from cluster.commands.setup.serve import serve
 
 PR_SET_PDEATHSIG = 1
 SECRET = "the secret of etcd's test suite"

@@ -27,7 +27,7 @@ from raftkv.kv.operations import CreateToken, Delete, RevokeToken, users
 from raftkv.kv.tokens import User
 from tests.contract.tokens import make_token
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_ms, same_state
-from tests.unit.cluster.test_cli import run
+from tests.unit.cluster.commands.test_cli import run
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from cluster.backups.comparison import EXAMPLES_MAX, Plan, batch_line, differences, items_of
+from cluster.backups.comparison import EXAMPLES_MAX, RevertPlan, batch_line, differences, items_of
 from raftkv.backup.layout import stored_log
 from raftkv.backup.restore.changes import Changes
 from raftkv.backup.restore.recovery import History, Target, read_history
@@ -44,8 +44,8 @@ def item(
     return Item(key, value, kind, revision, revision, 1, lease)
 
 
-def planned(now: Iterable[Item], past_state: Iterable[Item], *, only_missing: bool = False) -> Plan:
-    plan = Plan(only_missing)
+def planned(now: Iterable[Item], past_state: Iterable[Item], *, only_missing: bool = False) -> RevertPlan:
+    plan = RevertPlan(only_missing)
     plan.add(now, past_state)
     return plan
 
@@ -213,12 +213,12 @@ def test_last_change_matches_the_model(
             assert actual == past.last_change(prefix, index)
 
 
-def build_plan(running: Machine, past_state: Machine, prefix: bytes = b"") -> Plan:
+def build_plan(running: Machine, past_state: Machine, prefix: bytes = b"") -> RevertPlan:
     end = prefix_end(prefix)
     return planned(items_of(running.view(prefix, end)), items_of(past_state.view(prefix, end)))
 
 
-def write(running: Machine, plan: Plan, past_state: Machine) -> int:
+def write(running: Machine, plan: RevertPlan, past_state: Machine) -> int:
     """Applies the lines of a batch as a node does. Returns how many were rejected."""
     refused = 0
     for planned_write in plan.writes:

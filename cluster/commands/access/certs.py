@@ -1,0 +1,95 @@
+"""`raftkv certs …`: certificates for development."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import click
+
+from cluster.certificate_authority import DAYS, LOCAL_HOSTS, make_all
+from cluster.commands.arguments import Duration
+from cluster.commands.exit_codes import EXIT_OTHER, EXIT_USAGE
+from cluster.commands.group import Group
+from raftkv.net.addresses import parse_name
+
+
+@click.group(cls=Group, epilog="Example: raftkv certs dev --out certs --member n1 --member n2 --member n3")
+def certs() -> None:
+    """Generate certificates for development. For production, use `raftkv init` or your own CA."""
+
+
+def _parse_members(
+    ctx: click.Context, option: click.Parameter, values: tuple[str, ...]
+) -> dict[str, list[str]]:
+    """Returns the hosts of each member, by its name."""
+    members: dict[str, list[str]] = {}
+    for value in values:
+        name, *hosts = (word.strip() for word in value.split(","))
+        try:
+            parse_name(name)
+        except ValueError as error:
+            raise click.BadParameter(f"{name!r}: {error}; expected NAME[,HOST…]") from None
+        is_taken = name in (*members, "ca", "client")  # Each of these has a file NAME.pem.
+        if is_taken or not all(host and host.isascii() for host in hosts):
+            raise click.BadParameter(
+                f"{value!r}: give each member once, with hosts in ASCII; no member can be called ca or client"
+            )
+        members[name] = hosts
+    return members
+
+
+@certs.command(
+    epilog="""\b
+Examples:
+  raftkv certs dev --out certs --member n1 --member n2 --member n3
+  raftkv certs dev --out certs --member n1,10.0.0.1,n1.example.org --member n2,10.0.0.2,n2.example.org
+  raftkv serve … --tls-cert certs/n1.pem --tls-key certs/n1.key --tls-ca certs/ca.pem \\
+    --peer-tls-cert certs/n1.pem --peer-tls-key certs/n1.key --peer-tls-ca certs/ca.pem
+  raftkv status --ca-file certs/ca.pem --endpoints https://10.0.0.1:8400"""
+)
+@click.option(
+    "--out",
+    "directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    required=True,
+    help="Directory for the files. An existing CA there is reused.",
+)
+@click.option(
+    "--member",
+    "members",
+    multiple=True,
+    required=True,
+    callback=_parse_members,
+    metavar="NAME[,HOST…]",
+    help=f"A node, and the hosts that clients use for it. [default: {', '.join(LOCAL_HOSTS)}]",
+)
+@click.option(
+    "--days",
+    type=Duration(0, 3650, min_open=True, unit="d"),
+    metavar="DAYS",
+    default=DAYS,
+    show_default=True,
+    help="Days until the certificates expire, or a duration such as 12h.",
+)
+def dev(directory: Path, members: dict[str, list[str]], days: float) -> None:
+    """Generate a CA, a certificate for each node, and one for a client.
+
+    All nodes and clients need ca.pem. Keep ca.key private. NAME.pem and NAME.key serve both ports of a node.
+    No file is overwritten.
+    """
+    try:
+        written = make_all(directory, list(members.items()), days=days)
+    except FileExistsError as error:
+        # `make_all` raises it with only the path, and the system with an errno and a file name.
+        path = error.args[0] if len(error.args) == 1 else error.filename
+        click.echo(
+            f"raftkv: {path} already exists: move it away, or choose another --out. Nothing was written",
+            err=True,
+        )
+        sys.exit(EXIT_USAGE)
+    except (OSError, ValueError) as error:
+        click.echo(f"raftkv: {directory}: {error}", err=True)
+        sys.exit(EXIT_OTHER)
+    for path in written:
+        click.echo(str(path))

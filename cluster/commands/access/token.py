@@ -1,0 +1,236 @@
+"""`raftkv token …`: manages access tokens.
+
+The cluster stores only a hash of a token's secret, so `create` is the one chance to see it. A token that is
+issued to an identity, such as a certificate's name, has no secret.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from cluster.commands.access.role import format_grants, grant_options, grants_of
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
+from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_OTHER
+from cluster.commands.group import Group
+from cluster.commands.output import STDOUT, output_option, print_json, print_table
+from cluster.private_files import create_private
+from raftkv.access.secret import new_token
+from raftkv.client import SyncClient
+from raftkv.config.durations import parse_duration
+from raftkv.kv.tokens import CERTIFICATE
+
+
+@click.group(
+    cls=Group,
+    epilog=f"""\b
+Examples:
+  raftkv token generate > bootstrap-token
+  raftkv token create ci --write builds/ --rate 100 --out ci-token
+  raftkv token list
+  raftkv token revoke 5f0d4c7a91b2e836
+
+{EXIT_CODES_HELP}""",
+)
+def token() -> None:
+    """Create, list and revoke client tokens. For clusters that run with --auth tokens."""
+
+
+def _parse_expiry(ctx: click.Context, option: click.Parameter, text: str | None) -> int:
+    """Returns whole seconds. Only an omitted option gives 0, which the API reads as "never expires"."""
+    if text is None:
+        return 0
+    has_unit = not text[-1:].isdigit()
+    with suppress(ValueError):
+        seconds = math.ceil(parse_duration(text)) if has_unit else 0
+        if seconds != 0:
+            return seconds
+    raise click.BadParameter(f"{text!r} is not a duration; expected a number with s, m, h or d, such as 30d")
+
+
+@token.command(
+    epilog="""\b
+Examples:
+  raftkv token create ci --write builds/ --read config/ --expires-in 90d
+  raftkv token create monitoring --read monitoring/ --rate 50 --out monitoring-token
+  raftkv token create alice --admin ''
+  raftkv token create bob --role operator
+  raftkv token create api --read shop/ --issuer https://kubernetes.default.svc.cluster.local \\
+    --subject system:serviceaccount:shop:api
+
+A prefix is plain text, not a path: end it with / to mean a folder. If the outcome is unknown (exit code 6),
+`raftkv token list` shows whether the token was created."""
+)
+@click.argument("name")
+@grant_options
+@click.option("--role", "roles", multiple=True, metavar="ROLE", help="Grant the permissions of this role.")
+@click.option(
+    "--rate",
+    type=click.IntRange(0),
+    default=0,
+    help="Maximum operations per second on each node. [default: no limit]",
+)
+@click.option(
+    "--expires-in",
+    "expires_in_s",
+    callback=_parse_expiry,
+    metavar="TIME",
+    help="When it expires, such as 12h or 90d. [default: never]",
+)
+@click.option(
+    "--issuer", metavar="URL", help="Issue the token to --subject, as named by this identity provider."
+)
+@click.option(
+    "--subject",
+    metavar="NAME",
+    help="The identity that holds the token. It needs no secret, so none is printed.",
+)
+@click.option(
+    "--certificate",
+    metavar="NAME",
+    help="Issue the token to clients whose TLS certificate has this name. Needs --tls-client-ca on the "
+    "nodes.",
+)
+@click.option(
+    "--out",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Write the token to this new file, readable only by you, not to stdout.",
+)
+@output_option
+@with_client
+def create(
+    name: str,
+    reads: tuple[str, ...],
+    writes: tuple[str, ...],
+    admins: tuple[str, ...],
+    roles: tuple[str, ...],
+    rate: int,
+    expires_in_s: int,
+    issuer: str | None,
+    subject: str | None,
+    certificate: str | None,
+    out: Path | None,
+    output: str,
+    client: SyncClient,
+) -> None:
+    """Create a token called NAME and print it. It can't be shown again. The prefix '' means every key."""
+    grants = [*roles, *grants_of(reads, writes, admins)]
+    if not grants:
+        raise click.UsageError(
+            "the token would permit nothing: give --read, --write or --admin with a PREFIX, or --role"
+        )
+    identity = _identity(issuer, subject, certificate)
+    if out == STDOUT:
+        out = None
+    if identity is not None and out is not None:
+        raise click.UsageError("--out: this token has no secret")
+    create_token = partial(
+        client.create_token, name, grants, rate=rate, expires_in_s=expires_in_s, identity=identity
+    )
+    created = create_token() if out is None else _create_into(out, create_token)
+    secret = created.pop("token", None)
+    if output == "json":
+        print_json(created if secret is None else {**created, "token": secret})
+        return
+    click.echo(f"{created['id']}  {created['name']}: {format_grants(created['grants'])}", err=True)
+    if secret is not None:
+        click.echo(secret)
+
+
+def _identity(issuer: str | None, subject: str | None, certificate: str | None) -> tuple[str, str] | None:
+    """Returns the issuer and the subject that hold the token, or None for a token with a secret."""
+    if issuer is None and subject is None:
+        return None if certificate is None else (CERTIFICATE, certificate)
+    if issuer is None or subject is None or certificate is not None:
+        raise click.UsageError("give either --issuer and --subject together, or --certificate alone")
+    return issuer, subject
+
+
+def _create_into(path: Path, create_token: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    """Writes a new token's secret to a new file, and returns its other fields.
+
+    The file is created first, so that a bad path does not leave an unusable token behind.
+    """
+    try:
+        file = create_private(path)
+    except OSError as error:
+        raise click.UsageError(f"--out {path}: {error.strerror}") from None
+    with file:
+        try:
+            created = create_token()
+        except BaseException:
+            path.unlink(missing_ok=True)
+            raise
+        file.write(f"{created.pop('token')}\n".encode())
+    return created
+
+
+@token.command(
+    epilog="""\b
+Example: raftkv token generate > bootstrap-token
+
+Run `umask 077` first, so that others can't read the file."""
+)
+def generate() -> None:
+    """Print a new token for --bootstrap-token-file of a new cluster. It contacts no node."""
+    if sys.stdout.isatty():
+        click.echo("raftkv: this is a secret: keep it in a file that only you can read", err=True)
+    click.echo(new_token().text)
+
+
+@token.command(name="list", epilog="Example: raftkv token list -o json")
+@output_option
+@with_client
+def list_(output: str, client: SyncClient) -> None:
+    """List the tokens that yours administers, without their secrets. With -o json, one per line."""
+    tokens = client.tokens()
+    if output == "json":
+        for entry in tokens:
+            print_json(entry)
+        return
+    columns = ("id", "name", "grants", "rate", "created", "expires", "for")
+    print_table(columns, (_row(token) for token in tokens))
+
+
+def _row(token: dict[str, Any]) -> list[object]:
+    expires = "never" if token["expires"] is None else token["expires"]
+    if token["expired"]:
+        expires = f"{expires} (expired)"
+    etcd_user = token.get("user")
+    if etcd_user is None:
+        grants, holder = format_grants(token["grants"]), "whoever has it"
+    else:
+        grants, holder = ", ".join(f"role {name}" for name in etcd_user["roles"]), "an etcd user"
+    if token["identity"]:
+        holder = token["identity"]["subject"]
+    return [token["id"], token["name"], grants, token["rate"] or "any", token["created"], expires, holder]
+
+
+@token.command(epilog="Example: raftkv token revoke 5f0d4c7a91b2e836")
+@click.argument("token_id", metavar="ID")
+@yes_option
+@output_option
+@with_client
+def revoke(token_id: str, yes: bool, output: str, client: SyncClient) -> None:
+    """Revoke the token with this ID, as `raftkv token list` shows it. Asks first on a terminal.
+
+    Exit code 3 if there is none.
+    """
+    if token_id.startswith("rkv_"):
+        click.echo("raftkv: that is a token; give its id, the part between rkv_ and the next _", err=True)
+        sys.exit(EXIT_OTHER)
+    confirm(f"Revoke token {token_id}? Clients that use it are locked out.", yes=yes)
+    revision = client.revoke_token(token_id)
+    if output == "json":
+        print_json({"revoked": token_id, "revision": revision})
+    else:
+        click.echo(f"revoked {token_id}  revision {revision}")

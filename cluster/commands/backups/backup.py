@@ -1,0 +1,124 @@
+"""`raftkv backup …`: gathers the commands that work with a backup store, and defines `backup create`."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import click
+from click.core import ParameterSource
+
+from cluster.commands.backups import maintenance, status
+from cluster.commands.backups.past import changes, diff, export
+from cluster.commands.backups.restore import restore
+from cluster.commands.backups.revert import revert
+from cluster.commands.backups.snapshot import download, drill_command, verify
+from cluster.commands.backups.store_options import store_option
+from cluster.commands.connection import with_client
+from cluster.commands.group import Group
+from cluster.commands.progress import showing_progress
+from raftkv.client import SyncClient
+
+
+@click.group(
+    cls=Group,
+    short_names={"list": "status"},
+    sections={
+        "Back up and restore a cluster": ("create", "status", "verify", "drill", "download", "restore"),
+        "Get single keys back": ("changes", "diff", "revert", "export"),
+        "Look after the store": (
+            "pin",
+            "unpin",
+            "new-key",
+            "rekey",
+            "create-store",
+            "accept-loss",
+            "remove-cluster",
+        ),
+    },
+    epilog="""\b
+Examples:
+  raftkv backup create
+  raftkv backup list
+  raftkv backup restore --from rados://raftkv/prod --data-dir raftkv-data
+  raftkv backup changes --prefix app/ --deletes --from rados://raftkv/prod
+  raftkv backup revert --prefix app/ --to-revision 57 --from rados://raftkv/prod
+  raftkv backup pin ID --reason "before the move" --from rados://raftkv/prod
+
+Exit codes: 0 done, 2 refused or wrong usage, 3 not found, 4 some keys were skipped, 5 the store or the
+nodes can't be reached, 6 outcome unknown, 1 damaged, or anything else.""",
+)
+def backup() -> None:
+    """Create, list, verify, drill and restore backups."""
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv backup create
+  raftkv backup create /mnt/backup
+  raftkv backup create /mnt/backup --from rados://raftkv/prod"""
+)
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path), required=False)
+@partial(store_option, required=False)
+@click.option("--store-id", hidden=True, help="Deprecated. Use `raftkv backup create-store`.")
+@with_client
+def create(directory: Path | None, url: str | None, store_id: str | None, client: SyncClient) -> None:
+    """Take a backup now, into the cluster's store or into DIRECTORY.
+
+    Nodes with --snapshots back up continuously, so they need this only to shorten a restore. A copy in
+    DIRECTORY is verified, and is a store of its own. If the cluster keeps values in its store, the copy needs
+    --from.
+    """
+    ctx = click.get_current_context()
+    if store_id is not None:
+        _create_store(ctx, url, store_id)
+        return
+    if directory is None and ctx.get_parameter_source("url") is ParameterSource.COMMANDLINE:
+        raise click.UsageError(
+            "--from needs a DIRECTORY to copy to. `raftkv backup create-store` replaces a lost store"
+        )
+    node = client.status()
+    if directory is None and not node.get("archive"):
+        raise click.UsageError(
+            f"{node['name']} has no backup store: give a DIRECTORY, or start the nodes with --snapshots URL"
+        )
+    with showing_progress("taking the backup") as on_progress:
+        name = client.create_snapshot(on_progress=on_progress)["id"]
+    if directory is None:
+        click.echo(f"{name}: now in {node['archive']['store']}")
+        return
+    # Without a store, only the node that took the snapshot has it.
+    connection = {"endpoints": (client.node,), "timeout_s": ctx.params["timeout_s"]}
+    ctx.invoke(download, name=name, directory=directory, source=url, **connection)
+
+
+def _create_store(ctx: click.Context, url: str | None, store_id: str) -> None:
+    """`backup create --store-id` is the earlier name of `backup create-store`, which old alarms print."""
+    if url is None:
+        raise click.UsageError("--store-id needs --from")
+    assert ctx.parent is not None
+    assert isinstance(ctx.parent.command, click.Group)
+    ctx.invoke(ctx.parent.command.commands["create-store"], url=url, store_id=store_id)
+
+
+for _command in (
+    status.status,
+    maintenance.pin,
+    maintenance.unpin,
+    maintenance.create_store,
+    maintenance.accept_loss,
+    maintenance.new_key,
+    maintenance.rekey,
+    maintenance.remove_cluster,
+    create,
+    verify,
+    drill_command,
+    download,
+    restore,
+    export,
+    diff,
+    changes,
+    revert,
+):
+    backup.add_command(_command)

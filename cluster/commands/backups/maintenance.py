@@ -1,0 +1,269 @@
+"""The commands of `raftkv backup` that look after the store: its pins, keys, identity and clusters.
+
+None of them needs a running node. `rekey` and `remove-cluster` must not miss an object, but a degraded Ceph
+silently omits some from its listings. So both add the names in a cluster's catalogue, and `rekey` also those
+of the values in its newest state.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import sys
+from collections.abc import Callable
+
+import click
+from msgspec.structs import replace
+
+from cluster.commands.backups.store_options import (
+    cluster_option,
+    opened_snapshots,
+    opened_store,
+    store_option,
+)
+from cluster.commands.confirmation import confirm, is_unattended, yes_option
+from cluster.commands.exit_codes import EXIT_OTHER
+from cluster.commands.output import escaped
+from raftkv.backup.buckets.bucket import RECORD
+from raftkv.backup.buckets.encrypted import EncryptedBucket
+from raftkv.backup.layout.ranges import object_name
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.markers import load_move, save_move
+from raftkv.backup.restore.moments import NotRestorable, text_of
+from raftkv.backup.restore.recovery import History, Target, choose_cluster, clusters_in
+from raftkv.client.encoding import key_text
+from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.values.objects import Objects
+
+ENDED_MS = 3_600_000  # A cluster that has sent a backup within this time is assumed to be running.
+ID_DIGITS_MIN = 8
+
+_FULL_ID = re.compile(r"[0-9a-f]{32}")  # of a store or of a cluster
+
+
+@click.command(epilog='Example: raftkv backup pin ID --reason "before the move" --from rados://raftkv/prod')
+@click.argument("snapshot_id", metavar="ID")
+@click.option("--reason", default="by hand", show_default=True, help="Shown by `raftkv backup status`.")
+@store_option
+@cluster_option
+def pin(snapshot_id: str, reason: str, url: str, cluster: str) -> None:
+    """Keep a snapshot regardless of its age."""
+    if not reason:
+        raise click.UsageError("--reason is empty; `raftkv backup unpin` stops keeping a snapshot")
+    with opened_snapshots(url, cluster) as snapshots:
+        snapshots.pin(snapshot_id, reason)
+
+
+@click.command(epilog="Example: raftkv backup unpin ID --from rados://raftkv/prod")
+@click.argument("snapshot_id", metavar="ID")
+@store_option
+@cluster_option
+def unpin(snapshot_id: str, url: str, cluster: str) -> None:
+    """Unpin a snapshot, so that it expires like any other."""
+    with opened_snapshots(url, cluster) as snapshots:
+        snapshots.unpin(snapshot_id)
+
+
+@click.command(
+    name="create-store", epilog="Example: raftkv backup create-store --from file:///mnt/backup --store-id ID"
+)
+@store_option
+@click.option(
+    "--store-id",
+    required=True,
+    metavar="HEX",
+    help="The old store's identity, as the cluster's alarm shows it.",
+)
+def create_store(url: str, store_id: str) -> None:
+    """Create an empty store to replace one that is permanently lost. The cluster then uploads its state.
+
+    A new cluster doesn't need this: its leader creates the store.
+    """
+    if not _FULL_ID.fullmatch(store_id):
+        raise click.UsageError("--store-id must be 32 hex digits")
+    with opened_store(url) as store:
+        identity = store.create(store_id, awaits_leader=True)
+    if identity.id != store_id:
+        raise click.UsageError(f"{url} is already a store with another identity: {identity.id}")
+
+
+@click.command(name="accept-loss", epilog="Example: raftkv backup accept-loss --from s3://raftkv-mirror/prod")
+@store_option
+@cluster_option
+@yes_option
+def accept_loss(url: str, cluster: str, yes: bool) -> None:
+    """Let a cluster move to a store that lacks some of its values. Lists their keys, and asks first.
+
+    Run this only if the old store is lost for good. --from is the new store. The keys then fail with
+    `value_lost` until they are written again or deleted.
+    """
+    with opened_store(url) as store:
+        # A store that has just been created has no catalogue yet, so it does not list the cluster.
+        cluster = cluster if _FULL_ID.fullmatch(cluster) else choose_cluster(store, cluster)
+        move, version = load_move(store, cluster)
+        loss = move.loss
+        if not loss.objects:
+            raise SnapshotMissing(f"no move of cluster {cluster} to {store.url} is waiting for lost values")
+        for key in loss.keys:
+            click.echo(f"lost: {escaped(key_text(key))}")
+        if loss.key_count > len(loss.keys):
+            click.echo(f"and {loss.key_count - len(loss.keys)} more")
+        if is_unattended(yes=yes):  # A script may have run this only to see the list.
+            raise click.UsageError("nothing was given up, since there is no terminal to ask on: add --yes")
+        confirm(f"Give up the values of these {loss.key_count} keys?", yes=yes)
+        accepted = tuple(sorted({*move.accepted, *loss.objects}))
+        save_move(store, cluster, replace(move, accepted=accepted), version)
+
+
+@click.command(
+    name="new-key",
+    epilog="""\b
+Example: raftkv backup new-key > backup-keys
+
+Run `umask 077` first, so that others can't read the file.""",
+)
+def new_key() -> None:
+    """Print a new key for --backup-key-file. It contacts no node."""
+    if sys.stdout.isatty():
+        click.echo("raftkv: without this key, the backups are lost: keep it in two safe places", err=True)
+    click.echo(secrets.token_hex(32))
+
+
+@click.command(epilog="Example: raftkv backup rekey --from rados://raftkv/prod --backup-key-file backup-keys")
+@store_option
+def rekey(url: str) -> None:
+    """Encrypt everything in the store with the first backup key, so that older keys can be retired.
+
+    Restart all nodes with the new first key before that. A mirror is a store of its own, so run this for it
+    too.
+    """
+    problems: list[str] = []
+
+    def on_damage(problem: str) -> None:
+        problems.append(problem)
+        click.echo(f"DAMAGED {problem}", err=True)
+
+    with opened_store(url) as store:
+        changed = _rekey_all(store, on_damage)
+    click.echo(f"{changed} objects had another key, and now have the first one")
+    sys.exit(EXIT_OTHER if problems else 0)
+
+
+def _rekey_all(store: BackupStore, on_damage: Callable[[str], None]) -> int:
+    """Returns how many objects had another key. A damaged object doesn't hold up the others."""
+    if not isinstance(store.bucket, EncryptedBucket):
+        raise click.UsageError("give the new and the old keys with --backup-key-file")
+    clusters, names = clusters_in(store), _listed_and_catalogued_names(store)
+    for cluster in clusters:
+        try:
+            names |= _value_object_names(store, cluster, names)
+        except (NotRestorable, SnapshotDamaged, SnapshotMissing) as error:
+            on_damage(f"only the listed values of cluster {cluster} are rekeyed: {error}")
+    changed = 0
+    for name in sorted(names):
+        try:
+            if store.bucket.rekey(name):
+                changed += 1
+        except SnapshotDamaged as error:
+            on_damage(str(error))
+        except StoreUnavailable as error:
+            store_still_works = error.reason == "io" and store.id() is not None
+            if not store_still_works:
+                raise
+            on_damage(f"{name} may still have an old key: {error}")
+    return changed
+
+
+@click.command(
+    name="remove-cluster",
+    epilog="Example: raftkv backup remove-cluster 7c0ffee1 --from rados://raftkv/prod",
+)
+@click.argument("id_prefix", metavar="ID")
+@click.option(
+    "--delete-values",
+    is_flag=True,
+    help="Also delete the values that the cluster keeps in the store. Its nodes' disks have no copy of them.",
+)
+@store_option
+@yes_option
+def remove_cluster(id_prefix: str, delete_values: bool, url: str, yes: bool) -> None:
+    """Delete all backups of a cluster that no longer exists.
+
+    ID is the cluster's id, or a prefix of it, as `raftkv backup status` shows it.
+    """
+    if len(id_prefix) < ID_DIGITS_MIN:  # an empty script variable would match the only cluster
+        raise click.UsageError(f"ID {id_prefix!r} is too short; give at least {ID_DIGITS_MIN} digits")
+    with opened_store(url) as store:
+        history = History(store, _cluster_to_remove(store, id_prefix))
+        cluster, snapshots = history.cluster, history.catalogue.snapshots
+        newest_ms = max((history.as_of_ms, *(snapshot.time_ms for snapshot in snapshots)))
+        _refuse_if_in_use(history, newest_ms, store.now_ms(), yes=yes)
+        names = store.bucket.names("")
+        values = [name for name in names if name.startswith(Objects(store.bucket, cluster).prefix)]
+        if values and not delete_values:
+            raise BadRequest(
+                f"cluster {cluster} keeps values in this store, and a stopped cluster still needs them. If "
+                "it will never start again, add --delete-values"
+            )
+        newest = text_of(newest_ms) if newest_ms else "an unknown time"
+        contents = "values and backups" if values else "backups"
+        confirm(f"Delete all {contents} of cluster {cluster}, the newest from {newest}?", yes=yes)
+        listed = {name for name in names if name.startswith(f"{cluster}.")}
+        store.remove_cluster(cluster, [*values, *(listed | _backup_object_names(history))])
+
+
+def _cluster_to_remove(store: BackupStore, id_prefix: str) -> str:
+    """Returns the full id. A restored cluster that never ran has only values, and is not listed."""
+    if _FULL_ID.fullmatch(id_prefix) and store.bucket.names(Objects(store.bucket, id_prefix).prefix):
+        return id_prefix
+    return choose_cluster(store, id_prefix)
+
+
+def _refuse_if_in_use(history: History, newest_ms: int, now_ms: int, *, yes: bool) -> None:
+    """Raises BadRequest if a backup is pinned, or if the cluster may still be running."""
+    cluster, snapshots = history.cluster, history.catalogue.snapshots
+    pinned = [snapshot.snapshot for snapshot in snapshots if snapshot.pinned]
+    if pinned:
+        raise BadRequest(f"{pinned[0]} is pinned: run `raftkv backup unpin {pinned[0]}` first")
+    if newest_ms > now_ms - ENDED_MS:
+        raise BadRequest(
+            f"cluster {cluster} sent a backup at {text_of(newest_ms)}. If it is shut down for good, try "
+            "again an hour after that time; a running cluster deletes old backups itself "
+            "(--backup-window)"
+        )
+    if snapshots and history.newest is None and not yes:
+        raise BadRequest(
+            f"the store has no log of cluster {cluster}, so it is unknown whether it still runs: if it "
+            "is shut down for good, add --yes"
+        )
+
+
+def _listed_and_catalogued_names(store: BackupStore) -> set[str]:
+    """Returns the names that the store lists, and those in the catalogue of each of its clusters."""
+    known = (_backup_object_names(History(store, cluster)) for cluster in store.clusters())
+    return {RECORD}.union(store.bucket.names(""), *known)
+
+
+def _value_object_names(store: BackupStore, cluster: str, listed: set[str]) -> set[str]:
+    """Returns the names of the values' parts according to the newest state, if the cluster has any."""
+    objects = Objects(store.bucket, cluster)
+    # Loading the state is expensive. The record of a scrub reveals values even if the listing omits them all.
+    scrubbed = store.bucket.load(f"{cluster}.scrub") is not None
+    if not scrubbed and not any(name.startswith(objects.prefix) for name in listed):
+        return set()
+    table = History(store, cluster).state(Target()).machine.objects
+    return {name for stored in table.scan() for name in objects.part_names(stored.number, stored.size)}
+
+
+def _backup_object_names(history: History) -> set[str]:
+    """Returns the names of the objects in the cluster's catalogue."""
+    cluster = history.cluster
+    # A register is an object that is replaced in place. These have fixed names, and may not all exist.
+    registers = ("catalogue", "log", "copied", "mirror", "scrub", "move", "superseded", "download")
+    names = {f"{cluster}.{register}" for register in registers}
+    for upload in history.catalogue.snapshots:
+        names.update(upload.objects())
+    for chain in history.catalogue.log:
+        heads = history.log.heads(replace(chain, sections=()), history.newest)
+        names.update(object_name(cluster, head.first) for head in heads)
+    return names

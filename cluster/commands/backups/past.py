@@ -1,0 +1,293 @@
+"""`raftkv backup export|diff|changes`: reads past versions of keys from a backup store.
+
+These commands read the store as a restore does. The result is exact, or the error names the nearest points in
+time that are available.
+"""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial, wraps
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+
+from cluster.backups.comparison import Difference, differences, items_of
+from cluster.backups.progress import ProgressBar
+from cluster.backups.values import with_value
+from cluster.commands.backups.store_options import (
+    cluster_option,
+    is_newest,
+    opened_store,
+    parse_moment,
+    store_option,
+    target_options,
+)
+from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_OTHER
+from cluster.commands.keys.export import save_ndjson
+from cluster.commands.output import escaped, output_option, preview, print_json, print_table, print_text
+from raftkv.backup.restore.changes import Changed, Changes
+from raftkv.backup.restore.moments import NotRestorable, text_of
+from raftkv.backup.restore.recovery import History, Recovered, Target, read_history
+from raftkv.backup.restore.replay import Reporter
+from raftkv.client.encoding import key_bytes, key_text
+from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.record import Key
+from raftkv.kv.table import TableView
+from raftkv.model import Item, key_fields
+from raftkv.values.objects import Objects
+from raftkv.wire.responses import encode_json, envelope
+
+
+@dataclass(frozen=True, slots=True)
+class Keys:
+    """The keys that the user has selected: one `key`, or else all that begin with `prefix`."""
+
+    key: str | None = None
+    prefix: str = ""
+
+    @property
+    def start(self) -> Key:
+        return key_bytes(self.prefix if self.key is None else self.key)
+
+    @property
+    def end(self) -> Key | None:
+        """The first possible key after the selection, or None if there is none."""
+        return prefix_end(self.start) if self.key is None else self.start + b"\0"
+
+    @property
+    def is_everything(self) -> bool:
+        return self.key is None and not self.prefix
+
+    def as_arguments(self) -> list[str]:
+        """Returns the arguments of `raftkv backup revert` that select these keys."""
+        if self.is_everything:
+            return ["--all"]
+        return ["--prefix", self.prefix] if self.key is None else [self.key]
+
+    def view(self, recovered: Recovered) -> TableView:
+        return recovered.machine.view(self.start, self.end)
+
+
+def keys_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Adds KEY and `--prefix`, passed to the command as `keys`. The default is all keys."""
+
+    @wraps(command)
+    def run(*args: Any, key: str | None, prefix: str | None, **options: Any) -> None:
+        if key is not None and prefix is not None:
+            raise click.UsageError("give either a KEY or a --prefix")
+        command(*args, keys=Keys(key, prefix or ""), **options)
+
+    option = click.option("--prefix", help="Every key with this prefix.")
+    return click.argument("key", required=False)(option(run))
+
+
+def _bar() -> ProgressBar:
+    return ProgressBar(lambda text: click.echo(escaped(text), err=True))
+
+
+def _report_backup_age(history: History, target: Target, report: Reporter) -> None:
+    """Reports how recent the backup is. It lags behind the cluster if the store was unreachable."""
+    if is_newest(target) and history.as_of_ms:
+        report(f"the store has the writes up to {text_of(history.as_of_ms)}")
+
+
+@contextmanager
+def past_state(url: str, target: Target) -> Iterator[tuple[Recovered, Objects]]:
+    """Yields the state, and the objects that hold its values."""
+    with opened_store(url) as store:
+        with _bar() as bar:
+            recovered = read_history(
+                store, target.cluster, lambda history: history.state(target), bar.report, bar.show
+            )
+        yield recovered, Objects(store.bucket, recovered.cluster)
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv backup export app/config --to-time 2026-01-02T03:04:05Z --from rados://raftkv/prod
+  raftkv backup export --prefix app/ --to-revision 57 --file app.ndjson --from file:///mnt/backup"""
+)
+@keys_options
+@click.option(
+    "--file",
+    "path",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Write to this file instead of stdout.",
+)
+@store_option
+@target_options
+def export(keys: Keys, path: Path | None, url: str, target: Target) -> None:
+    """Export keys as of a past moment, as NDJSON that `raftkv kv import` reads.
+
+    It needs no running cluster. Without KEY and --prefix, it writes all keys.
+    """
+    with past_state(url, target) as (recovered, objects):
+        if keys.key is not None and recovered.machine.get(keys.start) is None:
+            click.echo(f"raftkv: {escaped(key_text(keys.start))} did not exist at that moment", err=True)
+            sys.exit(EXIT_NOT_FOUND)
+        items = (with_value(item, objects) for item in items_of(keys.view(recovered)))
+        save_ndjson((encode_json(envelope(item)) + b"\n" for item in items), path)
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv backup diff --from 2026-01-02T03:00:00Z --to 2026-01-02T04:00:00Z --store rados://raftkv/prod
+  raftkv backup diff --from revision:57 --prefix app/ -o json --store file:///mnt/backup
+
+--from and --to take an ISO 8601 time, Unix seconds, revision:N or index:N."""
+)
+@keys_options
+@click.option(
+    "--from", "begin", required=True, callback=parse_moment, metavar="TIME", help="The earlier moment."
+)
+@click.option(
+    "--to", "end", callback=parse_moment, metavar="TIME", help="The later moment. [default: the newest]"
+)
+@partial(store_option, flags=("--store",))
+@cluster_option
+@output_option
+def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output: str) -> None:
+    """Show which keys were created, changed and deleted between two moments.
+
+    Keys with the same value at both moments are omitted. With -o json, one key per line.
+    """
+
+    def read(history: History) -> Iterator[Difference]:
+        _report_backup_age(history, end, bar.report)
+        before = history.state(begin)
+        old = keys.view(before)  # Taken first, because the later state is built on top of `before`.
+        new = keys.view(history.state(end, before))
+        objects = Objects(store.bucket, history.cluster)
+        return (_with_values(each, objects) for each in differences(items_of(old), items_of(new)))
+
+    with opened_store(url) as store:
+        try:
+            with _bar() as bar:
+                changed = read_history(store, cluster, read, bar.report, bar.show)
+        except NotRestorable as error:
+            # The error suggests an option of a restore, which this command spells differently.
+            click.echo(f"raftkv: {error}".replace("--to-index ", "index:"), err=True)
+            sys.exit(EXIT_OTHER)
+        if output == "json":
+            for change in changed:
+                print_json(_difference_json(change))
+        else:
+            print_table(("change", "key", "old", "new"), map(_row, changed))
+
+
+def _with_values(difference: Difference, objects: Objects) -> Difference:
+    old, new = (None if item is None else with_value(item, objects) for item in difference)
+    return Difference(old, new)
+
+
+def _difference_json(difference: Difference) -> dict[str, Any]:
+    old, new = (None if item is None else envelope(item) for item in difference)
+    return {"change": difference.kind, **key_fields(difference.key), "old": old, "new": new}
+
+
+def _row(difference: Difference) -> tuple[str, ...]:
+    return difference.kind, key_text(difference.key), *map(_preview, difference)
+
+
+def _preview(item: Item | None) -> str:
+    if item is None:
+        return ""
+    return preview(item.value) if item.reference is None else f"<{item.size} bytes>"
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv backup changes app/config --from rados://raftkv/prod
+  raftkv backup changes --prefix app/ --deletes --count 5 --from rados://raftkv/prod"""
+)
+@keys_options
+@click.option("--deletes", is_flag=True, help="Only revisions that deleted a key.")
+@click.option(
+    "--count",
+    type=click.IntRange(1),
+    default=1,
+    show_default=True,
+    help="Maximum number of revisions to show.",
+)
+@store_option
+@target_options
+@output_option
+def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, output: str) -> None:
+    """Find when keys were last changed or deleted, and print the command that reverts that.
+
+    With --to-time, --to-revision or --to-index, search before that moment.
+    """
+
+    def read(history: History) -> _Found:
+        _report_backup_age(history, target, bar.report)
+        return _search(history, keys, target, count, deletes=deletes)
+
+    with opened_store(url) as store, _bar() as bar:
+        found, why_fewer = read_history(store, target.cluster, read, bar.report, bar.show)
+    if why_fewer:
+        click.echo(f"no {'older' if found else 'such'} change was found: {why_fewer}", err=True)
+    if not found:
+        sys.exit(EXIT_NOT_FOUND)
+    if output == "json":
+        for change in found:
+            print_json(_change_fields(change) | key_fields(change.key, "first_key"))
+        return
+    rows = [(*_change_fields(change).values(), key_text(change.key)) for change in found]
+    print_table(("revision", "time", "created", "changed", "deleted", "expired", "first key"), rows)
+    _suggest_revert(keys, found[0], url, target.cluster)
+
+
+class _Found(NamedTuple):
+    revisions: list[Changed]  # newest first
+    why_fewer: str | None  # why there are fewer than were requested, or None if there are enough
+
+
+def _search(history: History, keys: Keys, target: Target, count: int, *, deletes: bool) -> _Found:
+    """Searches backwards from `target` for up to `count` revisions that changed the keys."""
+    changes = Changes(keys.start, keys.end, count, deletes=deletes)
+    # Each step of the search replays an older part of the log, whose matches `changes` collects.
+    parts = (list(reversed(changes.found)) for _ in history.search(target, changes))
+    matches = next(parts)  # The newest part must be readable. An older one that isn't only ends the search.
+    try:
+        while len(matches) < count:
+            matches += next(parts)
+    except StopIteration:
+        return _Found(matches, why_fewer="the whole log was searched")
+    except NotRestorable as error:
+        return _Found(matches, why_fewer=error.reason)
+    return _Found(matches[:count], why_fewer=None)
+
+
+def _change_fields(change: Changed) -> dict[str, Any]:
+    return {
+        "revision": change.revision,
+        "time": text_of(change.time_ms),
+        "created": change.created,
+        "changed": change.changed,
+        "deleted": change.deleted,
+        "expired": change.expired,
+    }
+
+
+def _suggest_revert(keys: Keys, last: Changed, url: str, cluster: str) -> None:
+    """Prints the command that undoes the `last` change, if a revert can."""
+    only_deleted = not (last.created or last.changed)
+    only_expired = only_deleted and not last.deleted  # A revert skips keys that had a lease.
+    has_earlier_revision = last.revision > 1
+    if only_expired or not has_earlier_revision:
+        return
+    command = ["raftkv", "backup", "revert", *keys.as_arguments()]
+    command += ["--only-missing"] if only_deleted else []  # keep what was written since
+    command += ["--to-revision", str(last.revision - 1), "--from", url]
+    command += ["--cluster", cluster] if cluster else []
+    purpose = "Bring back what it deleted" if only_deleted else "Go back to what was there before"
+    print_text(f"{purpose}:\n  {shlex.join(command)}")

@@ -1,0 +1,216 @@
+"""`raftkv backup restore`: creates a new cluster from a backup store.
+
+`cluster/backups/restore.py` does the work. This module decides which data directories are written:
+
+    --member …                one for each member, in DATA_DIR/NAME
+    --member … --only NAME    DATA_DIR itself; the other members are restored on their own machines
+    neither                   those of the local cluster that `raftkv up` runs in DATA_DIR
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from pathlib import Path
+
+import click
+
+from cluster.backups.restore import NewCluster, restore_from
+from cluster.backups.values import Destination, has_values
+from cluster.commands.backups.store_options import (
+    disk_keys,
+    encrypt_option,
+    exit_on_refusal,
+    short_revisions_option,
+    skip_lost_option,
+    store_option,
+    target_options,
+)
+from cluster.commands.members.member_option import member_option
+from cluster.local.data_directory import NODES_MAX, locked, own_store, settle_shape
+from raftkv.backup.restore.recovery import Target
+from raftkv.config.load import load
+from raftkv.kv.machine import Machine
+from raftkv.model import Member
+from raftkv.node.restore import Revisions
+
+CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
+
+
+def _use_config(ctx: click.Context, option: click.Parameter, path: Path | None) -> None:
+    """Makes a node's settings the defaults of the other options, and exports those for its store."""
+    if path is None:
+        return
+    from raftkv.server.wiring import store_environment
+
+    with exit_on_refusal():
+        config = load({}, os.environ, config_file=path)
+    os.environ.update(store_environment(config))
+    defaults = {
+        "url": config.snapshots,
+        "snapshots": config.snapshots,
+        "backup_key_file": config.backup_key_file,
+        "encrypt_data_dir": config.encrypt_data_dir,
+        "data_dir": config.data_dir,
+        "members": [f"{member.name}={member.peer},{member.client_url}" for member in config.members],
+        "only": config.name,
+    }
+    ctx.default_map = {name: value for name, value in defaults.items() if value is not None}
+
+
+@click.command(
+    epilog="""\b
+Examples: for `raftkv up`, for three machines at once, and on each of three machines:
+  raftkv backup restore --from snapshot.db --data-dir raftkv-data
+  raftkv backup restore --from rados://raftkv/prod --data-dir raftkv-data
+  raftkv backup restore --from rados://raftkv/prod --data-dir restored \\
+    --member n1=10.0.0.1:8401,http://10.0.0.1:8400 --member n2=… --member n3=…
+  raftkv backup restore --config /etc/raftkv/raftkv.toml --new-cluster-id "$(cat id)"
+
+Exit codes: 0 done, 2 refused or wrong usage, 3 nothing to restore, 4 this member was restored already, 5 the
+store can't be reached, 1 this state can't be restored, or anything else."""
+)
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path, dir_okay=False),
+    callback=_use_config,
+    expose_value=False,
+    is_eager=True,
+    metavar="FILE",
+    help="Restore the member that this file of `raftkv serve` describes: it supplies the store, the keys, "
+    "--data-dir, --member and --only.",
+)
+@store_option
+@encrypt_option
+@target_options
+@click.option(
+    "--data-dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    required=True,
+    help="Where to write: a directory for each member, by name. With --only, the member's own.",
+)
+@member_option("A member of the new cluster, as for `raftkv serve`. [default: the members of `raftkv up`]")
+@click.option(
+    "--nodes", type=click.IntRange(1, NODES_MAX), help="For `raftkv up`: the number of nodes. [default: 3]"
+)
+@click.option(
+    "--base-port",
+    type=click.IntRange(1024, 65000),
+    help="For `raftkv up`: API port of the first node. [default: 8400]",
+)
+@click.option("--only", metavar="NAME", help="Restore only this member. Needs --new-cluster-id.")
+@click.option(
+    "--new-cluster-id",
+    default="",
+    metavar="HEX",
+    help="32 new hex digits, the same on every machine, when members are restored one by one. All get the "
+    "state that the first one found. [default: random]",
+)
+@click.option(
+    "--snapshots",
+    metavar="URL",
+    help="The new cluster's store. It gets the values in the store, and the records of a restore with "
+    "--only if --from is read-only or full. [default: that of --from; for `raftkv up`, DATA_DIR/store]",
+)
+@skip_lost_option
+@short_revisions_option
+@click.option(
+    "--long-revisions",
+    is_flag=True,
+    help="Give revisions 16 digits, as raftkv 0.3.0 did. Pass it if that release has restored the same file "
+    "of etcd before, and clients remember its revisions.",
+)
+def restore(
+    url: str,
+    target: Target,
+    data_dir: Path,
+    members: tuple[Member, ...],
+    nodes: int | None,
+    base_port: int | None,
+    only: str | None,
+    new_cluster_id: str,
+    snapshots: str | None,
+    skip_lost: bool,
+    short_revisions: bool,
+    long_revisions: bool,
+) -> None:
+    """Restore a backup into the data directories of a new cluster.
+
+    --from names a backup store, or a file of `etcdctl snapshot save`, from etcd or from raftkv.
+
+    Everything is verified first. Directories must be empty. The new cluster has a new id, so it refuses
+    members of the old one.
+    """
+    if new_cluster_id and not CLUSTER_ID.fullmatch(new_cluster_id):
+        raise click.UsageError(
+            "--new-cluster-id must be 32 hex digits, such as the output of `openssl rand -hex 16`"
+        )
+    revisions = _revisions(short=short_revisions, long=long_revisions)
+    if only is not None and not members:
+        raise click.UsageError("--only needs --member for all members")
+    if only is not None and len(members) > 1 and not new_cluster_id:
+        raise click.UsageError(
+            "restoring one member of several needs --new-cluster-id: generate an id with `openssl rand "
+            "-hex 16`, and give the same one on every machine"
+        )
+    if members and (nodes or base_port):
+        raise click.UsageError("--member names the members; --nodes and --base-port are for `raftkv up`")
+    default_store = url if members else own_store(data_dir).as_uri()
+    values = Destination(snapshots or default_store, skip_lost)
+
+    def restore_into(directories: dict[str, Path], all_members: tuple[Member, ...]) -> Machine:
+        new = NewCluster(
+            members=all_members,
+            directories=directories,
+            store=values,
+            shared_id=new_cluster_id or None,
+            keys=disk_keys(),
+            revisions=revisions,
+        )
+        recovered, _ = restore_from(url, target, new, click.echo)
+        return recovered.machine
+
+    with exit_on_refusal():
+        if members:
+            directories = _directories(data_dir, members, only)
+            machine = restore_into(directories, members)
+            print_serve_commands(directories, machine, values)
+            click.echo("Start the members with the same --member list and a secret file as before.")
+        else:
+            with locked(data_dir):
+                layout = settle_shape(data_dir, nodes=nodes, base_port=base_port).layout(data_dir)
+                machine = restore_into(layout.node_dirs(), layout.members())
+            # `raftkv up` finds the store in its own directory without being told.
+            store_argument = _snapshots_argument(machine, values) if snapshots else ""
+            click.echo(f"Start it with: raftkv up --data-dir {data_dir}{store_argument}")
+
+
+def _revisions(*, short: bool, long: bool) -> Revisions:
+    if short and long:
+        raise click.UsageError("--short-revisions and --long-revisions exclude each other")
+    if short:
+        return "short"
+    return "long" if long else "auto"
+
+
+def _directories(data_dir: Path, members: tuple[Member, ...], only: str | None) -> dict[str, Path]:
+    """Returns the data directory of each member that this machine restores."""
+    names = [member.name for member in members]
+    if only is None:
+        return {name: data_dir / name for name in names}
+    if only not in names:
+        raise click.UsageError(f"--only {only} is not one of {', '.join(names)}")
+    return {only: data_dir}
+
+
+def print_serve_commands(directories: dict[str, Path], machine: Machine, values: Destination) -> None:
+    """Shows how to start the members whose directories now hold the state of `machine`."""
+    store_argument = _snapshots_argument(machine, values)
+    for name, directory in directories.items():
+        click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory}{store_argument} …")
+
+
+def _snapshots_argument(machine: Machine, values: Destination) -> str:
+    """Returns the argument that the restored nodes need to find their values, or ""."""
+    return f" --snapshots {shlex.quote(values.url)}" if has_values(machine) else ""

@@ -1,0 +1,274 @@
+"""`raftkv snapshot …`: manages snapshots through the nodes, or directly in the store with `--from`.
+
+`snapshot_sources.py` hides that difference from the commands. `verify`, `download` and `drill` are listed
+under `raftkv backup`, and still work here under their earlier names.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import click
+
+from cluster.backups.drill import drill
+from cluster.backups.progress import ProgressBar
+from cluster.backups.values import state_with_values
+from cluster.commands.backups.snapshot_sources import Snapshots, with_snapshots
+from cluster.commands.backups.store_options import (
+    backup_keys,
+    exit_on_refusal,
+    opened_store,
+    store_option,
+    target_options,
+)
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
+from cluster.commands.exit_codes import EXIT_OTHER
+from cluster.commands.group import Group
+from cluster.commands.output import output_option, print_json, print_table
+from cluster.commands.progress import showing_progress
+from cluster.local import NodeFailed
+from cluster.local.data_directory import NODES_MAX
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.moments import text_of
+from raftkv.backup.restore.recovery import Target
+from raftkv.backup.restore.tokens import save_download
+from raftkv.client import SyncClient
+from raftkv.errors import SnapshotDamaged
+from raftkv.kv.image import Section
+from raftkv.snapshot.codec import Manifest, time_of
+from raftkv.snapshot.loader import read_section
+from raftkv.snapshot.loader import verify as verify_everything
+from raftkv.snapshot.store import Reader
+from raftkv.values.copying import copy_values, describe_lost
+from raftkv.values.objects import Objects
+
+_COLUMNS = ("id", "index", "term", "revision", "time", "keys", "bytes")
+_ID = click.argument("name", metavar="ID")
+
+
+@click.group(
+    cls=Group,
+    moved=("verify", "download", "drill"),
+    epilog="""\b
+Examples:
+  raftkv snapshot create
+  raftkv snapshot list
+  raftkv snapshot inspect latest --from rados://raftkv/prod
+
+The ID `latest` is the newest snapshot. Exit codes: 0 done, 2 wrong usage, 3 no such snapshot, 5 the store
+or the nodes can't be reached, 1 damaged, or anything else.""",
+)
+def snapshot() -> None:
+    """Take, list, inspect and delete snapshots. `raftkv backup` verifies, copies and restores them."""
+
+
+@snapshot.command(
+    name="list",
+    epilog="""\b
+Examples:
+  raftkv snapshot list --endpoints http://127.0.0.1:8410 -o json
+  raftkv snapshot list --from rados://raftkv/prod""",
+)
+@output_option
+@with_snapshots
+def list_(output: str, snapshots: Snapshots) -> None:
+    """List the snapshots and their damage, newest first. With -o json, one per line."""
+    _print_snapshots(snapshots.list(), output)
+
+
+@snapshot.command(epilog="Example: raftkv snapshot create --wait --timeout 60")
+@click.option(
+    "--wait/--no-wait",
+    default=True,
+    show_default=True,
+    help="Wait until it is durable, and published if the nodes have a store.",
+)
+@output_option
+@with_client
+def create(wait: bool, output: str, client: SyncClient) -> None:
+    """Take a snapshot now. The leader publishes it. Without --timeout, wait while the work advances."""
+    if wait:
+        with showing_progress("taking the snapshot") as on_progress:
+            created = client.create_snapshot(on_progress=on_progress)
+        _print_snapshots([created], output)
+    else:
+        print_json(client.start_snapshot())
+
+
+@snapshot.command(
+    epilog="""\b
+Examples:
+  raftkv snapshot inspect latest
+  raftkv snapshot inspect latest --from file:///mnt/raftkv -o json"""
+)
+@_ID
+@output_option
+@with_snapshots
+def inspect(name: str, output: str, snapshots: Snapshots) -> None:
+    """Show a snapshot's manifest."""
+    document = snapshots.inspect(name)
+    if output == "json":
+        print_json(document)
+    else:
+        print_table(("field", "value"), document.items())
+
+
+@snapshot.command(
+    epilog="""\b
+Examples:
+  raftkv backup verify latest
+  raftkv backup verify latest --from rados://raftkv/prod && echo ok"""
+)
+@click.argument("name", metavar="[ID]", default="latest")
+@with_snapshots
+def verify(name: str, snapshots: Snapshots) -> None:
+    """Read a snapshot back, by default the latest, and check every hash.
+
+    With --from, also load every record, read the values in the store, and list the keys whose values are
+    lost.
+    """
+    started_at = time.monotonic()
+    document = snapshots.verify(name)
+    seconds = time.monotonic() - started_at
+    click.echo(
+        f"{document['id']}: sound: {document['keys']} keys, {document['bytes']} bytes, in {seconds:.1f} s"
+    )
+
+
+@snapshot.command(
+    epilog="""\b
+Examples:
+  raftkv backup download latest /mnt/backup
+  raftkv backup download latest /mnt/backup --from rados://raftkv/prod"""
+)
+@_ID
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@with_snapshots
+def download(name: str, directory: Path, snapshots: Snapshots) -> None:
+    """Copy a snapshot into DIRECTORY and verify it. DIRECTORY is then a store: --from file:///DIRECTORY.
+
+    The latest snapshot may be old: `raftkv snapshot create` takes a new one. Values in the store are copied
+    too, which needs --from.
+
+    Nodes without a store each have their own snapshots: select the node with --endpoints. --timeout applies
+    to each chunk.
+    """
+    target = directory.absolute().as_uri()
+    with opened_store(target) as store:
+        reader, manifest = snapshots.reader(name)
+        # The values and tokens are fetched before the snapshot is copied. Otherwise a failed download would
+        # become the newest state in DIRECTORY, without its values or the news of revoked tokens.
+        problem = _download_values(snapshots, reader, manifest, store)
+        has_tokens = bool(read_section(reader, manifest, Section.TOKENS))
+        current_tokens = snapshots.tokens(manifest.cluster) if has_tokens else None
+        downloaded = PublishedSnapshots(store, manifest.cluster)
+        downloaded.copy(reader, manifest.id)
+        if current_tokens is not None:
+            save_download(store, manifest.cluster, current_tokens)
+        verify_everything(downloaded, manifest.id)
+        if problem:  # The rest is worth having: `restore --skip-lost-values` can use it.
+            raise SnapshotDamaged(problem)
+    click.echo(f"{manifest.id}: {manifest.bytes} bytes, now in {target}")
+    click.echo(f"It has what was written up to {text_of(time_of(manifest.id))}")
+
+
+def _download_values(
+    snapshots: Snapshots, reader: Reader, manifest: Manifest, store: BackupStore
+) -> str | None:
+    """Copies the values that the snapshot refers to. Returns a description of the lost ones, if any."""
+    machine = state_with_values(reader, manifest)
+    if machine is None:
+        return None
+    objects = snapshots.objects(manifest.cluster)
+    store.identify(manifest.cluster, recorded=None)
+    with ProgressBar(click.echo) as bar:
+        lost = copy_values(machine, objects, Objects(store.bucket, manifest.cluster), bar.show)
+    return describe_lost(machine, objects, lost) if lost else None
+
+
+@snapshot.command(
+    epilog="""\b
+Examples:
+  raftkv snapshot prune --keep 5
+  raftkv snapshot prune --keep 5 --from rados://raftkv/prod"""
+)
+@click.option(
+    "--keep", type=click.IntRange(1), required=True, metavar="N", help="Keep the newest N intact snapshots."
+)
+@click.option(
+    "--age-seconds", type=click.FloatRange(0), hidden=True, help="Deprecated. Also delete older snapshots."
+)
+@yes_option
+@with_snapshots
+def prune(keep: int, age_seconds: float | None, yes: bool, snapshots: Snapshots) -> None:
+    """Delete old snapshots of one cluster. Asks first on a terminal. The oldest one kept is verified first.
+
+    With --from, also delete the log before it and unfinished uploads. The leader does all this itself,
+    according to --backup-window. Nodes without a store each have their own snapshots: select the node with
+    --endpoints.
+    """
+    if age_seconds is not None:
+        click.echo(
+            "raftkv: warning: --age-seconds is deprecated. Use --backup-window on the nodes.", err=True
+        )
+        keep = max(1, min(keep, _count_younger(snapshots, age_seconds)))
+    confirm(f"Delete all snapshots but the newest {keep}?", yes=yes)
+    deleted, unfinished = snapshots.prune(keep)
+    for snapshot_id in deleted:
+        click.echo(snapshot_id)
+    click.echo(f"{len(deleted)} deleted, {unfinished} unfinished removed", err=True)
+
+
+def _count_younger(snapshots: Snapshots, age_seconds: float) -> int:
+    """Counts the intact snapshots that are at most this old."""
+    intact = (entry for entry in snapshots.list() if not entry.get("damage"))
+    ages = (datetime.now(UTC) - datetime.fromisoformat(entry["time"]) for entry in intact)
+    return len([age for age in ages if age.total_seconds() <= age_seconds])
+
+
+@snapshot.command(
+    name="drill",
+    epilog="""\b
+Examples:
+  raftkv backup drill --from rados://raftkv/prod
+  raftkv backup drill --from file:///mnt/backup --nodes 1 --to-revision 4711""",
+)
+@store_option
+@target_options
+@click.option(
+    "--nodes", type=click.IntRange(1, NODES_MAX), default=3, show_default=True, help="Number of nodes."
+)
+def drill_command(url: str, target: Target, nodes: int) -> None:
+    """Test a backup: restore it into temporary nodes on this machine, and compare their state with it.
+
+    Exit code 0 if everything matches, and nonzero otherwise. Nothing is left behind.
+    """
+    with exit_on_refusal(), tempfile.TemporaryDirectory(prefix="raftkv-drill-") as directory:
+        try:
+            checks = drill(url, target, nodes, Path(directory), keys=backup_keys(), report=click.echo)
+        except NodeFailed as error:
+            click.echo(f"FAILED: {error}", err=True)
+            sys.exit(EXIT_OTHER)
+    rows = [(check.name, check.expected, check.found, "ok" if check.ok else "DIFFERS") for check in checks]
+    print_table(("check", "expected", "found", ""), rows)
+    failed = ", ".join(check.name for check in checks if not check.ok)
+    click.echo(f"FAILED: {failed}" if failed else "the backup is good: everything is as it was")
+    sys.exit(EXIT_OTHER if failed else 0)
+
+
+def _print_snapshots(snapshots: Sequence[Mapping[str, Any]], output: str) -> None:
+    if output == "json":
+        for snapshot in snapshots:
+            print_json(snapshot)
+        return
+    any_damaged = any("damage" in snapshot for snapshot in snapshots)
+    columns = (*_COLUMNS, "damage") if any_damaged else _COLUMNS
+    print_table(columns, ([snapshot.get(name, "-") for name in columns] for snapshot in snapshots))

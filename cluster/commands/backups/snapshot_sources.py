@@ -1,0 +1,249 @@
+"""Where a command finds snapshots: through the nodes or, with `--from`, in the store itself."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import cached_property, partial, wraps
+from typing import Any, NamedTuple, Protocol
+
+import click
+
+from cluster.backups.node_snapshots import NodeReader
+from cluster.backups.progress import ProgressBar
+from cluster.backups.values import state_with_values
+from cluster.commands.backups.store_options import backup_key_option, cluster_option, opened_store
+from cluster.commands.connection import with_client
+from cluster.commands.output import escaped
+from cluster.commands.progress import showing_progress
+from raftkv.backup.expiry.pruning import prune
+from raftkv.backup.expiry.retention import Newest
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.recovery import History, choose_cluster
+from raftkv.backup.restore.tokens import Download, records_of
+from raftkv.client import BadRequest, ClientError, NotFound, SyncClient
+from raftkv.client.encoding import key_text
+from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.rest.schemas.snapshots import describe_snapshot, inspect_snapshot
+from raftkv.snapshot.codec import Manifest, cluster_of, time_of
+from raftkv.snapshot.loader import verify as verify_everything
+from raftkv.snapshot.store import Reader
+from raftkv.values.copying import describe_lost, lost_keys, verify_values
+from raftkv.values.objects import Objects
+
+
+class Pruned(NamedTuple):
+    deleted: Sequence[str]  # the ids of complete snapshots
+    unfinished: int  # the number of interrupted uploads that were removed
+
+
+class Snapshots(Protocol):
+    """What both sources offer. A `name` is a snapshot's id, or "latest"."""
+
+    def list(self) -> Sequence[Mapping[str, Any]]:
+        """Returns the snapshots, newest first, in the format of `/v1/snapshots`."""
+
+    def inspect(self, name: str) -> Mapping[str, Any]:
+        """Returns the fields of the snapshot's manifest."""
+
+    def verify(self, name: str) -> Mapping[str, Any]:
+        """Reads the snapshot back, and returns its description. Raises an error if it is damaged."""
+
+    def reader(self, name: str) -> tuple[Reader, Manifest]:
+        """Opens the snapshot for copying."""
+
+    def objects(self, cluster: str) -> Objects:
+        """Returns the objects that hold the cluster's values. Raises UsageError without `--from`."""
+
+    def tokens(self, cluster: str) -> Download | None:
+        """Returns which tokens are valid now, or None if that is unknown. A download keeps this beside the
+        snapshot, so that a restore doesn't bring back a token that was revoked in between."""
+
+    def prune(self, keep: int) -> Pruned:
+        """Deletes the snapshots that are older than the newest `keep` intact ones."""
+
+
+class _NodeSnapshots:
+    """`Snapshots` through the nodes' API.
+
+    Without a store, each node has its own snapshots, so `prune` deletes on the node that listed them.
+    """
+
+    def __init__(self, client: SyncClient) -> None:
+        self._client = client
+
+    def list(self) -> Sequence[Mapping[str, Any]]:
+        return list(self._client.snapshots())
+
+    def inspect(self, name: str) -> Mapping[str, Any]:
+        return self._client.snapshot(self._resolved(name))
+
+    def verify(self, name: str) -> Mapping[str, Any]:
+        return self._verify(self._resolved(name))
+
+    def _verify(self, name: str, node: str | None = None) -> Mapping[str, Any]:
+        with showing_progress("verifying the snapshot") as on_progress:
+            return self._client.verify_snapshot(name, node, on_progress=on_progress)
+
+    def reader(self, name: str) -> tuple[Reader, Manifest]:
+        reader = NodeReader(self._client)
+        return reader, reader.manifest(self._resolved(name))
+
+    def objects(self, cluster: str) -> Objects:
+        raise click.UsageError("the cluster keeps values in its store: run this again with --from URL")
+
+    def tokens(self, cluster: str) -> Download | None:
+        """Whoever may download a snapshot may also list all tokens. A restore warns if this has failed."""
+        time_ms = int(time.time() * 1000)
+        try:
+            return Download(
+                time_ms=time_ms, valid_ids=tuple(str(each["id"]) for each in self._client.tokens())
+            )
+        except ClientError:
+            return None
+
+    def prune(self, keep: int) -> Pruned:
+        deleted = []
+        excess = self._excess(keep)
+        node = self._client.node  # the one that has just listed them
+        for snapshot_id in excess:
+            try:
+                with suppress(NotFound):  # a response was lost, or the leader deleted it meanwhile
+                    self._client.delete_snapshot(snapshot_id, node)
+                deleted.append(snapshot_id)
+            except BadRequest as error:
+                click.echo(f"kept: {error.problem.detail}", err=True)
+        return Pruned(deleted, unfinished=0)
+
+    def _resolved(self, name: str) -> str:
+        newest_first = self.list()
+        return str(newest_first[0]["id"]) if name == "latest" and newest_first else name
+
+    def _excess(self, keep: int) -> Sequence[str]:
+        """Returns the ids to delete, after verifying the oldest snapshot kept. Damaged ones don't count."""
+        intact = [str(snapshot["id"]) for snapshot in self.list() if not snapshot.get("damage")]
+        while len(intact) > keep:
+            try:
+                self._verify(intact[keep - 1], self._client.node)
+                return intact[keep:]
+            except ClientError as error:
+                if error.problem.code != "snapshot_failed":
+                    raise
+                click.echo(f"not counted: {error}", err=True)
+                del intact[keep - 1]
+        return []
+
+
+class _StoreSnapshots:
+    """`Snapshots` in a backup store.
+
+    `cluster` is a prefix of an id, and the empty one matches all. `list` covers every matching cluster.
+    Opening or pruning snapshots needs exactly one.
+    """
+
+    def __init__(self, store: BackupStore, cluster: str) -> None:
+        self._store = store
+        self._cluster = cluster
+
+    @cached_property
+    def _snapshots(self) -> PublishedSnapshots:
+        return PublishedSnapshots(self._store, choose_cluster(self._store, self._cluster))
+
+    def list(self) -> Sequence[Mapping[str, Any]]:
+        ids = [cluster for cluster in self._store.clusters() if cluster.startswith(self._cluster)]
+        # If no cluster matches, `_snapshots` raises the error that explains it.
+        clusters = [PublishedSnapshots(self._store, cluster) for cluster in ids] or [self._snapshots]
+        listed = [snapshot for cluster in clusters for snapshot in cluster.list()]
+        listed.sort(key=lambda entry: entry.manifest.id, reverse=True)
+        return [describe_snapshot(snapshot.manifest, snapshot.damage) for snapshot in listed]
+
+    def inspect(self, name: str) -> Mapping[str, Any]:
+        return inspect_snapshot(self._find(name))
+
+    def verify(self, name: str) -> Mapping[str, Any]:
+        name = self._resolved(name)
+        try:
+            manifest = verify_everything(self._snapshots, name)
+        except SnapshotDamaged:
+            self._record_condition(name)
+            raise
+        catalogued = self._snapshots.catalogue().snapshots
+        was_marked_damaged = any(each.damage for each in catalogued if each.snapshot == name)
+        if was_marked_damaged:
+            self._record_condition(name)
+        self._verify_values(manifest)
+        return describe_snapshot(manifest)
+
+    def _verify_values(self, manifest: Manifest) -> None:
+        """Reads the values in the store. If any are lost, prints their keys and raises SnapshotDamaged."""
+        machine = state_with_values(self._snapshots, manifest)
+        if machine is None:
+            return
+        objects = self.objects(manifest.cluster)
+        with ProgressBar(click.echo) as bar:
+            lost = verify_values(machine, objects, bar.show)
+        if lost:
+            for key in lost_keys(machine, objects, lost):
+                click.echo(f"lost: {escaped(key_text(key))}")
+            raise SnapshotDamaged(describe_lost(machine, objects, lost))
+
+    def _record_condition(self, name: str) -> None:
+        """Tells the leader and `backup list` that the snapshot is damaged, or no longer is."""
+        with suppress(StoreUnavailable):  # This user may only be allowed to read.
+            self._snapshots.verify(name)
+
+    def objects(self, cluster: str) -> Objects:
+        return Objects(self._store.bucket, cluster)
+
+    def tokens(self, cluster: str) -> Download | None:
+        history = History(self._store, cluster, partial(click.echo, err=True))
+        # The tokens are as recent as the store's log or, without a log, as its newest snapshot.
+        time_ms = history.as_of_ms or time_of(history.catalogue.snapshots[-1].snapshot)
+        return Download(time_ms=time_ms, records=records_of(history.newest_tokens()))
+
+    def reader(self, name: str) -> tuple[Reader, Manifest]:
+        return self._snapshots, self._find(name)
+
+    def prune(self, keep: int) -> Pruned:
+        pruned = prune(self._snapshots, Newest(keep))
+        return Pruned(list(pruned.snapshots), len(pruned.unfinished))
+
+    def _find(self, name: str) -> Manifest:
+        """Raises SnapshotMissing or SnapshotDamaged."""
+        return self._snapshots.manifest(self._resolved(name))
+
+    def _resolved(self, name: str) -> str:
+        if name != "latest":
+            return name
+        stored = self._snapshots.catalogue().snapshots
+        if not stored:
+            raise SnapshotMissing(f"there is no snapshot in {self._snapshots.url}")
+        return stored[-1].snapshot
+
+
+def with_snapshots(command: Callable[..., None]) -> Callable[..., None]:
+    """Adds `--from`, `--cluster` and the connection options, and passes the command `snapshots`."""
+
+    @wraps(command)
+    def run(*args: Any, source: str | None, cluster: str, client: SyncClient, **options: Any) -> None:
+        with _opened(source, cluster or cluster_of(options.get("name", "")), client) as snapshots:
+            command(*args, snapshots=snapshots, **options)
+
+    return click.option(
+        "--from",
+        "source",
+        metavar="URL",
+        help="Read the store itself, without a node: file:///PATH, s3://BUCKET/PREFIX or "
+        "rados://POOL/NAMESPACE. RAFTKV_CEPH_CONF, _KEYRING and _USER apply.",
+    )(backup_key_option(cluster_option(with_client(run))))
+
+
+@contextmanager
+def _opened(source: str | None, cluster: str, client: SyncClient) -> Iterator[Snapshots]:
+    if source is None:
+        yield _NodeSnapshots(client)
+    else:
+        with opened_store(source) as store:
+            yield _StoreSnapshots(store, cluster)

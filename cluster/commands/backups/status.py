@@ -1,0 +1,159 @@
+"""`raftkv backup status`: what a store can restore, and whether the store before it may be deleted.
+
+`_describe` reads one cluster's records into the document that `-o json` prints. The text is derived from that
+same document, so both forms always agree.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from typing import Any
+
+import click
+
+from cluster.commands.backups.store_options import opened_store, store_option
+from cluster.commands.connection import client_settings, connection_options
+from cluster.commands.failures import exit_on_error
+from cluster.commands.output import output_option, print_json, print_table
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.markers import load_move, successor_of
+from raftkv.backup.restore.moments import Moment, text_of
+from raftkv.backup.restore.recovery import History, clusters_in
+from raftkv.client import SyncClient
+from raftkv.errors import StoreUnavailable
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv backup status
+  raftkv backup status --from file:///mnt/backup -o json"""
+)
+@partial(store_option, required=False)
+@connection_options
+@output_option
+def status(url: str | None, endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
+    """Show the restorable time ranges, damage and size of each cluster in the store.
+
+    Without --from, it uses the running cluster's store.
+    """
+    with opened_store(url or _store_of_cluster(endpoints, timeout_s)) as store:
+        if not url and store.is_new():
+            raise StoreUnavailable(
+                f"this machine can't see the cluster's store {store.url}. Run this command on a member, or "
+                "mount the store here. `raftkv snapshot list` asks the cluster instead",
+                reason="no_store",
+            )
+        documents = [_describe(store, cluster) for cluster in clusters_in(store)]
+    for document in documents:
+        if output == "json":
+            print_json(document)
+        else:
+            _print_summary(document, store.url)
+
+
+def _store_of_cluster(endpoints: tuple[str, ...], timeout_s: float) -> str:
+    with exit_on_error(), SyncClient(endpoints, timeout_s=timeout_s, **client_settings()) as client:
+        node = client.status()
+    if not node.get("archive"):
+        raise click.UsageError(
+            f"{node['name']} has no backup store: start the nodes with --snapshots URL, or give --from URL"
+        )
+    url: str = node["archive"]["store"]
+    click.echo(f"raftkv: the cluster sends its backups to {url}", err=True)
+    return url
+
+
+def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
+    history = History(store, cluster)
+    blocks = list(history.blocks())
+    snapshots = history.catalogue.snapshots
+    move, _ = load_move(store, cluster)
+    return {
+        "cluster": cluster,
+        "restorable": [
+            {"from": _moment(span.begin), "to": _moment(span.end)} for span in history.spans(blocks)
+        ],
+        "snapshots": len(snapshots),
+        "snapshot_bytes": sum(snapshot.sent_bytes for snapshot in snapshots),
+        "bytes_of": {snapshot.snapshot: snapshot.sent_bytes for snapshot in snapshots},
+        "log_bytes": sum(block.raw_bytes for block in blocks),
+        "damaged": {snapshot.snapshot: snapshot.damage for snapshot in snapshots if snapshot.damage},
+        "lost_entries": [{"from": first, "to": last} for first, last in history.catalogue.lost],
+        "pinned": {snapshot.snapshot: snapshot.pinned for snapshot in snapshots if snapshot.pinned},
+        "moved_to": successor_of(store, cluster),
+        "moved_from": [each.url for each in move.previous] if move.inherited_below else [],
+        "former_url": move.former_url or None,
+        "move_finished": move.is_finished,
+        "move_finished_at": text_of(move.finished_ms) if move.is_finished else None,
+        "move_took_backups": move.took_backups,
+        "move_unreadable": list(move.unreadable),
+        "move_left_behind": list(move.left_behind),
+    }
+
+
+def _moment(moment: Moment) -> dict[str, Any]:
+    """A `Moment` has 0 for an unknown revision or time, and the document has null."""
+    time = text_of(moment.time_ms) if moment.time_ms else None
+    return {"index": moment.index, "revision": moment.revision or None, "time": time}
+
+
+def _print_summary(document: dict[str, Any], url: str) -> None:
+    click.echo(
+        f"cluster {document['cluster']}: {document['snapshots']} snapshots of {document['snapshot_bytes']} "
+        f"bytes, the log of {document['log_bytes']} bytes before compression"
+    )
+    if document["former_url"]:
+        click.echo(f"Don't delete {document['former_url']}: it is another path to this same store.")
+    if document["moved_to"]:
+        click.echo(f"The cluster has moved to {document['moved_to']}, which has its later changes.")
+    elif document["moved_from"]:
+        _print_move(document, url)
+    print_table(("from", "to", "revision", "to revision"), map(_span_row, document["restorable"]))
+    for lost in document["lost_entries"]:
+        click.echo(f"LOST: log entries {lost['from']} to {lost['to']}")
+    if document["bytes_of"]:
+        _print_snapshots(document)
+
+
+def _span_row(span: dict[str, Any]) -> tuple[object, ...]:
+    begin, end = span["from"], span["to"]
+    return begin["time"] or "-", end["time"] or "-", begin["revision"] or 1, end["revision"] or "-"
+
+
+def _print_snapshots(document: dict[str, Any]) -> None:
+    remarks = {name: f"pinned: {reason}" for name, reason in document["pinned"].items()}
+    remarks |= {name: f"DAMAGED: {reason}" for name, reason in document["damaged"].items()}
+    rows = [(name, size, remarks.get(name, "")) for name, size in document["bytes_of"].items()]
+    print_table(("snapshot", "bytes", "remark"), rows)
+
+
+def _print_move(document: dict[str, Any], url: str) -> None:
+    """Says whether the store that the cluster came from may be deleted."""
+    previous = " and ".join(document["moved_from"])
+    state = "is finished" if document["move_finished"] else "is NOT finished: keep that store"
+    click.echo(f"The move from {previous} {state}.")
+    if document["move_finished"]:
+        # If the cluster left this store again while it was down, the record here is out of date.
+        click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
+    if unreadable := ", ".join(document["move_unreadable"]):
+        click.echo(f"These backups were not copied, because they can't be read there: {unreadable}.")
+    elif not document["move_took_backups"]:
+        click.echo("Its backups were not copied, so earlier moments and pins may be only there.")
+    if url in document["moved_from"]:
+        click.echo("That store has the same URL as this one, but is in another place, such as another Ceph.")
+    elif any(_is_inside(url, old) for old in document["moved_from"]):
+        click.echo("This store lies inside that one, so deleting all of that one would delete this one.")
+    for other in document["move_left_behind"]:
+        click.echo(f"Don't delete that store while you need cluster {other}, which is still there.")
+
+
+def _is_inside(inner_url: str, outer_url: str) -> bool:
+    return _as_prefix(inner_url).startswith(_as_prefix(outer_url))
+
+
+def _as_prefix(url: str) -> str:
+    """Resolves a directory's symbolic links. The final slash keeps `prod` from matching `prod-2`."""
+    location = os.path.realpath(url.removeprefix("file://")) if url.startswith("file://") else url
+    return location.rstrip("/") + "/"

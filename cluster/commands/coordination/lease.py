@@ -1,0 +1,72 @@
+"""`raftkv lease …`: grants, renews and ends leases."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from cluster.commands.arguments import Duration
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
+from cluster.commands.group import Group
+from cluster.commands.output import output_option, print_json, print_table
+from raftkv.client import SyncClient
+
+
+@click.group(
+    cls=Group,
+    epilog="""\b
+Examples:
+  raftkv lease grant 30
+  raftkv lease list""",
+)
+def lease() -> None:
+    """Grant, renew and end leases. When a lease ends, its keys are deleted."""
+
+
+@lease.command(epilog="Example: raftkv lease grant 30")
+@click.argument("ttl_s", metavar="DURATION", type=Duration(0.1))
+@with_client
+def grant(ttl_s: float, client: SyncClient) -> None:
+    """Grant a lease that ends after DURATION unless it is renewed, and print its id."""
+    click.echo(client.grant_lease(ttl_s))
+
+
+@lease.command(epilog="Example: raftkv lease keep 6d2f10000")
+@click.argument("id")
+@with_client
+def keep(id: str, client: SyncClient) -> None:
+    """Renew a lease, which resets its TTL."""
+    client.keep_lease(id)
+
+
+@lease.command(epilog="Example: raftkv lease end 6d2f10000")
+@click.argument("id")
+@yes_option
+@with_client
+def end(id: str, yes: bool, client: SyncClient) -> None:
+    """End a lease and delete its keys. Asks first on a terminal."""
+    confirm(f"End lease {id} and delete its keys?", yes=yes)
+    click.echo(f"deleted {client.end_lease(id)}")
+
+
+@lease.command(name="list", epilog="Example: raftkv lease list 6d2f10000")
+@click.argument("id", required=False)
+@output_option
+@with_client
+def list_(id: str | None, output: str, client: SyncClient) -> None:
+    """List the leases and their remaining time. With an ID, also list that lease's keys."""
+    leases = client.leases() if id is None else [client.lease(id)]
+    if output == "json":
+        for entry in leases:
+            print_json(entry)
+        return
+    print_table(("id", "seconds", "left", "keys"), map(_row, leases))
+
+
+def _row(entry: Mapping[str, Any]) -> tuple[str, ...]:
+    """A single lease comes with its keys, and one in a list only with their number."""
+    keys = " ".join(entry["keys"]) if "keys" in entry else str(entry["keys_total"])
+    return entry["id"], f"{entry['ttl_ms'] / 1000:g}", f"{entry['expires_in_ms'] / 1000:.1f}", keys

@@ -1,0 +1,179 @@
+"""`raftkv queue`: job queues, as in the Python client."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from shutil import which
+from typing import Any, get_args
+
+import click
+from click.core import ParameterSource
+
+from cluster.commands.arguments import Duration
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
+from cluster.commands.coordination.user_command import (
+    RunsUserCommand,
+    exit_on_signal,
+    handling_signals,
+    original_umask,
+    ttl_option,
+)
+from cluster.commands.group import Group
+from cluster.commands.output import escaped, output_option, preview, print_json, print_table
+from raftkv.client import Job, LockLost, SyncClient
+from raftkv.client.encoding import fields_of_value
+from raftkv.client.queues import ATTEMPTS_MAX, BACKOFF_S, BACKOFF_S_MAX, JobState, default_attempts_max
+
+_ID = click.IntRange(1)
+
+
+class CommandFailed(Exception):
+    """The worker's command did not exit with 0."""
+
+
+@click.group(
+    cls=Group,
+    epilog="""\b
+Examples:
+  raftkv queue put mail 'a letter'
+  raftkv queue work mail -- ./send.sh
+  raftkv queue list mail --state dead""",
+)
+def queue() -> None:
+    """Add jobs to a queue, run them, and handle those that keep failing."""
+
+
+@queue.command(epilog="Example: raftkv queue put mail 'a letter'")
+@click.argument("name")
+@click.argument("value")
+@with_client
+def put(name: str, value: str, client: SyncClient) -> None:
+    """Add a job to the queue NAME. A VALUE of - is read from stdin."""
+    client.queue(name).put(sys.stdin.buffer.read() if value == "-" else os.fsencode(value))
+
+
+@queue.command(cls=RunsUserCommand, epilog="Example: raftkv queue work mail --attempts 5 -- ./send.sh")
+@click.argument("name")
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@click.option(
+    "--attempts",
+    type=click.IntRange(0),
+    default=ATTEMPTS_MAX,
+    show_default=True,
+    help="Attempts before a job becomes a dead letter. 0 retries forever.",
+)
+@click.option(
+    "--backoff",
+    "backoff_s",
+    type=Duration(0, 86_400),
+    default=BACKOFF_S,
+    show_default=True,
+    metavar="DURATION",
+    help=f"Delay after the first failure. It doubles with each attempt, up to {BACKOFF_S_MAX:g} s.",
+)
+@click.option("--count", type=click.IntRange(1), help="Stop after this many attempts.")
+@ttl_option
+@with_client
+def work(
+    name: str,
+    command: tuple[str, ...],
+    attempts: int,
+    backoff_s: float,
+    count: int | None,
+    ttl_s: float,
+    client: SyncClient,
+) -> None:
+    """Run COMMAND for each job, with the job on stdin. The job is done if COMMAND exits with 0, and is
+    retried otherwise. RAFTKV_JOB_ID and RAFTKV_JOB_ATTEMPT are set for it. So are RAFTKV_JOB_LOCK and
+    RAFTKV_JOB_TOKEN, the name and the fencing token of a lock that it holds while it has the job."""
+    if not command:
+        raise click.UsageError("give a COMMAND after --")
+    if which(command[0]) is None:  # otherwise every job would use up its attempts
+        raise click.UsageError(f"{command[0]}: no such command")
+    jobs = client.queue(
+        name,
+        ttl_s=ttl_s,
+        attempts_max=_attempts_max(attempts),
+        backoff_s=backoff_s,
+        backoff_s_max=max(backoff_s, BACKOFF_S_MAX),
+    )
+    with handling_signals(exit_on_signal, signal.SIGTERM, signal.SIGHUP), suppress(KeyboardInterrupt):
+        for _ in itertools.count() if count is None else range(count):
+            try:
+                with jobs.take() as job:
+                    _run(command, job)
+            except (CommandFailed, LockLost) as error:
+                click.echo(escaped(f"raftkv: attempt {job.attempt} at {job.key} failed: {error}"), err=True)
+
+
+def _attempts_max(attempts: int) -> int | None:
+    """Returns the limit for `--attempts`, or None to retry forever. RAFTKV_COMPAT can change the default."""
+    if click.get_current_context().get_parameter_source("attempts") is ParameterSource.DEFAULT:
+        return default_attempts_max()
+    return None if attempts == 0 else attempts
+
+
+def _run(command: tuple[str, ...], job: Job) -> None:
+    """Raises CommandFailed unless the command succeeds. That makes `take` count a failed attempt."""
+    variables = {"RAFTKV_JOB_ID": str(job.id), "RAFTKV_JOB_ATTEMPT": str(job.attempt)}
+    variables |= {"RAFTKV_JOB_LOCK": job.name, "RAFTKV_JOB_TOKEN": str(job.token)}
+    try:
+        code = subprocess.run(
+            command, input=job.value, env=os.environ | variables, umask=original_umask()
+        ).returncode
+    except OSError as error:
+        raise click.UsageError(f"{command[0]}: {error.strerror}") from None
+    if code:
+        raise CommandFailed(f"exit code {code}" if code > 0 else f"killed by signal {-code}")
+
+
+@queue.command(name="list", epilog="Example: raftkv queue list mail --state dead")
+@click.argument("name")
+@click.option("--state", type=click.Choice(get_args(JobState)), help="List only the jobs in this state.")
+@output_option
+@with_client
+def list_(name: str, state: JobState | None, output: str, client: SyncClient) -> None:
+    """List the jobs of a queue with their attempts and last errors. Dead letters come last."""
+    jobs = client.queue(name).jobs(state)
+    if output == "table":
+        rows = [(job.id, job.state, job.attempts, preview(job.value), escaped(job.error)) for job in jobs]
+        print_table(("id", "state", "attempts", "value", "error"), rows)
+        return
+    for job in jobs:
+        fields: dict[str, Any] = {"id": job.id, "state": job.state, "attempts": job.attempts}
+        print_json(fields | fields_of_value(job.value) | {"error": job.error})
+
+
+@queue.command(epilog="Example: raftkv queue retry mail --all")
+@click.argument("name")
+@click.argument("ids", metavar="[ID]...", nargs=-1, type=_ID)
+@click.option("--all", "everything", is_flag=True, help="Retry every dead letter.")
+@with_client
+def retry(name: str, ids: tuple[int, ...], everything: bool, client: SyncClient) -> None:
+    """Move dead letters back into the queue, and reset their attempts."""
+    if bool(ids) == everything:
+        raise click.UsageError("give either IDs or --all")
+    jobs = client.queue(name)
+    chosen = ids or [job.id for job in jobs.jobs("dead")]
+    for job_id in chosen:
+        jobs.retry(job_id)
+    click.echo(f"retried {len(chosen)}")
+
+
+@queue.command(epilog="Example: raftkv queue delete mail 57")
+@click.argument("name")
+@click.argument("ids", metavar="ID...", nargs=-1, required=True, type=_ID)
+@yes_option
+@with_client
+def delete(name: str, ids: tuple[int, ...], yes: bool, client: SyncClient) -> None:
+    """Delete jobs or dead letters. Asks first on a terminal."""
+    confirm(f"Delete {len(ids)} of the jobs in {name}?", yes=yes)
+    for job_id in ids:
+        client.queue(name).delete(job_id)
+    click.echo(f"deleted {len(ids)}")

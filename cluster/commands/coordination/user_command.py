@@ -1,0 +1,68 @@
+"""What `raftkv lock`, `elect` and `queue work` share: each runs the user's COMMAND while it holds a lock."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import FrameType
+
+import click
+
+from cluster.commands.arguments import Duration
+
+_KEEP_UMASK = -1  # the default of `subprocess.Popen`
+
+ttl_option = click.option(
+    "--ttl",
+    "ttl_s",
+    type=Duration(0.5, 86_400),
+    default=10.0,
+    show_default=True,
+    metavar="DURATION",
+    help="If this process dies, others wait this long.",
+)
+
+
+class RunsUserCommand(click.Command):
+    """Treats all words after `--` as the COMMAND. Otherwise click would use the first of them for an omitted
+    optional argument."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        at = args.index("--") if "--" in args else len(args)
+        rest = super().parse_args(ctx, args[:at])
+        ctx.params["command"] += tuple(args[at + 1 :])
+        return rest
+
+
+@contextmanager
+def handling_signals(
+    handler: Callable[[int, FrameType | None], None], *numbers: signal.Signals
+) -> Iterator[None]:
+    """Installs the handler for the block, except for signals that are ignored, as with nohup."""
+    before = {signum: signal.getsignal(signum) for signum in numbers}
+    installed = [signum for signum in numbers if before[signum] != signal.SIG_IGN]
+    for signum in installed:
+        signal.signal(signum, handler)
+    try:
+        yield
+    finally:
+        for signum in installed:
+            signal.signal(signum, before[signum])
+
+
+def exit_on_signal(number: int, _: FrameType | None) -> None:
+    """Raises SystemExit, so that locks are released instead of being left to expire."""
+    sys.exit(exit_code_for_signal(number))
+
+
+def exit_code_for_signal(number: int) -> int:
+    """Returns the code that a shell reports for a process that this signal has ended."""
+    return 128 + number
+
+
+def original_umask() -> int:
+    """Returns the umask for the user's command. `cli.main` has made ours stricter, and saved the user's."""
+    umask = click.get_current_context().find_object(int)
+    return _KEEP_UMASK if umask is None else umask

@@ -1,0 +1,117 @@
+"""`raftkv doctor`: finds problems in a cluster and suggests fixes.
+
+The checks are in `cluster/diagnosis/`. Some take seconds, so each result is printed as soon as it is known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import click
+
+from cluster.commands.backups.store_options import backup_key_option, backup_keys
+from cluster.commands.connection import client_settings, endpoints_option, security_options
+from cluster.commands.output import output_option, print_json
+from cluster.diagnosis.check import Check
+from cluster.diagnosis.cluster_checks import node_checks
+from cluster.diagnosis.machine_checks import machine_checks
+from cluster.diagnosis.store_checks import check_bucket_settings, check_store
+from cluster.diagnosis.survey import LOOKUP_SECONDS, Node, survey
+from raftkv.backup.buckets.urls import open_bucket
+from raftkv.client import DEFAULT_ENDPOINTS, Client, ClientError
+
+NODE_SECONDS = 5.0  # the timeout for each node
+SAMPLE_SECONDS = 2.0  # the sampling interval for current latencies
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv doctor
+  raftkv doctor --snapshots rados://raftkv/prod
+  raftkv doctor --data-dir /var/lib/raftkv
+  raftkv doctor --endpoints http://10.0.0.1:8400
+
+Exit code 1 if a check failed."""
+)
+@click.option(
+    "--snapshots",
+    "store",
+    envvar="RAFTKV_SNAPSHOTS",
+    show_envvar=True,
+    metavar="URL",
+    help="Test this backup store: file:///PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE. "
+    "RAFTKV_CEPH_CONF, _KEYRING and _USER apply.",
+)
+@backup_key_option
+@click.option(
+    "--data-dir",
+    envvar="RAFTKV_DATA_DIR",
+    show_envvar=True,
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Check this machine: disk speed and space at this data directory, memory, limits.",
+)
+@endpoints_option(help="Check the nodes of this cluster. One address is enough.")
+@security_options
+@output_option
+def doctor(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] | None, output: str) -> None:
+    """Check a backup store, this machine, or the nodes of a cluster. Leaves nothing behind.
+
+    Without options, it checks the nodes of `raftkv up`.
+
+    The node checks cover the quorum, links, clocks, round trips, versions, alarms, fsync, CPU, disk, memory,
+    open files and certificates.
+    """
+    if store is None and data_dir is None and endpoints is None:
+        endpoints = DEFAULT_ENDPOINTS
+    failed = False
+    for check in _checks(store, data_dir, endpoints):
+        if check.state == "fail":
+            failed = True
+        if output == "json":
+            print_json(check._asdict())
+        else:
+            click.echo(f"{check.state:<5} {check.name:<18} {check.detail}")
+    sys.exit(1 if failed else 0)
+
+
+def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] | None) -> Iterator[Check]:
+    if store is not None:
+        works = True
+        for check in check_store(lambda: open_bucket(store, os.environ, backup_keys())):
+            if check.state == "fail":
+                works = False
+            yield check
+        if works and store.startswith("s3://"):
+            yield from check_bucket_settings(store)
+    if data_dir is not None:
+        yield from machine_checks(data_dir)
+    if endpoints is not None:
+        nodes, limits = asyncio.run(_survey_twice(endpoints))
+        yield from node_checks(nodes, limits)
+
+
+async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str, Any]]:
+    """Returns the nodes, and the limits of one of them.
+
+    Metrics accumulate from a node's start, so only the difference between two surveys shows how it does now.
+    """
+    async with Client(urls, timeout_s=LOOKUP_SECONDS, patient=False, **client_settings()) as client:
+        earlier = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
+        await asyncio.sleep(SAMPLE_SECONDS)
+        nodes = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
+        readings = {node.url: node.readings for node in earlier}
+        nodes = [replace(node, earlier=readings.get(node.url)) for node in nodes]
+        reachable_url = next((node.url for node in nodes if node.responded), None)
+        limits: Mapping[str, Any] = {}
+        if reachable_url is not None:
+            with suppress(ClientError):
+                limits = await client.limits(reachable_url, timeout_s=NODE_SECONDS)
+    return nodes, limits

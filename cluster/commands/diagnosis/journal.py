@@ -1,0 +1,165 @@
+"""`raftkv journal`: inspects a stopped node's journal. It is read-only, and never prints values.
+
+A journal consists of files, called segments. A segment holds frames, and a frame holds records, such as log
+entries. `raftkv/journal/inspect.py` reads them, and this module only formats its report.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from cluster.commands.backups.store_options import backup_key_option, backup_keys
+from cluster.commands.output import output_option
+from raftkv.encryption import DiskKeys
+from raftkv.errors import ConfigError
+from raftkv.journal.inspect import FrameReport, Inspection, RecordReport, SegmentReport, inspect
+
+_Fields = dict[str, int | str | None]  # of one record, by name
+
+_DIRECTORY = click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
+
+
+@click.group(
+    epilog="""\b
+Examples:
+  raftkv journal inspect raftkv-data/n1/journal
+  raftkv journal verify raftkv-data/n1/journal"""
+)
+def journal() -> None:
+    """Read the journal of a stopped node. Changes nothing.
+
+    DIRECTORY is the node's data directory, or the directory `journal` in it.
+    """
+
+
+@journal.command("inspect", epilog="Example: raftkv journal inspect raftkv-data/n1/journal")
+@_DIRECTORY
+@backup_key_option
+@output_option
+def inspect_command(directory: Path, output: str) -> None:
+    """Print segments, frames and records, and what a node would do with them at startup.
+
+    It also prints what is readable in a damaged journal, and exits with 0. Use `verify` to check one.
+    """
+    inspection = _inspect(directory)
+    if output == "json":
+        click.echo(json.dumps(_as_json(inspection)))
+        return
+    for line in _lines(inspection):
+        click.echo(line)
+
+
+@journal.command("verify", epilog="Example: raftkv journal verify raftkv-data/n1/journal && echo ok")
+@_DIRECTORY
+@backup_key_option
+@output_option
+def verify_command(directory: Path, output: str) -> None:
+    """Check a journal. Exit code 0 if a node can start from it, 1 if it is damaged or missing.
+
+    A last frame that a crash interrupted is not damage: the node discards it at startup.
+    """
+    inspection = _inspect(directory)
+    if output == "json":
+        summary = _as_json(inspection)
+        del summary["segments"]
+        click.echo(json.dumps(summary))
+    else:
+        for line in _summary(inspection):
+            click.echo(line)
+    sys.exit(0 if _node_can_start(inspection) else 1)
+
+
+def _inspect(directory: Path) -> Inspection:
+    inner = directory / "journal"
+    try:
+        return inspect(inner if inner.is_dir() else directory, DiskKeys(backup_keys()))
+    except ConfigError as error:
+        raise click.ClickException(str(error)) from error
+    except OSError as error:
+        raise click.ClickException(
+            f"{error.filename}: {error.strerror}. A running node changes its journal: stop it, or try again."
+        ) from error
+
+
+def _node_can_start(inspection: Inspection) -> bool:
+    """A journal is torn if a crash interrupted its last write. A node discards that write at startup."""
+    return inspection.verdict in ("whole", "torn")
+
+
+def _as_json(inspection: Inspection) -> dict[str, object]:
+    document: dict[str, object] = dataclasses.asdict(inspection)
+    document["segments"] = [
+        {**dataclasses.asdict(segment), "frames": [_frame_json(frame) for frame in segment.frames]}
+        for segment in inspection.segments
+    ]
+    return document
+
+
+def _frame_json(frame: FrameReport) -> dict[str, object]:
+    records = [{"kind": record.kind, **dict(record.fields)} for record in frame.records]
+    return {"sequence": frame.sequence, "offset": frame.offset, "bytes": frame.bytes, "records": records}
+
+
+def _lines(inspection: Inspection) -> Iterator[str]:
+    for segment in inspection.segments:
+        yield _segment_line(segment)
+        for frame in segment.frames:
+            yield f"  frame {frame.sequence:<10} at {frame.offset:<10} {frame.bytes:>10} bytes"
+            for description in _describe_records(frame.records):
+                yield f"    {description}"
+        yield ""
+    yield from _summary(inspection)
+
+
+def _summary(inspection: Inspection) -> Iterator[str]:
+    frames = sum(len(segment.frames) for segment in inspection.segments)
+    yield f"directory     {inspection.directory}"
+    yield f"segments      {len(inspection.segments)}, frames {frames}"
+    if _node_can_start(inspection):
+        yield f"term          {inspection.term}, voted for {inspection.voted_for or 'nobody'}"
+        if inspection.last_index:
+            yield (
+                f"log           entries {inspection.first_index} to {inspection.last_index}, "
+                f"{inspection.log_bytes} bytes, known committed {inspection.commit_index}"
+            )
+        else:
+            yield "log           empty"
+    if inspection.to_be_removed:
+        yield f"leftovers     {', '.join(inspection.to_be_removed)}: a start would remove them"
+    if inspection.not_ours:
+        yield f"not ours      {', '.join(inspection.not_ours)}: left alone"
+    yield f"verdict       {inspection.verdict}"
+    yield inspection.message
+
+
+def _segment_line(segment: SegmentReport) -> str:
+    start = "starts the journal anew" if segment.anew else "goes on"
+    key = f", encrypted with the key {segment.key}" if segment.key else ""
+    return f"{segment.name}  {segment.bytes} bytes, first frame {segment.first_sequence}, {start}{key}"
+
+
+def _describe_records(records: tuple[RecordReport, ...]) -> Iterator[str]:
+    """Yields one line per record, merging consecutive entries of the same term."""
+    run: list[_Fields] = []
+    for record in records:
+        fields = dict(record.fields)
+        if run and (record.kind != "entry" or fields["term"] != run[0]["term"]):
+            yield _describe_run(run)
+            run = []
+        if record.kind == "entry":
+            run.append(fields)
+        else:
+            yield " ".join([record.kind, *(f"{name}={value}" for name, value in fields.items())])
+    if run:
+        yield _describe_run(run)
+
+
+def _describe_run(run: list[_Fields]) -> str:
+    size = sum(int(fields["bytes"] or 0) for fields in run)
+    return f"entries {run[0]['index']}..{run[-1]['index']} term={run[0]['term']} bytes={size}"

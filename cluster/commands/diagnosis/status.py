@@ -1,0 +1,108 @@
+"""`raftkv status`: shows the status of each node.
+
+Stdout has only the table or the JSON, so that scripts can parse it. The verdict on the whole cluster goes to
+stderr.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+import click
+
+from cluster.commands.connection import connection_options
+from cluster.commands.diagnosis.health import report_health, survey_cluster
+from cluster.commands.output import output_option, print_json, print_table, size
+from cluster.diagnosis.health import assess_health
+from cluster.diagnosis.survey import Node
+
+_FIELDS = ("name", "role", "leader", "term", "commit_index", "applied_index", "revision", "keys", "bytes")
+_COLUMNS = ("endpoint", "name", "role", "leader", "term", "commit", "applied", "revision", "keys", "bytes")
+_VALUE_COLUMNS = ("in memory", "in store", "hit rate", "garbage")
+_FURTHER = "more: raftkv doctor (causes and fixes), top (load), member list, backup status, cluster health"
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv status
+  raftkv status --endpoints http://10.0.0.1:8400 -o json
+
+Exit code 5 if the cluster is down: no quorum, or no node can be reached.
+
+\b
+To look further:
+  raftkv doctor            # finds causes, and suggests fixes
+  raftkv top               # rates, latencies and lag as they change
+  raftkv member list       # the members, as the leader sees them
+  raftkv backup status     # what can be restored
+  raftkv cluster health    # for monitoring: 0 healthy, 1 degraded, 2 down
+  raftkv probe --help      # for containers: checks only the local node"""
+)
+@output_option
+@connection_options
+def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
+    """Show each node's role, term, revision and progress. One node's address is enough.
+
+    The state of the cluster, its problems, its alarms, the nodes' builds and their round trips go to stderr.
+    """
+    nodes = survey_cluster(endpoints, timeout_s)
+    if output == "json":
+        statuses = [{"endpoint": node.url, **(node.status or {"error": node.error})} for node in nodes]
+        print_json({"nodes": statuses})
+    elif any(map(_values, nodes)):
+        print_table((*_COLUMNS, *_VALUE_COLUMNS), ([*_row(node), *_value_cells(node)] for node in nodes))
+    else:
+        print_table(_COLUMNS, map(_row, nodes))
+    health = assess_health(nodes)
+    report_health(health)
+    if builds := _builds(nodes):
+        click.echo(f"build: {builds}", err=True)
+    if round_trips := _round_trips(nodes):
+        click.echo(f"round trip from the leader: {round_trips}", err=True)
+    if health.problems or sys.stderr.isatty():
+        click.echo(_FURTHER, err=True)
+
+
+def _round_trips(nodes: Sequence[Node]) -> str:
+    peers = next((node.status.get("peers", ()) for node in nodes if node.status.get("role") == "leader"), ())
+    measured = [peer for peer in peers if peer.get("round_trip_ms") is not None]
+    return ", ".join(f"{peer['name']} {peer['round_trip_ms']:.1f} ms" for peer in measured)
+
+
+def _builds(nodes: Sequence[Node]) -> str:
+    """Names the nodes only if their builds differ. Releases that report no build were all interpreted."""
+    builds = {node.name: node.status.get("build", "interpreted") for node in nodes if node.responded}
+    distinct = set(builds.values())
+    if len(distinct) == 1:
+        return str(distinct.pop())
+    return ", ".join(f"{name} {build}" for name, build in builds.items())
+
+
+def _values(node: Node) -> dict[str, Any] | None:
+    """Returns the node's status of values in the store, if the cluster uses them."""
+    return node.status.get("values") if node.responded else None
+
+
+def _value_cells(node: Node) -> list[str]:
+    values = _values(node)
+    if values is None:
+        return ["-"] * len(_VALUE_COLUMNS)
+    hits = values["cache"]["hits"]
+    reads = hits + values["cache"]["misses"]
+    hit_rate = f"{hits / reads:.0%}" if reads else "-"
+    return [
+        size(values["memory_bytes"]),
+        size(values["store_bytes"]),
+        hit_rate,
+        size(values["garbage_bytes"]),
+    ]
+
+
+def _row(node: Node) -> list[object]:
+    if not node.responded:
+        known = [node.url, node.name or "-", "unreachable"]
+        return [*known, *["-"] * (len(_COLUMNS) - len(known))]
+    return [node.url, *("-" if node.status.get(field) is None else node.status[field] for field in _FIELDS)]

@@ -1,0 +1,8 @@
+"""The commands that read and write keys.
+
+kv.py           `raftkv kv`: get, put, del, list and the other commands that must start fast
+edit.py         `kv edit` and `kv diff`
+watch.py        `raftkv watch`
+export.py       `kv export`
+import_.py      the options of `kv import`; `import_file.py` and `import_etcd.py` do the work
+"""

@@ -1,0 +1,213 @@
+"""`raftkv kv export`. The formats are in `cluster/formats/`.
+
+NDJSON is what the cluster sends, so its lines are passed on as they arrive. For any other format, all keys
+are first collected in memory. A key that the format can't hold is therefore found before any output.
+"""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
+
+import click
+import msgspec
+
+from cluster.commands.connection import with_client
+from cluster.commands.exit_codes import EXIT_USAGE
+from cluster.commands.output import STDOUT, escaped, writing_to
+from cluster.commands.progress import Progress, copy_item
+from cluster.formats import EXPORT_FORMATS, format_of_name, ndjson
+from cluster.formats.records import Entry, FormatError, is_claim
+from cluster.formats.value_types import written_as_text
+from raftkv.client import SyncClient
+from raftkv.client.compat import Compat
+from raftkv.client.encoding import item_of, key_bytes, key_text
+from raftkv.client.responses import Item
+from raftkv.model import DEFAULT_CONTENT_TYPE
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv kv export --with-end --file backup.ndjson
+  raftkv kv export --prefix app/ --format yaml
+  raftkv kv export --prefix app/ --strip-prefix --format env > .env
+  raftkv kv export --format dir --file ./keys"""
+)
+@click.option("--prefix", default="", help="Only keys with this prefix.")
+@click.option("--strip-prefix", is_flag=True, help="Remove the prefix from the keys.")
+@click.option(
+    "--format",
+    type=click.Choice(EXPORT_FORMATS),
+    help="The format to write. [default: by the name of --file, or else ndjson]",
+)
+@click.option("--file", "path", type=click.Path(path_type=Path), help="Write to this file instead of stdout.")
+@click.option("--with-end", is_flag=True, help="End NDJSON with a checksum, which an import verifies.")
+@with_client
+def export(
+    prefix: str, strip_prefix: bool, format: str | None, path: Path | None, with_end: bool, client: SyncClient
+) -> None:
+    """Write keys as of one revision, in key order. `raftkv kv import` reads every format.
+
+    NDJSON keeps all metadata and is streamed, so use it for large exports. If the export fails, the exit code
+    is not 0 and --file keeps its old content. Only --format dir can hold large values.
+    """
+    _check_options(format, None if path == STDOUT else path, with_end=with_end)
+    chosen = format or ("ndjson" if with_end else _choose_format(path))
+    stripped_bytes = len(key_bytes(prefix)) if strip_prefix else 0
+    if chosen != "ndjson":
+        try:
+            entries = _entries(client, prefix, stripped_bytes, accepts_large=chosen == "dir")
+            _write(entries, chosen, path)
+            click.echo(f"{len(entries)} exported", err=True)
+            return
+        except FormatError as error:
+            if format is not None:
+                _fail(f"nothing was exported: {error}")
+            # A name only suggests a format, and a script that saves its keys under any name must succeed.
+            click.echo(escaped(f"raftkv: writing NDJSON, since {error}"), err=True)
+    lines = client.export_lines(prefix)
+    if stripped_bytes:
+        lines = ndjson.strip_prefix(lines, stripped_bytes)
+    save_ndjson(lines, path, with_end=with_end)
+
+
+def _fail(reason: str) -> NoReturn:
+    click.echo(escaped(f"raftkv: {reason}"), err=True)
+    sys.exit(EXIT_USAGE)
+
+
+def _too_large(item: Item) -> str:
+    return (
+        f"the key {item.key!r} has a large value of {item.size} bytes, which this format cannot hold; use "
+        "`raftkv kv export --format dir`, or a prefix without it"
+    )
+
+
+def _check_options(format: str | None, path: Path | None, *, with_end: bool) -> None:
+    if with_end and format not in (None, "ndjson"):
+        raise click.UsageError("--with-end needs --format ndjson")
+    if format == "dir" and path is None:
+        raise click.UsageError("--format dir needs --file with the directory to create")
+    if format != "dir" and path is not None and path.is_dir():
+        raise click.UsageError(
+            f"--file {path} is a directory; pass --format dir to write a file for each key"
+        )
+
+
+def _format_hint(path: Path | None) -> str:
+    """Returns the file name whose suffixes choose the format, the delimiter and the compression.
+
+    It is empty for stdout, and if RAFTKV_COMPAT asks for plain NDJSON under any name.
+    """
+    return "" if path is None or Compat.NDJSON_EXPORT.enabled() else path.name.lower()
+
+
+def _choose_format(path: Path | None) -> str:
+    """Returns the format that the file's name suggests, or tells the user why it is NDJSON instead."""
+    named = format_of_name(_format_hint(path)) or "ndjson"
+    if named == "json":
+        # NDJSON often has this suffix, and scripts that save `backup.json` would lose its metadata.
+        click.echo("raftkv: writing NDJSON; pass --format json for one nested document", err=True)
+        return "ndjson"
+    if named not in EXPORT_FORMATS:
+        click.echo(f"raftkv: writing NDJSON, since raftkv can't write {named.upper()}", err=True)
+        return "ndjson"
+    return named
+
+
+def _entries(client: SyncClient, prefix: str, stripped_bytes: int, *, accepts_large: bool) -> list[Entry]:
+    """Reads all keys with the prefix. Raises FormatError for a large value, unless `accepts_large`.
+
+    Claims on locks and jobs are omitted. These formats have no leases, so an import couldn't recognize a
+    claim, and would restore it as a key that never expires.
+    """
+    entries = []
+    claims = 0
+    with Progress("export", "keys") as progress:
+        for item in client.export(prefix):
+            if is_claim(item.key, item.lease):
+                claims += 1
+                continue
+            key = key_text(key_bytes(item.key)[stripped_bytes:])
+            if item.is_large and not accepts_large:
+                raise FormatError(_too_large(item))
+            copy_to = partial(copy_item, client, item) if item.is_large else None
+            entries.append(Entry(key, item.value or b"", item.content_type, copy_to))
+            progress.show(len(entries))
+    if claims:
+        click.echo(f"raftkv: skipped {claims} claims on locks and queue jobs", err=True)
+    return entries
+
+
+def _write(entries: Sequence[Entry], format: str, path: Path | None) -> None:
+    # Imported here, so that other commands don't pay for loading the parsers.
+    from cluster.formats import csv_file, directory, env_file, json_file, properties_file, yaml_file
+
+    if format == "dir":
+        assert path is not None
+        try:
+            directory.write(entries, path)
+        except OSError as error:
+            raise click.ClickException(f"--file {path}: {error.strerror}") from error
+        return
+    has_types = format in ("json", "yaml")
+    if has_types and Compat.UNTYPED_VALUES.enabled():
+        entries = [replace(entry, content_type=DEFAULT_CONTENT_TYPE) for entry in entries]
+    tabs = ".tsv" in _format_hint(path)
+    writers: dict[str, Callable[[Sequence[Entry]], str]] = {
+        "json": json_file.write,
+        "yaml": yaml_file.write,
+        "env": env_file.write,
+        "properties": properties_file.write,
+        "csv": partial(csv_file.write, delimiter="\t" if tabs else ","),
+    }
+    text = writers[format](entries)
+    with _output(path) as write:
+        write(text.encode())
+    if has_types:
+        _warn_of_lost_types(entries, format)
+
+
+def _warn_of_lost_types(entries: Sequence[Entry], format: str) -> None:
+    keys = written_as_text(entries, format)
+    if keys:
+        click.echo(
+            escaped(f"raftkv: {len(keys)} values of JSON or YAML are exported as text, such as {keys[0]!r}"),
+            err=True,
+        )
+
+
+@contextmanager
+def _output(path: Path | None) -> Iterator[Callable[[bytes], object]]:
+    """Yields a function that writes to the file, through gzip if its name says so."""
+    with writing_to(path) as write:
+        if Path(_format_hint(path)).suffix == ".gz":
+            gzip = zlib.compressobj(wbits=16 + zlib.MAX_WBITS)  # Adding 16 selects gzip's framing.
+            yield lambda data: write(gzip.compress(data))
+            write(gzip.flush())
+        else:
+            yield write
+
+
+def save_ndjson(lines: Iterable[bytes], path: Path | None, *, with_end: bool = False) -> None:
+    """Writes the lines of an NDJSON export to `path`, completely or not at all, or to stdout."""
+    count = 0
+    with Progress("export") as progress, _output(path) as write:
+        for line in lines:
+            if line.startswith(ndjson.END_PREFIX):
+                if with_end:
+                    write(line)
+                break
+            if ndjson.LARGE_FIELD in line:
+                _fail(f"the export is incomplete: {_too_large(item_of(msgspec.json.decode(line)))}")
+            write(line)
+            count += 1
+            progress.show(count)
+    click.echo(f"{count} exported", err=True)

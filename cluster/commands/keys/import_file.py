@@ -1,0 +1,523 @@
+"""Writes the records of a file to a cluster, for `raftkv kv import`. There are three modes.
+
+- A partial import streams the records as one batch, and reports those that the cluster rejects.
+- A complete import begins with a rehearsal, which writes nothing but shows that the cluster accepts every
+  put. The file is then written as one transaction if it has only plain puts and fits into one, and otherwise
+  as a batch.
+- A dry run only reads each key, and collects the differences in a `DryRun`.
+
+A batch is not atomic, so after a failure the message says how much may have been written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import threading
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import click
+
+from cluster.commands.exit_codes import EXIT_OTHER, EXIT_UNKNOWN, EXIT_USAGE
+from cluster.commands.failures import describe, exit_code_of, report_retries
+from cluster.commands.output import PREVIEW_CHARACTERS, escaped, preview, print_json, print_table
+from cluster.commands.progress import Progress, upload_progress
+from cluster.formats.records import (
+    FILE_BYTES_MAX,
+    Damaged,
+    Doubt,
+    FormatError,
+    Record,
+    Warn,
+    as_text,
+    decode_base64,
+    is_claim,
+)
+from raftkv.client import (
+    BadRequest,
+    Client,
+    ClientError,
+    LineResult,
+    NotFound,
+    PreconditionFailed,
+    Unavailable,
+)
+from raftkv.client.compat import Compat
+from raftkv.client.encoding import bytes_of, fields_of_key, fields_of_value, json_bytes
+from raftkv.config.limits import LIMIT_BY_NAME
+from raftkv.model import DEFAULT_CONTENT_TYPE
+
+if TYPE_CHECKING:
+    from cluster.formats.source import Source
+
+# No cluster accepts a longer value without a store. If such a file is rejected, even a partial import ends.
+INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum
+TRANSACTION_KEYS_MAX = 1024  # Few clusters allow more, so a longer file is not worth an attempt.
+TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
+UNREACHABLE_REVISION = 2**53 - 1  # no key ever has it, so a write that requires it changes nothing
+
+_Line = dict[str, Any]  # of `POST /v1/batch`
+
+_CONTEXT_CHARACTERS = PREVIEW_CHARACTERS // 3  # shown before the first difference
+
+MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImportOptions:
+    prefix: str  # prepended to each key
+    partial: bool | None  # None if the user gave neither --partial nor --no-partial
+    strict: bool  # A `Doubt` about the file fails the import.
+    as_json: bool
+
+    def is_partial(self, source: Source) -> bool:
+        if self.partial is not None:
+            return self.partial
+        # A line of NDJSON is a request of its own, whereas half of a configuration is of no use.
+        return source.is_ndjson or Compat.PARTIAL_IMPORT.enabled()
+
+
+class FileImport:
+    """One import. Call either `run` or `dry_run`, once. Both print the result, and return the exit code.
+
+    The counts are changed only on the calling thread, which runs the event loop. The source may block, so it
+    is advanced on another thread, one group of records at a time.
+    """
+
+    def __init__(
+        self, name: str, read: Callable[[Warn], Source], connect: Callable[[], Client], options: ImportOptions
+    ) -> None:
+        self._name = name  # of the file, for messages
+        self._read = read
+        self._connect = connect
+        self._options = options
+        self._counts = Counts()
+        self._progress = Progress("import")
+
+    def run(self) -> int:
+        started_at = time.monotonic()
+        streamed = False
+        try:
+            with self._reading() as source:
+                streamed = not source.repeatable
+                asyncio.run(self._write(source))
+        except ImportFailed as failure:
+            message = explain_failure(self._name, failure, self._counts, streamed=streamed)
+            click.echo(escaped(f"raftkv: {message}"), err=True)
+            exit_code = failure.exit_code
+        else:
+            exit_code = EXIT_USAGE if self._counts.refused else 0
+        print_totals(self._counts, time.monotonic() - started_at, as_json=self._options.as_json)
+        print_dropped_leases(self._counts)
+        return exit_code
+
+    def dry_run(self) -> int:
+        try:
+            with self._reading() as source:
+                plan = asyncio.run(self._compare(source))
+        except ImportFailed as failure:
+            click.echo(escaped(f"raftkv: the dry run failed: {failure}"), err=True)
+            exit_code = failure.exit_code
+        else:
+            plan.show(as_json=self._options.as_json)
+            exit_code = EXIT_USAGE if self._counts.refused else 0
+        print_dropped_leases(self._counts)
+        return exit_code
+
+    @contextmanager
+    def _reading(self) -> Iterator[Source]:
+        """Yields the file's records, and shows the progress. Expected errors become ImportFailed."""
+        try:
+            with self._progress, report_retries():
+                source = self._read(Warnings(self._progress, strict=self._options.strict).warn)
+                if source.description:
+                    self._progress.report(escaped(f"raftkv: reading {self._name} as {source.description}"))
+                yield source
+        except FormatError as error:
+            raise ImportFailed(
+                str(error), EXIT_OTHER if isinstance(error, Damaged) else EXIT_USAGE
+            ) from error
+        except ClientError as error:
+            raise ImportFailed(describe(error), exit_code_of(error)) from error
+        except KeyboardInterrupt:
+            raise ImportFailed("interrupted", EXIT_OTHER) from None
+
+    async def _compare(self, source: Source) -> DryRun:
+        plan = DryRun()
+
+        def on_result(record: Record, result: LineResult) -> None:
+            if result.error is None:
+                plan.add(record, stored=result.answer)
+            elif isinstance(result.error, NotFound):
+                plan.add(record, stored=None)
+            else:
+                self._refuse_or_fail(record, result.error)
+            self._progress.show(result.number)
+
+        gets = ((record, {"op": "get", "key": record.key}) async for record in self._without_claims(source))
+        async with self._connect() as client:
+            await _send_batch(client, gets, on_result)
+        return plan
+
+    async def _write(self, source: Source) -> None:
+        async with self._connect() as client:
+            if not self._options.is_partial(source):
+                await self._rehearse(client, source)
+                if await self._write_at_once(client, source):
+                    return
+            await self._write_as_batch(client, source)
+
+    async def _rehearse(self, client: Client, source: Source) -> None:
+        """Sends each put with a condition that can't hold. Raises FormatError if one is rejected otherwise.
+
+        That applies the cluster's own limits and permissions, which a check in the client would duplicate.
+        A record with a `file` is sent with an empty value, so only its upload shows whether it is too large.
+        """
+        if not source.repeatable:
+            raise FormatError("--no-partial needs a file, because a pipe of NDJSON can't be read twice")
+
+        async def puts() -> AsyncIterator[tuple[Record, _Line]]:
+            async for record in self._records(source):
+                if record.operation.get("op", "put") == "put" and not is_claim(record.key, record.lease):
+                    put = {
+                        name: value for name, value in record.operation.items() if not name.startswith("if_")
+                    }
+                    yield record, put | {"if_revision": UNREACHABLE_REVISION}
+
+        def on_result(record: Record, result: LineResult) -> None:
+            if result.error is not None and not isinstance(result.error, PreconditionFailed):
+                self._refuse_or_fail(record, result.error)
+
+        await _send_batch(client, puts(), on_result)
+        if refused := self._counts.refused:
+            raise FormatError(f"the cluster rejects {refused} of its keys; --partial would write the others")
+
+    async def _write_at_once(self, client: Client, source: Source) -> bool:
+        """Writes the file as one transaction, which neither an outage nor a full quota can leave half done.
+
+        Returns False, with nothing written, if the file is too much for a transaction.
+        """
+        puts: list[dict[str, Any]] = []
+        size = 0
+        async for record in self._records(source):
+            size += len(record.operation.get("value", ""))
+            if not record.is_plain_put or len(puts) == TRANSACTION_KEYS_MAX or size > TRANSACTION_BYTES_MAX:
+                return False
+            puts.append({"put": record.operation})
+        if not puts:
+            return True
+        self._counts.in_transaction = len(puts)
+        try:
+            await client.txn(success=puts)
+        except BadRequest:  # The rehearsal has accepted each key, so this cluster's transactions are smaller.
+            self._counts.in_transaction = 0
+            return False
+        except Unavailable:  # It is certain that nothing was written.
+            self._counts.in_transaction = 0
+            raise
+        self._counts.in_transaction = 0
+        self._counts.written = len(puts)
+        return True
+
+    async def _write_as_batch(self, client: Client, source: Source) -> None:
+        async def lines() -> AsyncIterator[tuple[Record, _Line]]:
+            async for record in self._without_claims(source):
+                if record.file is not None:
+                    await self._upload(
+                        client, record, record.file, is_partial=self._options.is_partial(source)
+                    )
+                else:
+                    self._counts.unanswered += 1
+                    yield record, record.operation
+
+        def on_result(record: Record, result: LineResult) -> None:
+            if result.error is None:
+                self._counts.written += 1
+            else:
+                self._refuse_or_fail(record, result.error)
+            self._counts.unanswered -= 1  # Not for a line that fails the import: that one may be written.
+            self._progress.show(result.number)
+
+        await _send_batch(client, lines(), on_result)
+
+    async def _upload(self, client: Client, record: Record, path: Path, *, is_partial: bool) -> None:
+        """Streams a file that is too long for a line. Such files precede all lines of the batch."""
+        try:
+            with path.open("rb") as file, upload_progress(file) as source:
+                await client.put(record.key, source, content_type=record.operation.get("content_type"))
+        except OSError as error:
+            raise FormatError(f"cannot read {record.location}: {error.strerror or error}") from None
+        except BadRequest as error:
+            if not is_partial or error.problem.fields.get("size", 0) > INLINE_BYTES_MAX:
+                raise FormatError(f"{record.location}: {describe(error)}") from None
+            self._refuse_or_fail(record, error)
+        else:
+            self._counts.written += 1
+
+    def _refuse_or_fail(self, record: Record, error: ClientError) -> None:
+        """Counts an error that concerns only this record. Raises ImportFailed for any other."""
+        message = f"{record.location}: {describe(error)}"
+        if not isinstance(error, BadRequest | PreconditionFailed):
+            raise ImportFailed(message, exit_code_of(error))
+        self._counts.refused += 1
+        if self._counts.refused <= MESSAGES_MAX:
+            self._progress.report(escaped(message))
+
+    async def _without_claims(self, source: Source) -> AsyncIterator[Record]:
+        """Skips claims on locks and jobs. Counts those, and the other keys that lose their leases."""
+        async for record in self._records(source):
+            if is_claim(record.key, record.lease):
+                self._counts.claims += 1
+                continue
+            if record.lease is not None:
+                self._counts.leased += 1
+            yield record
+
+    async def _records(self, source: Source) -> AsyncIterator[Record]:
+        """Reads the source from its start, and prepends `--prefix` to each key."""
+        prefix = self._options.prefix
+        groups = iter(source)
+        while (group := await _next_in_thread(groups)) is not None:
+            for record in group:
+                yield record.with_key(prefix + record.key) if prefix else record
+
+
+async def _send_batch(
+    client: Client,
+    lines: AsyncIterator[tuple[Record, _Line]],
+    on_result: Callable[[Record, LineResult], None],
+) -> None:
+    """Sends the lines, and pairs each result with the record that its line was made from."""
+    unanswered: dict[int, Record] = {}  # by the number of the line
+    numbers = count(1)
+
+    async def numbered() -> AsyncIterator[_Line]:
+        async for record, line in lines:
+            unanswered[next(numbers)] = record
+            yield line
+
+    await client.batch(numbered(), lambda result: on_result(unanswered.pop(result.number), result))
+
+
+async def _next_in_thread(groups: Iterator[Iterable[Record]]) -> Iterable[Record] | None:
+    """Returns the next group, or None at the end.
+
+    It uses a daemon thread, because an executor's would keep a failed import waiting for a silent pipe.
+    """
+    future: Future[Iterable[Record] | None] = Future()
+    future.set_running_or_notify_cancel()
+
+    def advance() -> None:
+        try:
+            future.set_result(next(groups, None))
+        except Exception as error:  # noqa: BLE001 (the awaiting task raises it)
+            future.set_exception(error)
+
+    threading.Thread(target=advance, name="raftkv-import", daemon=True).start()
+    return await asyncio.wrap_future(future)
+
+
+class _Value(NamedTuple):
+    """A long value is represented by its digest, and `data` is empty."""
+
+    data: bytes
+    content_type: str
+    sha256: str | None = None
+
+    @classmethod
+    def of_digest(cls, sha256: str, content_type: str) -> _Value:
+        return cls(data=b"", content_type=content_type, sha256=sha256)
+
+
+class _Change(NamedTuple):
+    kind: str  # "created", "changed", "deleted", or the name of another operation, such as "incr"
+    key: str
+    old: _Value | None  # None if the key does not exist
+    new: _Value | None  # None unless the record is a put
+
+
+class DryRun:
+    """Collects the effect of each record, in the order of the file.
+
+    Operations other than put and delete are only listed by name, and conditions are not evaluated.
+    """
+
+    def __init__(self) -> None:
+        self._changes: list[_Change] = []
+        self._planned: dict[str, _Value | None] = {}  # what earlier records would leave; None is deleted
+        self._counts = Counter(created=0, changed=0, unchanged=0)
+
+    def add(self, record: Record, stored: Mapping[str, Any] | None) -> None:
+        """`stored` is the key's current item, or None if it doesn't exist."""
+        key = record.key
+        kind = str(record.operation.get("op", "put"))
+        new = None
+        old = self._planned.get(key, _stored_value(stored) if stored else None)
+        if kind in ("put", "delete"):
+            new = _new_value(record) if kind == "put" else None
+            kind = _kind_of_change(record, old, new)
+        self._counts[kind] += 1
+        if kind in ("created", "changed", "deleted"):
+            self._planned[key] = new
+        if kind not in ("unchanged", "get"):
+            self._changes.append(_Change(kind, key, old, new))
+
+    def show(self, *, as_json: bool) -> None:
+        if as_json:
+            for kind, key, old, new in self._changes:
+                print_json({"change": kind, **fields_of_key(key), "old": _fields(old), "new": _fields(new)})
+        elif self._changes:
+            print_table(("change", "key", "old", "new"), map(_row, self._changes))
+        counts = ", ".join(f"{count} {kind}" for kind, count in self._counts.items())
+        click.echo(f"dry run, nothing was written: {counts}", err=True)
+
+
+def _kind_of_change(record: Record, old: _Value | None, new: _Value | None) -> str:
+    if new == old:
+        return "unchanged"
+    if old is None:
+        return "created"
+    if new is None:
+        return "deleted"
+    # A value that was put without a content type still matches its file.
+    matches = record.type_is_inferred and old == new._replace(content_type=DEFAULT_CONTENT_TYPE)
+    return "unchanged" if matches else "changed"
+
+
+def _stored_value(stored: Mapping[str, Any]) -> _Value:
+    if "sha256" in stored:
+        return _Value.of_digest(stored["sha256"], stored["content_type"])
+    return _value(stored["value"], stored["content_type"])
+
+
+def _value(data: bytes, content_type: str) -> _Value:
+    if len(data) > FILE_BYTES_MAX:
+        return _Value.of_digest(hashlib.sha256(data).hexdigest(), content_type)
+    return _Value(data, content_type)
+
+
+def _new_value(record: Record) -> _Value:
+    """Raises FormatError."""
+    operation = record.operation
+    content_type = DEFAULT_CONTENT_TYPE
+    if record.file is not None:
+        with record.file.open("rb") as file:
+            return _Value.of_digest(
+                hashlib.file_digest(file, "sha256").hexdigest(), operation["content_type"]
+            )
+    if "value" in operation:
+        data = bytes_of(operation["value"])
+    elif "json" in operation:
+        data, content_type = json_bytes(operation["json"]), "application/json"
+    elif "base64" in operation:
+        data = decode_base64(operation["base64"], f"the value in {record.location}")
+    else:
+        raise FormatError(f"{record.location} has no value")
+    return _value(data, operation.get("content_type") or content_type)
+
+
+def _fields(value: _Value | None) -> dict[str, Any] | None:
+    if value is None:
+        return None
+    content = fields_of_value(value.data) if value.sha256 is None else {"sha256": value.sha256}
+    return {**content, "content_type": value.content_type}
+
+
+def _preview(value: _Value | None) -> str:
+    if value is None:
+        return ""
+    return preview(value.data) if value.sha256 is None else f"<sha256 {value.sha256}>"
+
+
+def _row(change: _Change) -> tuple[str, ...]:
+    """Shows the part of a long value where it begins to differ."""
+    kind, key, old, new = change
+    if old is None or new is None or old.sha256 != new.sha256:
+        return kind, key, _preview(old), _preview(new)
+    if old.data == new.data:
+        return kind, key, f"<{old.content_type}>", f"<{new.content_type}>"
+    before, after = as_text(old.data) or "", as_text(new.data) or ""
+    start = _common_length(before, after) - _CONTEXT_CHARACTERS
+    if start < _CONTEXT_CHARACTERS:  # The usual preview reaches the difference.
+        return kind, key, preview(old.data), preview(new.data)
+    return kind, key, *(preview(f"…{text[start:]}".encode()) for text in (before, after))
+
+
+def _common_length(one: str, other: str) -> int:
+    shorter = min(len(one), len(other))
+    return next((at for at in range(shorter) if one[at] != other[at]), shorter)
+
+
+class ImportFailed(Exception):
+    """The import can't go on. One rejected record of a partial import is no such failure."""
+
+    def __init__(self, reason: str, exit_code: int) -> None:
+        super().__init__(reason)
+        self.exit_code = exit_code
+
+
+@dataclass(slots=True)
+class Counts:
+    """What has become of the records so far."""
+
+    written: int = 0  # The cluster has acknowledged them.
+    refused: int = 0
+    unanswered: int = 0  # Lines of a batch that were sent. Each may or may not be written.
+    in_transaction: int = 0  # Puts of a transaction without a known outcome. All or none are written.
+    leased: int = 0  # They had a lease, and are imported without it.
+    claims: int = 0  # They were skipped, because a lock without a lease would never be released.
+
+
+class Warnings:
+    """Shows the first warnings of a file's reader."""
+
+    def __init__(self, progress: Progress, *, strict: bool) -> None:
+        self._progress = progress
+        self._strict = strict
+        self._count = 0
+
+    def warn(self, warning: str) -> None:
+        """With `strict`, raises FormatError if the file's meaning is in doubt."""
+        if self._strict and isinstance(warning, Doubt):
+            raise FormatError(warning)
+        self._count += 1
+        if self._count <= MESSAGES_MAX:
+            self._progress.report(escaped(f"raftkv: {warning}"))
+
+
+def print_totals(counts: Counts, seconds: float, *, as_json: bool) -> None:
+    if as_json:
+        print_json({"written": counts.written, "refused": counts.refused, "seconds": round(seconds, 3)})
+    else:
+        suffix = f", {counts.refused} refused" if counts.refused else ""
+        click.echo(f"{counts.written} written{suffix} in {seconds:.1f} s ({counts.written / seconds:.0f}/s)")
+
+
+def print_dropped_leases(counts: Counts) -> None:
+    if counts.leased:
+        click.echo(
+            f"{counts.leased} keys had a lease where they were exported; they no longer expire", err=True
+        )
+    if counts.claims:
+        click.echo(f"skipped {counts.claims} claims on locks and queue jobs, which are free again", err=True)
+
+
+def explain_failure(name: str, failure: ImportFailed, counts: Counts, *, streamed: bool) -> str:
+    """Says how much of the file `name` may have been written. A `streamed` one is never all or nothing."""
+    if counts.in_transaction:
+        return f"the import failed: {failure}. Either all keys were written or none; importing again is safe"
+    half_done = f"the import failed after {counts.written} lines were written: {failure}"
+    if counts.unanswered:
+        return f"{half_done}. Later lines may have been written; importing the same puts again is safe"
+    upload_may_be_written = failure.exit_code == EXIT_UNKNOWN
+    if streamed or counts.written or upload_may_be_written:
+        return half_done
+    return f"cannot import {name}: {failure}. Nothing was written"

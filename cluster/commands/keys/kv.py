@@ -1,0 +1,530 @@
+"""`raftkv kv …`: reads and writes keys.
+
+Scripts run these commands in loops, so they must start fast. Those that need parsers or an editor are in
+modules of their own, which the group imports on demand.
+
+Each command checks its options, calls the client, and prints the result. None handles failover or retries,
+which the client does, and `with_client` turns a failed request into a message and an exit code.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import click
+import msgspec
+
+from cluster.commands.arguments import VALUE, Duration, bytes_of, file_of
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
+from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_PRECONDITION
+from cluster.commands.group import Group
+from cluster.commands.output import (
+    STDOUT,
+    large_value,
+    output_option,
+    preview,
+    print_bytes,
+    print_done,
+    print_json,
+    print_row,
+    print_table,
+    print_text,
+    value_fields,
+    writing_to,
+)
+from cluster.commands.progress import copy_value, upload_progress
+from raftkv.client import ClientError, HeldLock, Item, SyncClient, ValueFile
+from raftkv.client.encoding import fields_of_key, key_text, to_json
+from raftkv.system.text_files import NotText, decode_text, strip_json_comments
+
+
+@click.group(
+    cls=Group,
+    short_names={"ls": "list", "set": "put", "rm": "del"},
+    lazy={
+        "import": "cluster.commands.keys.import_:import_",
+        "export": "cluster.commands.keys.export:export",
+        "edit": "cluster.commands.keys.edit:edit",
+        "diff": "cluster.commands.keys.edit:diff",
+    },
+    sections={
+        "Read": ("get", "list", "tree", "diff"),
+        "Write": ("put", "del", "edit", "cas", "incr", "append", "touch", "txn"),
+        "Move many keys": ("import", "export"),
+    },
+    epilog=f"""\b
+Examples:
+  raftkv kv put hello world
+  raftkv kv get hello
+  raftkv kv put logo --content-type image/png < logo.png
+  raftkv kv edit app/config
+  raftkv kv list --prefix app/ -o json
+  raftkv kv export > backup.ndjson
+
+{EXIT_CODES_HELP}""",
+)
+def kv() -> None:
+    """Read and write keys. You can leave out `kv`: `raftkv get hello`."""
+
+
+def _held_lock(ctx: click.Context, option: click.Parameter, name: str | None) -> HeldLock | None:
+    """Pairs the name of `--lock` with the fencing token that an enclosing `raftkv lock` has provided."""
+    if name is None:
+        return None
+    token = os.environ.get("RAFTKV_LOCK_TOKEN", "")
+    if not (token.isascii() and token.isdigit()):
+        raise click.UsageError(
+            "--lock needs the lock's fencing token in RAFTKV_LOCK_TOKEN. `raftkv lock` sets it for the "
+            "command that it runs"
+        )
+    return HeldLock(name, int(token))
+
+
+_LOCK = click.option(
+    "--lock",
+    callback=_held_lock,
+    metavar="NAME",
+    help="Only while this lock is held with the token in RAFTKV_LOCK_TOKEN. See `raftkv lock`.",
+)
+_TTL = click.option(
+    "--ttl",
+    "ttl_s",
+    type=Duration(0.1),
+    metavar="DURATION",
+    help="Delete the key after this time, unless it is written again.",
+)
+_LEASE = click.option("--lease", metavar="ID", help="Delete the key when this lease ends.")
+_KEY = click.argument("key")
+_STALE = click.option("--stale", is_flag=True, help="Read one node's local state, which may be stale.")
+
+
+@kv.command(
+    epilog="""\b
+Examples:
+  raftkv kv get hello
+  raftkv kv get --prefix app/
+  raftkv kv get config --revision 57
+  raftkv kv get models/large --file model.bin"""
+)
+@click.argument("key", required=False)
+@click.option("--prefix", help="Print every key with this prefix, and its value after a tab.")
+@_STALE
+@click.option("--min-revision", type=click.IntRange(0), help="Wait until the node has applied this revision.")
+@click.option("--revision", type=click.IntRange(1), help="Print the value as it was at this revision.")
+@click.option(
+    "--file",
+    "path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write the value here, completely or not at all.",
+)
+@click.option(
+    "-o",
+    "--output",
+    type=click.Choice(["raw", "json"]),
+    default="raw",
+    help="json also includes the revisions and the version.",
+)
+@with_client
+def get(
+    key: str | None,
+    prefix: str | None,
+    stale: bool,
+    min_revision: int | None,
+    revision: int | None,
+    path: Path | None,
+    output: str,
+    client: SyncClient,
+) -> None:
+    """Print the value of KEY, byte for byte. On a terminal, control characters are escaped, as in \\u001b."""
+    if (key is None) == (prefix is None):
+        raise click.UsageError("give either a KEY or a --prefix")
+    if path is not None and (key is None or output == "json"):
+        raise click.UsageError("--file takes the raw value of one KEY")
+    if key is None:
+        if min_revision is not None or revision is not None:
+            raise click.UsageError("--min-revision and --revision need a KEY")
+        _print_prefix(client, prefix or "", stale=stale, output=output)
+    elif output == "json":
+        item = client.get_item(key, stale=stale, min_revision=min_revision, revision=revision)
+        print_json(_item_json(item))
+    else:
+        with client.open(key, stale=stale, min_revision=min_revision, revision=revision) as value:
+            _write_value(value, path)
+
+
+def _write_value(value: ValueFile, path: Path | None) -> None:
+    """Streams the value into a file or a pipe. A terminal gets escaped text, and no large value."""
+    to_terminal = path in (None, STDOUT) and sys.stdout.isatty()
+    if not to_terminal:
+        with writing_to(path) as write:
+            copy_value(value, write)
+    elif value.sha256 is None:  # Only a large value has a digest.
+        print_bytes(value.read())
+    else:
+        raise click.UsageError(f"the value has {value.size} bytes; pass --file, or redirect stdout")
+
+
+def _print_prefix(client: SyncClient, prefix: str, *, stale: bool, output: str) -> None:
+    for item in client.list(prefix, stale=stale):
+        if output == "json":
+            print_json(_item_json(item))
+        elif item.is_large:
+            print_row((item.key, large_value(item)))
+        else:
+            # As with a key, bytes that are not UTF-8 survive as surrogates, and reach a pipe unchanged.
+            print_row((item.key, key_text(item.value or b"")))
+
+
+@kv.command(
+    epilog="""\b
+Examples:
+  raftkv kv put hello world
+  raftkv kv put config < config.toml
+  raftkv kv put config @config.toml --if-revision 57
+  raftkv kv put workers/7 here --ttl 30"""
+)
+@_KEY
+@click.argument("value", callback=file_of, required=False)
+@click.option("--content-type", help="Stored with the value. [default: application/octet-stream]")
+@click.option(
+    "--if-revision", type=click.IntRange(0), help="Only if the key is at this revision (0: absent)."
+)
+@click.option("--if-absent", is_flag=True, help="Only if the key does not exist.")
+@click.option("--if-exists", is_flag=True, help="Only if the key exists.")
+@_TTL
+@_LEASE
+@_LOCK
+@output_option
+@with_client
+def put(
+    key: str,
+    value: BinaryIO,
+    content_type: str | None,
+    if_revision: int | None,
+    if_absent: bool,
+    if_exists: bool,
+    ttl_s: float | None,
+    lease: str | None,
+    lock: HeldLock | None,
+    output: str,
+    client: SyncClient,
+) -> None:
+    """Set KEY to VALUE: text, @FILE for the bytes of a file, or stdin. Write a leading @ as @@.
+
+    A file or pipe above 1 MiB is streamed, and needs nodes with --values-in-store.
+    """
+    if [if_absent, if_exists, if_revision is not None].count(True) > 1:
+        raise click.UsageError("give only one of --if-revision, --if-absent and --if-exists")
+    must_exist = None  # The key may exist or not.
+    if if_exists or if_absent:
+        must_exist = if_exists
+    try:
+        with upload_progress(value) as source:
+            done = client.put(
+                key,
+                source,
+                content_type=content_type,
+                if_revision=if_revision,
+                if_exists=must_exist,
+                ttl_s=ttl_s,
+                lease=lease,
+                lock=lock,
+            )
+    except OSError as error:
+        raise click.BadParameter(str(error.strerror or error), param_hint="VALUE") from None
+    print_done(output, revision=done.revision, created=done.created)
+
+
+@kv.command(
+    epilog="""\b
+Examples:
+  raftkv kv touch session/7 --ttl 30
+  raftkv kv touch session/7"""
+)
+@_KEY
+@_TTL
+@_LEASE
+@_LOCK
+@output_option
+@with_client
+def touch(
+    key: str,
+    ttl_s: float | None,
+    lease: str | None,
+    lock: HeldLock | None,
+    output: str,
+    client: SyncClient,
+) -> None:
+    """Set a new TTL on KEY, and keep its value. Without --ttl or --lease, KEY no longer expires."""
+    print_done(output, revision=client.touch(key, ttl_s=ttl_s, lease=lease, lock=lock).revision)
+
+
+@kv.command(
+    name="del",
+    epilog="""\b
+Examples:
+  raftkv kv del hello
+  raftkv kv del --prefix tmp/""",
+)
+@click.argument("key", required=False)
+@click.option("--prefix", help="Delete every key with this prefix, 10,000 at a time. Asks for confirmation.")
+@click.option("--all", "everything", is_flag=True, help="Delete every key. Asks for confirmation.")
+@click.option("--if-revision", type=click.IntRange(1), help="Only if the key is at this revision.")
+@_LOCK
+@yes_option
+@output_option
+@with_client
+def delete(
+    key: str | None,
+    prefix: str | None,
+    everything: bool,
+    if_revision: int | None,
+    lock: HeldLock | None,
+    yes: bool,
+    output: str,
+    client: SyncClient,
+) -> None:
+    """Delete KEY, or every key with a prefix. Deleting a key that does not exist succeeds: 0 are deleted."""
+    if [key is not None, prefix is not None, everything].count(True) != 1:
+        raise click.UsageError("give one of KEY, --prefix and --all")
+    if prefix == "":
+        raise click.UsageError("an empty --prefix is every key: use --all")
+    if if_revision is not None and key is None:
+        raise click.UsageError("--if-revision needs a KEY")
+    if key is not None:
+        done = client.delete(key, if_revision=if_revision, lock=lock)
+        print_done(output, revision=done.revision, deleted=done.deleted)
+        return
+    scope = "every key" if everything else f"every key that begins with {prefix!r}"
+    confirm(f"Delete {scope} of the cluster at {', '.join(client.endpoints)}?", yes=yes)
+    _delete_prefix(client, prefix or "", lock, output)
+
+
+def _delete_prefix(client: SyncClient, prefix: str, lock: HeldLock | None, output: str) -> None:
+    """One request deletes only so many keys, so this is not atomic. A failure says how far it got."""
+    count = 0
+    while True:
+        try:
+            done = client.delete_prefix(prefix, all=prefix == "", lock=lock)
+        except (ClientError, KeyboardInterrupt):
+            if count:
+                click.echo(f"raftkv: {count} keys were deleted before that", err=True)
+            raise
+        count += done.deleted
+        if not done.more:
+            break
+    print_done(output, revision=done.revision, deleted=count)
+
+
+@kv.command(name="list", epilog="Example: raftkv kv list app/ --limit 20")
+@click.argument("prefix", default="")
+@click.option("--prefix", "prefix_option", help="The same as PREFIX.")
+@click.option("--start", help="Start at this key.")
+@click.option("--end", help="Stop before this key.")
+@click.option("--limit", type=click.IntRange(1), help="Maximum number of keys to list.")
+@click.option("--keys-only", is_flag=True, help="Omit the values.")
+@_STALE
+@output_option
+@with_client
+def list_(
+    prefix: str,
+    prefix_option: str | None,
+    start: str | None,
+    end: str | None,
+    limit: int | None,
+    keys_only: bool,
+    stale: bool,
+    output: str,
+    client: SyncClient,
+) -> None:
+    """List keys in order. With -o json, one item per line."""
+    if prefix_option is not None:
+        if prefix and prefix != prefix_option:  # An error would break scripts that pass both.
+            click.echo(f"raftkv: warning: {prefix!r} is ignored, because --prefix is given", err=True)
+        prefix = prefix_option
+    items = client.list(prefix, start=start, end=end, limit=limit, keys_only=keys_only, stale=stale)
+    if output == "json":
+        for item in items:
+            print_json(_item_json(item))
+        return
+    columns = ["key", "revision", "version"]
+    if not keys_only:
+        columns += ["bytes", "value"]
+    print_table(columns, map(_row, items))
+
+
+def _row(item: Item) -> list[object]:
+    """The item has no value, and the row no cells for it, if only keys were requested."""
+    row: list[object] = [item.key, item.mod_revision, item.version]
+    if item.is_large:
+        return [*row, item.size, large_value(item)]
+    return row if item.value is None else [*row, len(item.value), preview(item.value)]
+
+
+@kv.command(
+    epilog="""\b
+Examples:
+  raftkv kv cas leader n2 --expected n1
+  raftkv kv cas config @new.toml --revision 57
+  raftkv kv cas lock me --absent"""
+)
+@_KEY
+@VALUE
+@click.option("--expected", callback=bytes_of, help="Only if this is the current value (or @FILE).")
+@click.option("--revision", type=click.IntRange(0), help="Only if the key is at this revision (0: absent).")
+@click.option("--absent", is_flag=True, help="Only if the key does not exist.")
+@_LOCK
+@output_option
+@with_client
+def cas(
+    key: str,
+    value: bytes,
+    expected: bytes | None,
+    revision: int | None,
+    absent: bool,
+    lock: HeldLock | None,
+    output: str,
+    client: SyncClient,
+) -> None:
+    """Compare and swap: set KEY to VALUE only if it is as expected. Exit code 4 if it is not."""
+    if [expected is not None, revision is not None, absent].count(True) != 1:
+        raise click.UsageError("give one of --expected, --revision and --absent")
+    if expected is None:
+        done = client.put(key, value, if_revision=0 if absent else revision, lock=lock)
+        print_done(output, revision=done.revision)
+        return
+    # A put can depend only on a revision, so comparing the value takes a transaction.
+    compare = {"key": key, "target": "value", "op": "==", "value": expected}
+    result = client.txn([compare], [{"put": {"key": key, "value": value}}], lock=lock)
+    if not result.succeeded:
+        click.echo("raftkv: precondition_failed: the value differs; nothing was written", err=True)
+        sys.exit(EXIT_PRECONDITION)
+    print_done(output, revision=result.revision)
+
+
+@kv.command(epilog="Example: date | raftkv kv append journal -")
+@_KEY
+@VALUE
+@_LOCK
+@output_option
+@with_client
+def append(key: str, value: bytes, lock: HeldLock | None, output: str, client: SyncClient) -> None:
+    """Append VALUE to the value of KEY. Creates the key if it does not exist."""
+    done = client.append(key, value, lock=lock)
+    print_done(output, revision=done.revision, length=done.length)
+
+
+@kv.command(
+    epilog="""\b
+Examples:
+  raftkv kv incr visits
+  raftkv kv incr stock -- -3""",
+)
+@_KEY
+@click.argument("by", type=int, default=1)
+@_LOCK
+@output_option
+@with_client
+def incr(key: str, by: int, lock: HeldLock | None, output: str, client: SyncClient) -> None:
+    """Add BY (default 1) to the decimal number in KEY, and print the sum. An absent key counts as 0."""
+    done = client.incr(key, by, lock=lock)
+    if output == "json":
+        print_json({"revision": done.revision, "value": done.value})
+    else:
+        click.echo(done.value)
+
+
+@kv.command(
+    epilog="""\b
+Example:
+  echo '{"compare": [{"key": "a", "target": "exists", "op": "==", "value": false}],
+         "success": [{"put": {"key": "a", "value": "1"}}, {"incr": {"key": "n"}}]}' | raftkv kv txn -"""
+)
+@click.argument("document", type=click.File("rb"))
+@_LOCK
+@with_client
+def txn(document: BinaryIO, lock: HeldLock | None, client: SyncClient) -> None:
+    """Run the transaction in the JSON file DOCUMENT (- for stdin), and print its result as JSON.
+
+    Exit code 4 if a comparison failed and there is no `failure` branch.
+    """
+    body = _parse_transaction(document.read())
+    try:
+        result = client.txn(
+            body.get("compare", []), body.get("success", []), body.get("failure", []), lock=lock
+        )
+    except TypeError as error:  # for example, a key that is not text
+        raise click.UsageError(str(error)) from None
+    responses = to_json(result.responses)
+    print_json({"succeeded": result.succeeded, "revision": result.revision, "responses": responses})
+    if not result.succeeded and not body.get("failure"):
+        sys.exit(EXIT_PRECONDITION)
+
+
+def _parse_transaction(data: bytes) -> dict[str, Any]:
+    try:
+        body = msgspec.json.decode(strip_json_comments(decode_text(data)))
+    except (msgspec.MsgspecError, NotText, RecursionError) as error:
+        raise click.UsageError(f"the transaction is not JSON: {error}") from None
+    if not isinstance(body, dict):
+        raise click.UsageError("the transaction is not a JSON object")
+    if unknown := body.keys() - {"compare", "success", "failure"}:
+        raise click.UsageError(
+            f"the transaction has {', '.join(sorted(unknown))}; allowed: compare, success, failure"
+        )
+    return body
+
+
+def _item_json(item: Item) -> dict[str, object]:
+    return {
+        **fields_of_key(item.key),
+        **value_fields(item),
+        "content_type": item.content_type,
+        "create_revision": item.create_revision,
+        "mod_revision": item.mod_revision,
+        "version": item.version,
+    }
+
+
+@kv.command(
+    epilog="""\b
+Examples:
+  raftkv kv tree
+  raftkv kv tree app/ --depth 2"""
+)
+@click.argument("prefix", default="")
+@click.option("--depth", type=click.IntRange(1), help="Count the keys below this level. [default: show all]")
+@with_client
+def tree(prefix: str, depth: int | None, client: SyncClient) -> None:
+    """Show the keys as a tree, with one level per /."""
+    for line in drawn((item.key for item in client.list(prefix, keys_only=True)), depth):
+        print_text(line)
+
+
+def drawn(keys: Iterable[str], depth: int | None = None) -> Iterator[str]:
+    """Yields a line for each folder and key. The keys must be sorted, and are streamed."""
+
+    def split(key: str) -> tuple[list[str], bool]:
+        """Returns the path segments down to `depth`, and whether there are more."""
+        names = key.split("/")
+        return names[:depth], depth is not None and len(names) > depth
+
+    above: list[str] = []  # the folders of the previous key, which are printed already
+    for (names, folded), group in groupby(keys, split):
+        *folders, last = names
+        common_depth = 0
+        for printed, folder in zip(above, folders, strict=False):
+            if printed != folder:
+                break
+            common_depth += 1
+        for level in range(common_depth, len(folders)):
+            yield f"{'  ' * level}{folders[level]}/"
+        above = folders
+        count = sum(1 for _ in group)
+        yield f"{'  ' * len(folders)}{last}" + (f"/  {count} keys" if folded else "")

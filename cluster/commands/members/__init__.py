@@ -1,0 +1,8 @@
+"""The commands that change who belongs to a cluster.
+
+member.py          `raftkv member`: add, remove and replace members, and move leadership
+reconcile.py       `member reconcile`, which makes the membership match a list
+cluster.py         the group `raftkv cluster`
+recover.py         `cluster recover`, after a majority is lost
+member_option.py   the `--member` option
+"""

@@ -1,0 +1,51 @@
+"""`raftkv cluster …`: cluster-wide commands."""
+
+from __future__ import annotations
+
+import click
+
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import with_client
+from cluster.commands.diagnosis.health import health
+from cluster.commands.group import Group
+from cluster.commands.members.recover import recover
+from cluster.commands.output import output_option, print_done
+from raftkv.client import SyncClient
+
+
+@click.group(
+    cls=Group,
+    epilog="""\b
+Examples:
+  raftkv cluster health
+  raftkv cluster health --json
+  raftkv cluster recover --help""",
+)
+def cluster() -> None:
+    """Check the cluster's health, or rebuild it after a majority is permanently lost."""
+
+
+cluster.add_command(health)
+cluster.add_command(recover)
+
+
+@cluster.command(
+    epilog="""\b
+Examples:
+  raftkv cluster values
+  raftkv cluster values off"""
+)
+@click.argument("switch", type=click.Choice(["on", "off"]), required=False)
+@yes_option
+@output_option
+@with_client
+def values(switch: str | None, yes: bool, output: str, client: SyncClient) -> None:
+    """Show whether values are kept in the store, or turn that on or off.
+
+    `off` moves all values back into memory, and the mode is `draining` until that is done. It is rejected if
+    they would not fit, or if a key has a large value. The setting overrides --values-in-store on every node.
+    """
+    if switch == "on":
+        confirm("The store will then hold the only copy of some values. Continue?", yes=yes)
+    state = client.values_in_store() if switch is None else client.set_values_in_store(switch == "on")
+    print_done(output, **state)

@@ -1,0 +1,309 @@
+"""`raftkv member …`: membership changes and leadership transfer.
+
+The leader decides whether a change is safe, so most commands are a single request. `replace` is two: a
+removal and an addition. It checks all that it can before the removal, which can't be undone.
+"""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import click
+
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import connection_options, with_client
+from cluster.commands.diagnosis.health import report_health, survey_cluster
+from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_NOT_FOUND
+from cluster.commands.group import Group
+from cluster.commands.members.reconcile import reconcile
+from cluster.commands.output import output_option, print_json, print_table
+from cluster.diagnosis.health import assess_health, best_informed
+from raftkv.client import SyncClient
+from raftkv.errors import RaftkvError
+from raftkv.model import Member, Membership
+from raftkv.net.addresses import parse_client_url, parse_name, parse_peer
+from raftkv.raft.membership import Add, changed
+
+_COLUMNS = ("name", "role", "peer", "client_url", "match_index", "lag", "reachable")
+
+
+@click.group(
+    cls=Group,
+    epilog=f"""\b
+Examples:
+  raftkv member list
+  raftkv member transfer-leader --to n2
+  raftkv member add n4 --peer 10.0.0.4:8401 --client-url http://10.0.0.4:8400 --auto-promote
+  raftkv member replace n2
+
+{EXIT_CODES_HELP}""",
+)
+def member() -> None:
+    """List, add, promote, remove and replace members, or move leadership."""
+
+
+@member.command(
+    name="list",
+    epilog="""\b
+Examples:
+  raftkv member list
+  raftkv member list --endpoints http://10.0.0.1:8400 -o json
+
+Exit code 5 if there is no quorum, or no node can be reached.""",
+)
+@output_option
+@connection_options
+def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
+    """Show each member's role, addresses, lag and reachability, as the leader sees them."""
+    nodes = survey_cluster(endpoints, timeout_s)
+    health, best = assess_health(nodes), best_informed(nodes)
+    members = [] if best is None else best.status["peers"]
+    if output == "json":
+        print_json(
+            {
+                "cluster_id": "" if best is None else best.status["cluster_id"],
+                "term": health.term,
+                "leader": health.leader,
+                "quorum": health.quorum,
+                "voters": health.voters,
+                "reachable": health.reachable,
+                "failures_tolerated": health.failures_tolerated,
+                "members": members,
+            }
+        )
+    else:
+        print_table(_COLUMNS, ([_cell(member.get(column)) for column in _COLUMNS] for member in members))
+    report_health(health)
+
+
+def _cell(value: object) -> object:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return "-" if value is None else value
+
+
+_NAME = click.argument("name", metavar="NAME")
+_DRY_RUN = click.option(
+    "--dry-run", is_flag=True, help="Change nothing. Show the quorum after the change, or why it is refused."
+)
+
+
+@member.command(
+    epilog="""\b
+Examples:
+  raftkv member add n4 --peer 10.0.0.4:8401 --client-url http://10.0.0.4:8400 --dry-run
+  raftkv member add n4 --peer 10.0.0.4:8401 --client-url http://10.0.0.4:8400 --auto-promote
+
+Then start it: raftkv serve --join --name n4, with the same --member and --secret-file as the others."""
+)
+@_NAME
+@click.option(
+    "--peer", required=True, metavar="HOST:PORT", help="Its raft port, as the other members reach it."
+)
+@click.option("--client-url", required=True, metavar="URL", help="Its API, as clients reach it.")
+@click.option("--auto-promote", is_flag=True, help="Make it a voter as soon as it has caught up.")
+@_DRY_RUN
+@output_option
+@with_client
+def add(
+    name: str,
+    peer: str,
+    client_url: str,
+    auto_promote: bool,
+    dry_run: bool,
+    output: str,
+    client: SyncClient,
+) -> None:
+    """Add a member. It begins as a learner, which receives the log but does not vote."""
+    _print_change(
+        client.add_member(name, peer=peer, client_url=client_url, auto_promote=auto_promote, dry_run=dry_run),
+        output,
+    )
+
+
+@member.command(
+    epilog="""\b
+Examples:
+  raftkv member promote n4 --dry-run
+  raftkv member promote n4 --timeout 60
+
+Keeps trying until the member has caught up or --timeout expires."""
+)
+@_NAME
+@_DRY_RUN
+@output_option
+@with_client
+def promote(name: str, dry_run: bool, output: str, client: SyncClient) -> None:
+    """Make a learner a voter."""
+    _print_change(client.promote_member(name, dry_run=dry_run), output)
+
+
+@member.command(
+    epilog="""\b
+Examples:
+  raftkv member remove n4 --dry-run
+  raftkv member remove n4
+
+Its node stops by itself. To rejoin, add it and start it again. It can use its old data directory."""
+)
+@_NAME
+@_DRY_RUN
+@yes_option
+@output_option
+@with_client
+def remove(name: str, dry_run: bool, yes: bool, output: str, client: SyncClient) -> None:
+    """Remove a member permanently. Asks first on a terminal. A leader transfers its leadership first."""
+    if not dry_run:
+        _confirm_removal(name, yes=yes)
+    _print_change(client.remove_member(name, dry_run=dry_run), output)
+
+
+def _confirm_removal(name: str, *, yes: bool) -> None:
+    confirm(f"Remove {name} from the cluster? Its node stops.", yes=yes)
+
+
+def _field_option(flag: str, parse: Callable[[str], str], **settings: Any) -> Callable[[Any], Any]:
+    """Returns an option for a field of the new member, validated before the old one is removed."""
+
+    def parsed(ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:
+        try:
+            return None if text is None else parse(text)
+        except ValueError as error:
+            raise click.BadParameter(f"{text!r}: {error}") from None
+
+    return click.option(flag, callback=parsed, **settings)
+
+
+@member.command(
+    epilog="""\b
+Examples:
+  raftkv member replace n2 --dry-run
+  raftkv member replace n2
+  raftkv member replace n2 --by n4 --peer 10.0.0.4:8401 --client-url http://10.0.0.4:8400
+
+Stop the old node first, or it may take its place again. The new member begins as a learner and becomes a
+voter as soon as it has caught up. Start it on an empty data directory: raftkv serve --join, with the same
+--member and --secret-file."""
+)
+@_NAME
+@_field_option("--by", parse_name, metavar="NAME", help="Name of the new member. [default: the old one's]")
+@_field_option("--peer", parse_peer, metavar="HOST:PORT", help="Its raft port. [default: the old one's]")
+@_field_option("--client-url", parse_client_url, metavar="URL", help="Its API. [default: the old one's]")
+@_DRY_RUN
+@yes_option
+@output_option
+@with_client
+def replace(
+    name: str,
+    by: str | None,
+    peer: str | None,
+    client_url: str | None,
+    dry_run: bool,
+    yes: bool,
+    output: str,
+    client: SyncClient,
+) -> None:
+    """Remove a member whose node or disk is lost, and add a new one. Asks first on a terminal."""
+    members = _members(client)
+    old = members.get(name)
+    if old is None:
+        click.echo(f"raftkv: no member {name}; the members are {', '.join(members)}", err=True)
+        sys.exit(EXIT_NOT_FOUND)
+    new = Member(by or name, peer or old.peer, client_url or old.client_url)
+    _check_can_be_added(new, [member for member in members.values() if member is not old])
+    if not dry_run:
+        if list(client.endpoints) == [old.client_url]:
+            raise click.UsageError(
+                f"{name} stops once it is removed, so give another member as --endpoints. Nothing was changed"
+            )
+        _confirm_removal(name, yes=yes)
+    change = client.remove_member(name, dry_run=dry_run)
+    if dry_run:
+        # The old member still has its name and addresses, so the leader can't try the addition.
+        change["after"]["learners"] = sorted({*change["after"]["learners"], new.name})
+    else:
+        click.echo(f"{name} is removed; adding {new.name} at {new.peer}, {new.client_url}", err=True)
+        change["after"] = _add_replacement(client, new)["after"]
+    _print_change(change, output)
+
+
+def _add_replacement(client: SyncClient, new: Member) -> dict[str, Any]:
+    """Adds the new member. On any failure, even Ctrl-C, prints the command that completes the replacement:
+    `replace` itself can't be repeated, because the old member is gone."""
+    try:
+        return client.add_member(new.name, peer=new.peer, client_url=new.client_url, auto_promote=True)
+    except BaseException:
+        arguments = shlex.join([new.name, "--peer", new.peer, "--client-url", new.client_url])
+        command = f"raftkv member add {arguments} --auto-promote"
+        advice = f"if `raftkv member list` lacks {new.name}, add it through another member: {command}"
+        click.echo(f"raftkv: {advice}", err=True)
+        raise
+
+
+def _members(client: SyncClient) -> dict[str, Member]:
+    return {
+        member["name"]: Member(member["name"], member["peer"], member["client_url"])
+        for member in client.cluster()["members"]
+    }
+
+
+def _check_can_be_added(member: Member, others: Sequence[Member]) -> None:
+    """Runs the leader's validation in advance. After the removal, a rejection would come too late."""
+    # The result is discarded, so the cluster's id, the disks and the position in the log don't matter.
+    remaining = Membership(cluster="", members=tuple(others), instances=())
+    try:
+        changed(remaining, Add(member), term=0, index=0)
+    except RaftkvError as error:
+        raise click.UsageError(f"{error}. Nothing was changed") from None
+
+
+def _print_change(change: dict[str, Any], output: str) -> None:
+    if output == "json":
+        print_json(change)
+        return
+    rows = []
+    for phase in ("before", "after"):
+        membership = change[phase]
+        voters, learners = (",".join(membership[field]) or "-" for field in ("voters", "learners"))
+        rows.append(
+            [phase, voters, learners, *(membership[field] for field in ("quorum", "reachable", "tolerance"))]
+        )
+    print_table(("", "voters", "learners", "quorum", "reachable", "may fail"), rows)
+    if change["dry_run"]:
+        click.echo("nothing was changed", err=True)
+
+
+@member.command(
+    name="transfer-leader",
+    epilog="""\b
+Examples:
+  raftkv member transfer-leader
+  raftkv member transfer-leader --to n2
+  raftkv member transfer-leader --from n1
+
+Exit code 3 if there is no such member, 2 if the transfer failed and the old leader remains.""",
+)
+@click.option("--to", metavar="NAME", help="The new leader. [default: the most up-to-date member]")
+@click.option("--from", "source", metavar="NAME", help="Do nothing unless this member is the leader.")
+@output_option
+@with_client
+def transfer_leader(to: str | None, source: str | None, output: str, client: SyncClient) -> None:
+    """Transfer leadership to another member. Writes pause for a few hundredths of a second."""
+    if source is not None:
+        leader = client.cluster()["leader"]
+        if leader != source:
+            click.echo(
+                f"{source} does not lead ({leader or 'nobody is known to'}): nothing was done", err=True
+            )
+            return
+    document = client.transfer_leadership(to)
+    if output == "json":
+        print_json(document)
+    else:
+        click.echo(f"{document['leader']} leads in term {document['term']}")
+
+
+member.add_command(reconcile)

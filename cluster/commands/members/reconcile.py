@@ -1,0 +1,333 @@
+"""`raftkv member reconcile`: changes a cluster's membership to match a list.
+
+It is meant for deployment tools. It reads the leader's view, takes one step and reads again, so it can be
+interrupted and rerun at any time. Each step starts only when the previous ones are complete:
+
+    1. Missing members are added. Each becomes a voter once its node runs and has caught up.
+    2. It waits until all remaining members are voters. A list that only grows needs no waiting.
+    3. Leadership moves to a remaining member.
+    4. Surplus members are removed: unreachable before reachable ones, and then learners before voters.
+
+`next_step` decides, and `Reconciliation` carries the steps out. With `--best-effort`, a cluster that is down
+need not block the deployment that may repair it: the command then succeeds without a change, provided that
+the deployment stops no voter (`is_safe_to_skip`).
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, assert_never
+
+import click
+
+from cluster.commands.arguments import Duration
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.connection import client_settings, connection_options
+from cluster.commands.failures import describe, exit_on_error, fail
+from cluster.commands.members.member_option import member_option, parse_members
+from raftkv.client import ClientError, NotFound, OutcomeUnknown, SyncClient, Unavailable
+from raftkv.client.responses import transient
+from raftkv.model import Member
+
+POLL_INTERVAL_SECONDS = 0.5  # the polling interval while members catch up or no leader is known
+# How long to wait for a silent cluster if it is safe to change nothing. An election takes about a second.
+NO_RESPONSE_SECONDS_MAX = 20.0
+REQUEST_SECONDS_MIN = 0.1  # A request just before the deadline still needs a positive timeout.
+
+ADVICE = (
+    "raftkv: the members don't match the list yet. Don't stop any node: it may still vote. Bring back the "
+    "nodes that are down, then run this again"
+)
+REJECTED_ADVICE = (
+    "raftkv: the members must change, but the cluster doesn't accept this client. Give it an administrator's "
+    "token and the cluster's CA: in the Helm chart, auth.enabled and auth.existingSecret. Turn on tokens "
+    "or TLS in one upgrade, and change the replicas in another"
+)
+
+# These appear in the error if a node responds, but the TLS settings of the two sides don't match.
+_TLS_MISMATCHES = ("certificate verify failed", "wrong version number", "Server disconnected")
+
+
+Reported = Sequence[dict[str, Any]]  # the members in a node's `/v1/cluster`: name, role, reachable …
+
+
+@dataclass(frozen=True, slots=True)
+class Adding:
+    member: Member
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """Wait for remaining members that can't take over yet."""
+
+    names: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class TransferringLeadership:
+    to: str
+
+
+@dataclass(frozen=True, slots=True)
+class Removing:
+    name: str
+
+
+Step = Adding | Waiting | TransferringLeadership | Removing
+
+
+def next_step(members: Reported, desired: Sequence[Member]) -> Step | None:
+    """Returns the next step, or None if done. `members` is the leader's view."""
+    current = {member["name"]: member for member in members}
+    staying = [current[member.name] for member in desired if member.name in current]
+    names = {member.name for member in desired}
+    surplus = sorted((member for name, member in current.items() if name not in names), key=_removal_order)
+    for member in desired:
+        if member.name not in current:
+            return Adding(member)
+    if not surplus:
+        return None
+    learners = tuple(member["name"] for member in staying if member["role"] == "learner")
+    if learners:
+        return Waiting(learners)
+    if any(member["role"] == "leader" for member in surplus):
+        ready = [member["name"] for member in staying if member["reachable"]]
+        if ready:
+            return TransferringLeadership(ready[0])
+        return Waiting(tuple(member["name"] for member in staying))
+    return Removing(surplus[0]["name"])
+
+
+def _removal_order(member: dict[str, Any]) -> tuple[bool, bool, tuple[int, ...]]:
+    """Sorts the least useful member first, breaking ties in reverse order of name."""
+    is_voter = member["role"] != "learner"
+    descending_name = tuple(-ord(letter) for letter in member["name"])
+    return member["reachable"], is_voter, descending_name
+
+
+def is_safe_to_skip(reported: Reported, desired: Sequence[Member], running: Sequence[Member]) -> bool:
+    """Whether no vote is lost if the members stay as they are and unwanted nodes are stopped.
+
+    `reported` is the membership according to any node, and is empty if no node responded.
+    """
+    names = {member.name for member in desired}
+    keeps_all_running = all(member.name in names for member in running)
+    return keeps_all_running and (not reported or {member["name"] for member in reported} == names)
+
+
+def is_rejection(error: ClientError) -> bool:
+    """Whether the cluster responded, but does not accept this client. Waiting would not change that."""
+    denied = error.problem.code in ("unauthenticated", "forbidden")
+    return denied or any(symptom in str(error) for symptom in _TLS_MISMATCHES)
+
+
+def _have_same_names(desired: Sequence[Member], running: Sequence[Member]) -> bool:
+    return {member.name for member in desired} == {member.name for member in running}
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv member reconcile --member n1=10.0.0.1:8401,http://10.0.0.1:8400 \\
+    --member n2=10.0.0.2:8401,http://10.0.0.2:8400 --member n3=10.0.0.3:8401,http://10.0.0.3:8400
+
+Run it before you start the nodes of new members, and before you stop those of old ones. Start new nodes with
+the same --member list and an empty data directory. It can be run again at any time."""
+)
+@member_option(
+    "A member that the cluster should have, as for `raftkv serve`. Repeat for each.", required=True
+)
+@click.option(
+    "--within",
+    "within_s",
+    type=Duration(0, 3600, min_open=True),
+    default=60.0,
+    show_default=True,
+    metavar="DURATION",
+    help="Give up after this long. --timeout applies to each request.",
+)
+@click.option(
+    "--best-effort",
+    is_flag=True,
+    help="For a job that runs before nodes are replaced. Succeed if no node runs (--running), or if the "
+    "cluster doesn't respond and every running node is listed: then no vote is lost. If it rejects this "
+    "client, succeed only if the running nodes are exactly the listed ones.",
+)
+@click.option(
+    "--running",
+    multiple=True,
+    envvar="RAFTKV_RUNNING",
+    show_envvar=True,
+    callback=parse_members,
+    metavar="NAME=RAFT,URL",
+    help="For --best-effort: a node that runs now. Repeat for each.",
+)
+@yes_option
+@connection_options
+def reconcile(
+    members: tuple[Member, ...],
+    within_s: float,
+    best_effort: bool,
+    running: tuple[Member, ...],
+    yes: bool,
+    endpoints: tuple[str, ...],
+    timeout_s: float,
+) -> None:
+    """Make the membership match a list: add missing members, and remove the others. Asks first on a terminal
+    if it would remove any.
+    """
+    if best_effort and not running:
+        click.echo("no node runs: nothing to change")
+        return
+    try:
+        settings = client_settings()
+    except click.UsageError as error:  # for example, if a later deployment step creates the token
+        if not best_effort:
+            raise
+        if not _have_same_names(members, running):
+            click.echo(REJECTED_ADVICE, err=True)
+            raise
+        click.echo(f"raftkv: {error.message}: left unchanged", err=True)
+        return
+
+    def may_skip(reported: Reported) -> bool:
+        return best_effort and is_safe_to_skip(reported, members, running)
+
+    with SyncClient(endpoints, timeout_s=timeout_s, **settings) as client:
+        if sys.stdin.isatty():
+            with exit_on_error():
+                _confirm_removals(client, members, yes=yes)
+        reconciliation = Reconciliation(
+            client, members, may_skip=may_skip, within_s=within_s, timeout_s=timeout_s
+        )
+        try:
+            reconciliation.run()
+        except ClientError as error:
+            if best_effort and is_rejection(error) and not _have_same_names(members, running):
+                click.echo(REJECTED_ADVICE, err=True)
+                fail(error)
+            if not may_skip(reconciliation.reported):
+                click.echo(ADVICE, err=True)
+                fail(error)
+            click.echo(f"raftkv: {describe(error)}: left unchanged", err=True)
+
+
+def _confirm_removals(client: SyncClient, desired: Sequence[Member], *, yes: bool) -> None:
+    names = {member.name for member in desired}
+    surplus = [member["name"] for member in client.cluster()["members"] if member["name"] not in names]
+    if surplus:
+        confirm(f"Remove {', '.join(surplus)} from the cluster? A removed node stops.", yes=yes)
+
+
+class Reconciliation:
+    """Executes `next_step` until the members match, and retries for at most `within_s`.
+
+    `timeout_s` applies to each request. `may_skip` says, given the members that a node last reported, whether
+    the deployment can go on without the change.
+    """
+
+    def __init__(
+        self,
+        client: SyncClient,
+        desired: tuple[Member, ...],
+        *,
+        may_skip: Callable[[Reported], bool],
+        within_s: float,
+        timeout_s: float,
+    ) -> None:
+        self._client = client
+        self._desired = desired
+        self._may_skip = may_skip
+        self._within_s = within_s
+        self._timeout_s = timeout_s
+        self._started_at = time.monotonic()
+        self.reported: list[dict[str, Any]] = []  # the last membership that a node reported; empty until then
+        self._last_message = ""
+
+    def run(self) -> None:
+        """Raises ClientError with the rejection, or the reason for the timeout."""
+        while True:
+            try:
+                members = self._ask_leader()
+                step = next_step(members, self._desired)
+                if step is None:
+                    click.echo(f"the members are {', '.join(member['name'] for member in members)}")
+                    return
+                self._execute(step)
+            except (Unavailable, OutcomeUnknown) as error:
+                if time.monotonic() > self._give_up_at():
+                    raise
+                self._report(f"{describe(error)}: trying again")
+                time.sleep(POLL_INTERVAL_SECONDS)
+
+    def _give_up_at(self) -> float:
+        """Returns when the retries end. That is sooner if the deployment can go on without the change."""
+        if self._may_skip(self.reported):
+            return self._started_at + min(NO_RESPONSE_SECONDS_MAX, self._within_s)
+        return self._started_at + self._within_s
+
+    def _request_timeout_s(self) -> float:
+        """Returns the next request's timeout, capped so that a silent node can't delay the error report."""
+        remaining_s = self._started_at + self._within_s - time.monotonic()
+        return max(REQUEST_SECONDS_MIN, min(self._timeout_s, remaining_s))
+
+    def _ask_leader(self) -> list[dict[str, Any]]:
+        """Returns the leader's view of the members, since a follower's may be stale. Raises ClientError.
+
+        Either view is kept in `reported`.
+        """
+        view = self._client.cluster(timeout_s=self._request_timeout_s())
+        self.reported = view["members"]
+        leader = next((member for member in self.reported if member["name"] == view["leader"]), None)
+        if leader is not None:
+            view = self._client.cluster(leader["client_url"], timeout_s=self._request_timeout_s())
+            self.reported = view["members"]
+            roles = {member["name"]: member["role"] for member in self.reported}
+            if roles.get(leader["name"]) == "leader":  # It may have stepped down meanwhile.
+                return self.reported
+        raise not_yet("no leader is known")
+
+    def _execute(self, step: Step) -> None:
+        """Raises ClientError."""
+        client = self._client
+        match step:
+            case Adding(member):
+                self._report(f"adding {member.name} at {member.peer}, {member.client_url}")
+                client.add_member(
+                    member.name,
+                    peer=member.peer,
+                    client_url=member.client_url,
+                    auto_promote=True,
+                    timeout_s=self._request_timeout_s(),
+                )
+            case Waiting(names):
+                raise not_yet(f"{', '.join(names)} can't take over yet: unreachable, or not a voter")
+            case TransferringLeadership(to):
+                self._report(f"transferring leadership to {to}")
+                try:
+                    client.transfer_leadership(to, timeout_s=self._request_timeout_s())
+                except ClientError as error:
+                    if error.problem.code != "transfer_failed":
+                        raise
+                    raise not_yet(str(error)) from error
+            case Removing(name):
+                self._report(f"removing {name}")
+                with suppress(NotFound):  # an earlier attempt has removed it
+                    client.remove_member(name, timeout_s=self._request_timeout_s())
+            case _:
+                assert_never(step)
+
+    def _report(self, text: str) -> None:
+        """Prints the text unless it repeats the previous message."""
+        if text != self._last_message:
+            click.echo(text)
+        self._last_message = text
+
+
+def not_yet(detail: str) -> Unavailable:
+    """Returns an error that `Reconciliation.run` retries, and that is reported if the time runs out."""
+    return Unavailable(transient("not_yet", detail))

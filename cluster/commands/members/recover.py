@@ -1,0 +1,176 @@
+"""`raftkv cluster recover --unsafe`: builds a new cluster from the surviving disks after quorum is lost.
+
+It takes the most up-to-date of the surviving logs, and restores that state like a backup. This is unsafe
+because the survivors are no majority: they may lack committed entries, and they can't tell whether their last
+entries were committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+from cluster.backups.progress import ProgressBar
+from cluster.backups.restore import open_store
+from cluster.backups.survivors import count_survivors
+from cluster.backups.values import Destination, copy_to_cluster, has_values
+from cluster.commands.backups.restore import print_serve_commands
+from cluster.commands.backups.store_options import (
+    backup_key_option,
+    disk_keys,
+    encrypt_option,
+    exit_on_refusal,
+    short_revisions_option,
+    skip_lost_option,
+)
+from cluster.commands.members.member_option import member_option
+from raftkv.errors import BadRequest
+from raftkv.model import Member
+from raftkv.node.restore import choose_revisions, refuse_unless_empty, restore
+from raftkv.node.salvage import Salvaged, read_salvaged
+from raftkv.peers.identity import draw_id
+from raftkv.values.objects import Objects
+
+_WARNING = """\
+This loses what only the lost disks held: the newest acknowledged writes may be missing, and writes whose
+outcome was unknown may be there. Prefer one of two alternatives if you can. Bring back lost nodes with their
+disks: with a majority, the cluster continues and loses nothing. Or restore from a backup store that has the
+log: see `raftkv backup restore`."""
+
+
+@click.command(
+    epilog="""\b
+Example, after two of three machines are lost. On the third, with its node stopped:
+  raftkv cluster recover --unsafe --from /var/lib/raftkv --data-dir /var/lib/raftkv-new \\
+    --member n1=10.0.0.1:8401,http://10.0.0.1:8400
+  raftkv serve --name n1 --data-dir /var/lib/raftkv-new …
+Then add two new machines, and start their nodes with --join:
+  raftkv member add n2 --peer 10.0.0.4:8401 --client-url http://10.0.0.4:8400 --auto-promote"""
+)
+@click.option(
+    "--unsafe",
+    is_flag=True,
+    help="Confirm that a majority is permanently lost, and that the newest writes may be lost too.",
+)
+@click.option(
+    "--from",
+    "sources",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    required=True,
+    multiple=True,
+    metavar="DIR",
+    help="Data directory of a stopped node. Give every one that is left: the newest log is used.",
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    required=True,
+    help="New data directory. For several members, it gets a directory for each, by name.",
+)
+@member_option(
+    "A member of the new cluster, as for `raftkv serve`. One is enough: add others later.", required=True
+)
+@click.option(
+    "--snapshots",
+    default="",
+    envvar="RAFTKV_SNAPSHOTS",
+    show_envvar=True,
+    metavar="URL",
+    help="If the cluster keeps values in its store: the store that gets the new cluster's copy of them. They "
+    "are read from there too if it is the old cluster's store or mirror.",
+)
+@skip_lost_option
+@short_revisions_option
+@backup_key_option
+@encrypt_option
+def recover(
+    unsafe: bool,
+    sources: tuple[Path, ...],
+    data_dir: Path,
+    members: tuple[Member, ...],
+    snapshots: str,
+    skip_lost: bool,
+    short_revisions: bool,
+) -> None:
+    """Build a new cluster from the surviving disks after a majority is lost. The old directories are kept.
+
+    The new cluster has a new id, so it rejects lost members that come back.
+    """
+    directories = {member.name: data_dir / member.name for member in members}
+    if len(members) == 1:
+        directories = {members[0].name: data_dir}
+    if not unsafe:
+        raise click.UsageError(f"{_WARNING}\nIf there is no other way, add --unsafe.")
+    with exit_on_refusal():
+        for directory in directories.values():
+            refuse_unless_empty(directory)
+        keys = disk_keys()
+        best = _choose_disk([read_salvaged(source, keys) for source in sources])
+        machine = best.recovered.machine
+        values = Destination(snapshots, skip_lost)
+        cluster = draw_id()
+        if has_values(machine):
+            _copy_values(best, cluster, values, keys.keys)
+        choose_revisions(best.recovered, click.echo, "short" if short_revisions else "auto")
+        restored = restore(best.recovered, directories, members, cluster=cluster, disk_keys=keys)
+    click.echo(_WARNING)
+    survivors = count_survivors(machine, click.echo)
+    click.echo(
+        f"taken: {best.directory}, index {best.last.log_index} of term {best.last.term}, "
+        f"revision {machine.revision}, "
+        f"{survivors.keys} keys; known there to be committed: index {best.committed}"
+    )
+    click.echo(f"made: cluster {restored.membership.cluster} of {', '.join(directories)}")
+    print_serve_commands(directories, machine, values)
+    click.echo("Keep the old data directories until you have checked the new cluster.")
+
+
+def _copy_values(disk: Salvaged, cluster: str, values: Destination, keys: Sequence[bytes]) -> None:
+    """Gives the new `cluster` its own copy of the values that the disk only refers to."""
+    if not values.url:
+        raise BadRequest("this cluster keeps values in its store: name that store with --snapshots URL")
+    with (
+        open_store(_store_with_values(disk, values.url, keys), keys) as source,
+        open_store(values.url, keys) as target,
+        ProgressBar(click.echo) as bar,
+    ):
+        copy_to_cluster(
+            disk.recovered,
+            cluster,
+            bar,
+            source=source,
+            target=target,
+            skip_lost=values.skip_lost,
+            shared=False,
+        )
+
+
+def _store_with_values(disk: Salvaged, url: str, keys: Sequence[bytes]) -> str:
+    """Returns the URL to read the old cluster's values from.
+
+    That is `url`, the new cluster's store, if it is the old cluster's too or has a copy, as a mirror does.
+    Otherwise it is the store that the disk names.
+    """
+    if not disk.store_url:
+        return url
+    with open_store(url, keys) as store:
+        is_the_clusters = store.url == disk.store_url
+        if is_the_clusters or store.bucket.names(Objects(store.bucket, disk.recovered.cluster).prefix):
+            return url
+    click.echo(f"values: reading them from the cluster's store, {disk.store_url}")
+    return disk.store_url
+
+
+def _choose_disk(disks: list[Salvaged]) -> Salvaged:
+    """Lists the disks, and returns the one with the newest log. Raises BadRequest for a mix of clusters."""
+    clusters = {disk.recovered.cluster for disk in disks if disk.recovered.cluster}
+    if len(clusters) > 1:
+        raise BadRequest(f"these belong to different clusters: {', '.join(sorted(clusters))}")
+    for disk in disks:
+        click.echo(
+            f"found: {disk.directory}, log up to index {disk.last.log_index} of term {disk.last.term}, "
+            f"committed at least up to {disk.committed}"
+        )
+    return max(disks, key=lambda disk: disk.last)

@@ -1,0 +1,429 @@
+"""`raftkv init`: creates a secured cluster on several machines, and maintains it.
+
+Given only hosts, it writes a new cluster directory. An option such as `--add` or `--renew` changes that
+directory instead and, where necessary, the running cluster's membership. The command then prints the
+`install.sh` scripts that bring the hosts up to date. Only `--rotate-secret` runs them itself.
+
+`cluster/deployment/` does the work. This module checks the options, works out the plan that the cluster
+should have, and prints what is left to do on the machines. A run may repeat one that was interrupted, so a
+host that is already added or retired is no error. A `host` is an argument of the form `[NAME=]HOST`.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+import zipfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import click
+from click.core import ParameterSource
+
+from cluster.commands.access.context import store_context, stored_context
+from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.exit_codes import EXIT_NOT_FOUND
+from cluster.commands.failures import exit_on_error
+from cluster.deployment.directory import PLAN_FILE, WHEELS, ClusterDirectory
+from cluster.deployment.host_files import check_store
+from cluster.deployment.hosts import Admission, Hosts
+from cluster.deployment.plan import DeploymentPlan, parse_host
+from cluster.deployment.rotation import Rotation, RotationStopped
+from raftkv.client import SyncClient, tls_context
+from raftkv.config.kinds import MEMBERS_MAX
+from raftkv.config.settings import SETTING_BY_NAME
+from raftkv.errors import ConfigError
+
+_FOR_NEW_CLUSTERS = ("snapshots", "port", "aliases", "package")
+
+_NO_HOST, _ONE_HOST = "no host", "one host"
+
+# The options that change an existing cluster, and the HOST arguments that each accepts.
+_CHANGES = {
+    "add": (_ONE_HOST,),
+    "remove": (_NO_HOST,),
+    "replace": (_NO_HOST, _ONE_HOST),
+    "upgrade": (_NO_HOST,),
+    "renew": (_NO_HOST,),
+    "rotate_secret": (_NO_HOST,),
+}
+
+_ADMISSIONS = {
+    Admission.ADDED: "was added, and will vote once it has caught up. Install it:",
+    Admission.REPLACED: "can join with an empty disk now, and will vote once it has caught up. Install it:",
+    Admission.RUNNING: "is already a member, and its node runs. To install its folder again:",
+}
+
+
+def _check_wheel(ctx: click.Context, option: click.Parameter, path: Path | None) -> Path | None:
+    if path is not None and not (path.match(WHEELS) and zipfile.is_zipfile(path)):
+        raise click.BadParameter(
+            f"{path} is not a wheel of raftkv, such as raftkv-VERSION-py3-none-any.whl. Don't rename the file"
+        )
+    return path
+
+
+_wheel_option = partial(
+    click.option,
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    callback=_check_wheel,
+    metavar="WHEEL",
+)
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv init kv1.example.com kv2.example.com kv3.example.com
+  raftkv init --dir prod --snapshots s3://backups/prod 10.0.0.1 10.0.0.2 10.0.0.3
+  raftkv init --dir prod --add n4=10.0.0.4
+  raftkv init --dir prod --remove n1
+  raftkv init --dir prod --replace n2
+  raftkv init --dir prod --replace n2 n5=10.0.0.5
+  raftkv init --dir prod --renew
+  raftkv init --dir prod --rotate-secret
+
+Each of these can be repeated after an interruption."""
+)
+@click.argument("hosts", nargs=-1, metavar="[NAME=]HOST...")
+@click.option(
+    "--dir",
+    "path",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="raftkv-cluster",
+    show_default=True,
+    help="Directory for the cluster's files. Its name is also the name of the context.",
+)
+@click.option(
+    "--snapshots", metavar="URL", help="Backup store: s3://, rados://, or a shared file:// directory."
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1024, 65534),
+    default=8400,
+    show_default=True,
+    help="Port for clients. Members use the next one among themselves.",
+)
+@click.option(
+    "--alias",
+    "aliases",
+    multiple=True,
+    metavar="HOST",
+    help="Another name for every certificate, such as a load balancer's. Can be repeated.",
+)
+@_wheel_option("--package", help="Let install.sh install this wheel of raftkv, instead of using the host's.")
+@click.option("--add", is_flag=True, help="Add one HOST to the running cluster, and write its folder.")
+@click.option("--remove", metavar="NAME", help="Retire this member and its folder.")
+@click.option(
+    "--replace", metavar="NAME", help="Let this member return with an empty disk, or replace it with HOST."
+)
+@_wheel_option("--upgrade", help="Put this wheel of raftkv into every folder.")
+@click.option("--renew", is_flag=True, help="Write new certificates and the current secret to every folder.")
+@click.option(
+    "--rotate-secret", is_flag=True, help="Replace the cluster's secret. This runs each install.sh."
+)
+@click.option(
+    "--no-install",
+    is_flag=True,
+    help="With --rotate-secret: stop when folders must be installed, and say so.",
+)
+@yes_option
+def init(
+    hosts: tuple[str, ...],
+    path: Path,
+    snapshots: str | None,
+    port: int,
+    aliases: tuple[str, ...],
+    package: Path | None,
+    add: bool,
+    remove: str | None,
+    replace: str | None,
+    upgrade: Path | None,
+    renew: bool,
+    rotate_secret: bool,
+    no_install: bool,
+    yes: bool,
+) -> None:
+    """Generate a cluster with TLS and tokens for these hosts, or change one.
+
+    Each host gets a folder with its configuration, certificate, secret and systemd unit, and an install.sh
+    that sets them up over SSH. You get an administrator's token, stored as a context.
+    """
+    directory = ClusterDirectory(path)
+    changes = _given_options(_CHANGES)
+    if no_install and changes != ["rotate_secret"]:
+        raise click.UsageError("--no-install applies only to --rotate-secret")
+    try:
+        if changes:
+            _check_change(directory, changes, len(hosts))
+        if add:
+            add_host(directory, hosts[0], yes=yes)
+        elif remove is not None:
+            remove_host(directory, remove, yes=yes)
+        elif replace is not None:
+            replace_host(directory, replace, hosts[0] if hosts else None, yes=yes)
+        elif upgrade is not None:
+            _upgrade(directory, upgrade)
+        elif renew:
+            _renew(directory)
+        elif rotate_secret:
+            _rotate_secret(directory, _exit_with_instructions if no_install else _run_installers)
+        else:
+            _create(directory, _new_plan(hosts, port, snapshots, aliases), package)
+    except (OSError, ValueError, ConfigError) as error:
+        raise click.ClickException(f"{path}: {error}") from None
+
+
+def _given_options(names: Iterable[str]) -> list[str]:
+    """Returns those of the options that the user has passed, even if with their default values."""
+    ctx = click.get_current_context()
+    return [name for name in names if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT]
+
+
+def _new_plan(
+    hosts: Sequence[str], port: int, snapshots: str | None, aliases: Sequence[str]
+) -> DeploymentPlan:
+    if not 1 <= len(hosts) <= MEMBERS_MAX:
+        raise click.UsageError(f"give 1 to {MEMBERS_MAX} hosts; three survive the loss of one")
+    try:
+        if snapshots is not None:
+            check_store(SETTING_BY_NAME["snapshots"].parse(snapshots))
+    except ConfigError as error:
+        raise click.UsageError(str(error)) from None
+    except ValueError as error:
+        raise click.UsageError(f"--snapshots: {error}") from None
+    try:
+        plan = DeploymentPlan(
+            hosts={}, port=port, snapshots=snapshots, aliases=tuple(map(parse_host, aliases))
+        )
+    except ValueError as error:
+        raise click.UsageError(f"--alias: {error}") from None
+    for count, host in enumerate(hosts, 1):
+        plan, _ = with_host(plan, host)
+        if len(plan.hosts) != count:
+            raise click.UsageError(f"{host} is given twice")
+    return plan
+
+
+def _check_change(directory: ClusterDirectory, chosen: Sequence[str], host_count: int) -> None:
+    """Raises UsageError unless the options describe exactly one change of an existing cluster."""
+    if _given_options(_FOR_NEW_CLUSTERS):
+        raise click.UsageError("--snapshots, --port, --alias and --package apply only to a new cluster")
+    flags = [f"--{change.replace('_', '-')}" for change in chosen]
+    if len(chosen) > 1:
+        raise click.UsageError(f"give only one of {' and '.join(flags)}")
+    accepted = _CHANGES[chosen[0]]
+    given = _ONE_HOST if host_count else _NO_HOST
+    if host_count > 1 or given not in accepted:
+        raise click.UsageError(f"{flags[0]} takes {' or '.join(accepted)}")
+    if not (directory.path / PLAN_FILE).exists():
+        raise click.UsageError(f"{directory.path} was not written by `raftkv init`; give that one as --dir")
+
+
+def _create(directory: ClusterDirectory, plan: DeploymentPlan, wheel: Path | None) -> None:
+    if directory.path.exists() and any(directory.path.iterdir()):
+        raise click.UsageError(
+            f"{directory.path} is not empty; choose another --dir, or see --help for changes to a cluster"
+        )
+    if directory.path.resolve() == Path.cwd():
+        raise click.UsageError("--dir must not be the current directory; name a new one")
+    context = AdminContext(directory)
+    if context.belongs_to_another_cluster():
+        raise click.UsageError(
+            f"there is already a context {context.name}; choose another --dir, or remove it"
+        )
+    directory.create(plan, wheel)
+    in_use = context.save(plan)
+    warn_about_size(plan)
+    title = f"Wrote {directory.path}. Keep it private: it has the CA's key and your token. Install each node:"
+    print_install_commands(title, directory.path, plan.hosts)
+    option = "" if in_use else f" --context {shlex.quote(context.name)}"
+    click.echo(f"Then use the context {context.name}:\n  raftkv put hello world{option}")
+
+
+def _upgrade(directory: ClusterDirectory, wheel: Path) -> None:
+    plan = directory.plan()
+    directory.set_members(plan)
+    directory.remove_tokens(plan)
+    directory.set_wheel(plan, wheel)
+    title = f"Every folder has {wheel.name}. Install them, one host at a time:"
+    print_install_commands(title, directory.path, directory.folders(plan))
+
+
+def _renew(directory: ClusterDirectory) -> None:
+    plan = directory.plan()
+    former_end = directory.extend_authority()
+    if former_end is not None:
+        click.echo(f"Extended the CA. Clients need the new {directory.ca_file} by {former_end:%Y-%m-%d}.")
+    directory.renew(plan)
+    title = "Renewed the certificates. Install them, one host at a time:"
+    print_install_commands(title, directory.path, directory.folders(plan))
+
+
+def _rotate_secret(directory: ClusterDirectory, install: Callable[[Path, list[str]], None]) -> None:
+    plan = directory.plan()
+    with connect(directory, plan) as client:
+        try:
+            Rotation(directory, plan, client, partial(install, directory.path)).run()
+        except RotationStopped as error:
+            raise click.ClickException(f"{error}. To continue the rotation, repeat this command") from None
+    click.echo("Every member uses the new secret, and none accepts the old one.")
+
+
+def _run_installers(path: Path, names: list[str]) -> None:
+    for name in names:
+        if subprocess.run([path.absolute() / name / "install.sh"]).returncode != 0:
+            raise RotationStopped(f"{name}'s install.sh failed")
+
+
+def _exit_with_instructions(path: Path, names: list[str]) -> None:
+    """The next run finds which folders were installed, and continues the rotation."""
+    print_install_commands("Install these folders, then repeat this command:", path, names)
+    sys.exit(0)
+
+
+def add_host(directory: ClusterDirectory, host: str, *, yes: bool) -> None:
+    before = directory.plan()
+    plan, name = with_host(before, host)
+    label = plan.hosts[name].partition(".")[0]
+    name_was_generated = "=" not in host and name not in before.hosts
+    if name_was_generated and label in before.hosts:
+        # Often the same machine, whose domain was mistyped the first time.
+        click.echo(
+            f"raftkv: warning: {label} is the member at {before.hosts[label]}, so this one is named {name}. "
+            f"If that host was mistyped, use --remove {name}, and then --replace {label} {host}",
+            err=True,
+        )
+    _admit(directory, plan, name, yes=yes)
+
+
+def _admit(directory: ClusterDirectory, plan: DeploymentPlan, name: str, *, yes: bool) -> None:
+    with _changing_hosts(directory, plan.without(name), yes=yes) as hosts:
+        admission = hosts.admit(plan, name)
+    print_install_commands(f"{name} {_ADMISSIONS[admission]}", directory.path, [name])
+
+
+def remove_host(directory: ClusterDirectory, name: str, *, yes: bool) -> None:
+    plan = directory.plan()
+    if not directory.is_retired(name):  # Otherwise this repeats a run that may have been interrupted.
+        _exit_if_unknown(plan, name)
+    if list(plan.hosts) == [name]:
+        raise click.UsageError(f"{name} is the only host, so it can't be removed")
+    with _changing_hosts(directory, plan.without(name), yes=yes) as hosts:
+        hosts.remove(plan, name)
+    warn_about_size(plan.without(name))
+    _print_retirement(plan, name)
+
+
+def replace_host(directory: ClusterDirectory, old: str, host: str | None, *, yes: bool) -> None:
+    """Replaces the member `old` with one on `host`. Without a host, lets it return with an empty disk."""
+    plan = directory.plan()
+    if host is None:
+        _exit_if_unknown(plan, old)
+        _admit(directory, plan, old, yes=yes)
+        return
+    if not directory.is_retired(old):
+        _exit_if_unknown(plan, old)
+    if old not in plan.hosts or _is_host_of(plan, old, host):
+        # The member stays on its host, or an earlier run has already moved it in the directory.
+        after, name = with_host(plan, host)
+        _admit(directory, after, name, yes=yes)
+        return
+    after, name = with_host(plan.without(old), host)
+    if name != old and name in plan.hosts:
+        raise click.UsageError(f"{name} is a member already; retire {old} with --remove")
+    with _changing_hosts(directory, plan.without(old), yes=yes) as hosts:
+        hosts.move(after, old, name)
+    _print_retirement(plan, old)
+    print_install_commands(f"{name} {_ADMISSIONS[Admission.ADDED]}", directory.path, [name])
+
+
+def _is_host_of(plan: DeploymentPlan, name: str, host: str) -> bool:
+    """Whether `[NAME=]HOST` describes the member `name` as the plan already has it."""
+    try:
+        return plan.with_host(host) == (plan, name)
+    except ValueError:
+        return False
+
+
+def _exit_if_unknown(plan: DeploymentPlan, name: str) -> None:
+    if name not in plan.hosts:
+        click.echo(f"raftkv: there is no host {name}; the hosts are {', '.join(plan.hosts)}", err=True)
+        sys.exit(EXIT_NOT_FOUND)
+
+
+def with_host(plan: DeploymentPlan, host: str) -> tuple[DeploymentPlan, str]:
+    """Returns the plan with this host in it, and the name of its member. Raises UsageError."""
+    try:
+        return plan.with_host(host)
+    except ValueError as error:
+        raise click.UsageError(f"{host!r}: {error}") from None
+
+
+@contextmanager
+def _changing_hosts(directory: ClusterDirectory, others: DeploymentPlan, *, yes: bool) -> Iterator[Hosts]:
+    """Connects to `others`, the hosts that the change leaves alone, or to the only host if there are none.
+
+    Afterwards the context gets the directory's endpoints. That happens after a failure too, since the
+    directory may have changed by then.
+    """
+    try:
+        with exit_on_error(), connect(directory, others if others.hosts else directory.plan()) as client:
+            hosts = Hosts(directory, client, partial(confirm, yes=yes))
+            for name in sorted(others.hosts.keys() - hosts.members().keys()):
+                advice = "Retire it with --remove, or use --add"
+                click.echo(f"raftkv: warning: {name} has a folder, but is not a member. {advice}", err=True)
+            yield hosts
+    finally:
+        context = AdminContext(directory)
+        if not context.belongs_to_another_cluster():
+            context.save(directory.plan())
+
+
+def print_install_commands(title: str, path: Path, names: Iterable[str]) -> None:
+    click.echo(title)
+    for name in names:
+        click.echo(f"  {shlex.quote(os.path.join(path, name, 'install.sh'))}")
+
+
+def _print_retirement(plan: DeploymentPlan, name: str) -> None:
+    click.echo(f"{name} is no longer a member.")
+    if name in plan.hosts:
+        erase = "sudo systemctl disable --now raftkv && sudo rm -r /etc/raftkv /var/lib/raftkv"
+        click.echo("Its machine still has the secret and the data. To erase them:")
+        click.echo(f"  ssh -t {plan.hosts[name]} '{erase}'")
+
+
+def warn_about_size(plan: DeploymentPlan) -> None:
+    if len(plan.hosts) < 3 or len(plan.hosts) % 2 == 0:
+        click.echo("raftkv: warning: it takes three hosts to survive one failure, and five for two", err=True)
+
+
+def connect(directory: ClusterDirectory, plan: DeploymentPlan) -> SyncClient:
+    endpoints = [member.client_url for member in plan.members]
+    return SyncClient(endpoints, tls=tls_context(directory.ca_file), token=directory.token_file)
+
+
+class AdminContext:
+    """The entry of `raftkv context` for a cluster. It is named after the cluster's directory."""
+
+    def __init__(self, directory: ClusterDirectory) -> None:
+        self.name = directory.path.resolve().name
+        self._files = {
+            "RAFTKV_CA_FILE": str(directory.ca_file.resolve()),
+            "RAFTKV_TOKEN_FILE": str(directory.token_file.resolve()),
+        }
+
+    def belongs_to_another_cluster(self) -> bool:
+        """Whether a context has this name but other files. Endpoints don't count: hosts come and go."""
+        stored = stored_context(self.name)
+        return stored is not None and any(stored.get(name) != path for name, path in self._files.items())
+
+    def save(self, plan: DeploymentPlan) -> bool:
+        """Stores the context with the plan's endpoints. Returns whether it is the current one."""
+        endpoints = ",".join(member.client_url for member in plan.members)
+        return store_context(self.name, {"RAFTKV_ENDPOINTS": endpoints, **self._files})

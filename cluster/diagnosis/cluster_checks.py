@@ -1,0 +1,308 @@
+"""Checks a cluster for `raftkv doctor`, by comparing what its nodes reported in a survey. PURE.
+
+A check of one node's metrics returns None if the node lacks its metric.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from cluster.diagnosis.check import SYNC_S_P99_MAX, Check, gib
+from cluster.diagnosis.health import access_problems, assess_health, backup_problem, store_of
+from cluster.diagnosis.readings import Delta, Readings, quantile
+from cluster.diagnosis.survey import Node
+
+CLOCK_S_MAX = 1.0  # between the clocks of two nodes
+ROOM_ALARMS = ("no_room", "disk_low", "quota_near")
+
+ROUND_TRIP_S_MAX = 0.1  # A write through a follower takes two round trips, which clients notice from here on.
+LATE_S_P99_MAX = 0.1  # of the event loop's lag
+RESERVED_DESCRIPTORS = 320  # not available for clients: `FILES_RESERVED` in raftkv/http/listeners.py
+SHARE_MAX = 0.85  # of memory, and of open files
+
+
+def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Check]:
+    """Checks nodes that were surveyed with metrics.
+
+    `limits` is the `/v1/limits` of one of them, or empty if that could not be read.
+    """
+    for node in nodes:
+        yield link_check(node)
+    reachable = [node for node in nodes if node.responded]
+    if not reachable:
+        return
+    yield members_check(nodes)
+    yield versions_check(reachable)
+    yield clocks_check(reachable)
+    yield secret_check(reachable)
+    yield disk_key_check(reachable)
+    yield backup_check(reachable)
+    keeps_values_in_store = any(node.status.get("scrub") for node in reachable)
+    if keeps_values_in_store:
+        yield values_check(reachable)
+    yield from (Check("access", "fail", problem) for problem in access_problems(reachable))
+    for node in reachable:
+        yield from (Check(f"{node.name}: alarm", "fail", alarm["detail"]) for alarm in alarms_of(node))
+        if node.readings is not None:
+            checks = (capacity_check(node), *readings_checks(node.readings, limits, node.earlier))
+            yield from (check._replace(name=f"{node.name}: {check.name}") for check in checks)
+
+
+def values_check(nodes: Sequence[Node]) -> Check:
+    """For a cluster with values in its store, which every member must be able to read."""
+    stores = {node.name: (node.status.get("archive") or {}).get("store", "no store") for node in nodes}
+    if len(set(stores.values())) > 1:
+        listed = ", ".join(f"{name} has {store}" for name, store in stores.items())
+        return Check("values", "fail", f"all members need the same --snapshots to read values, but {listed}")
+    unmirrored = [node.name for node in nodes if not node.status.get("mirror")]
+    if unmirrored:
+        return Check(
+            "values", "warn", f"the store has their only copy: set --mirror on {', '.join(unmirrored)}"
+        )
+    if any(node.status["mirror"].get("error") for node in nodes):
+        return Check("values", "warn", "the store may have their only copy, because the mirror is failing")
+    return Check("values", "ok", f"in the store, and mirrored to {nodes[0].status['mirror']['store']}")
+
+
+def alarms_of(node: Node) -> Iterator[Mapping[str, Any]]:
+    """Returns the node's alarms, except those that other checks report."""
+    checked_separately = ("no_leader", "certificate_expiring", *ROOM_ALARMS)
+    return (alarm for alarm in node.status.get("alarms", ()) if alarm["name"] not in checked_separately)
+
+
+def link_check(node: Node) -> Check:
+    if not node.responded:
+        return Check("node", "fail", f"{node.name or node.url}: {node.error}")
+    label = f"{node.name} at {node.url}"
+    unreachable = [peer["name"] for peer in node.status["peers"] if not peer["reachable"]]
+    if not node.serves:
+        return Check("node", "fail", f"{label}: {node.why_not_ready}")
+    if unreachable:
+        return Check("node", "warn", f"{label} can't reach {', '.join(unreachable)} at their raft addresses")
+    return Check("node", "ok", f"{label}: {node.status['role']}, reaches every member")
+
+
+def members_check(nodes: Sequence[Node]) -> Check:
+    health = assess_health(nodes)
+    if health.state == "down":
+        return Check("members", "fail", health.summary)
+    if health.voters == 1:
+        return Check("members", "warn", "one voter: if its disk is lost, everything is")
+    if health.voters % 2 == 0:
+        detail = (
+            f"{health.voters} voters survive no more failures than {health.voters - 1}: use an odd number"
+        )
+        return Check("members", "warn", detail)
+    return Check("members", "ok" if health.failures_tolerated else "warn", health.summary)
+
+
+def versions_check(nodes: Sequence[Node]) -> Check:
+    versions = {node.status["version"] for node in nodes}
+    if len(versions) > 1:
+        summary = ", ".join(f"{node.name} {node.status['version']}" for node in nodes)
+        return Check("versions", "warn", f"{summary}: finish the upgrade")
+    return Check("versions", "ok", next(iter(versions)))
+
+
+def secret_check(nodes: Sequence[Node]) -> Check:
+    """Reports the progress of a rotation of the cluster's secret."""
+    peers = [peer for node in nodes for peer in node.status["peers"]]
+    rotating = [node.name for node in nodes if node.status.get("cluster_secrets", 1) > 1]
+    on_old_secret = sorted({peer["name"] for peer in peers if peer.get("old_secret")})
+    unreachable = sorted({peer["name"] for peer in peers if not peer["reachable"]})
+    cut_off = [node.name for node in nodes if node.name in unreachable]  # Yet they responded to the survey.
+    if on_old_secret:
+        detail = (
+            f"{', '.join(on_old_secret)} still use an old secret: put the new one in the first line of their "
+            "secret file"
+        )
+    elif rotating and unreachable:
+        detail = f"{', '.join(unreachable)} can't be reached, and may need the old secret: keep it"
+    elif rotating:
+        detail = (
+            "every member uses the new secret: remove the old one from the secret file "
+            f"of {', '.join(rotating)}"
+        )
+    elif cut_off:
+        detail = (
+            f"{', '.join(cut_off)} respond here, but can't reach each other: something blocks a raft port, "
+            "such as a firewall, or the secret files differ. `peer_unreachable` in their logs says which"
+        )
+    else:
+        return Check("secret", "ok", "each node accepts one secret")
+    return Check("secret", "warn", detail)
+
+
+def disk_key_check(nodes: Sequence[Node]) -> Check:
+    """Reports whether data directories still need old keys."""
+    keys = {node.name: node.status.get("disk_key") for node in nodes}
+    if len(set(keys.values())) > 1:
+        summary = ", ".join(f"{name} {key or 'with none'}" for name, key in keys.items())
+        return Check(
+            "disk encryption",
+            "warn",
+            f"data directories are encrypted with different keys: {summary}. Keep all keys, and restart the "
+            "nodes with the same settings",
+        )
+    key = next(iter(keys.values()))
+    if key is None:
+        return Check("disk encryption", "ok", "off")
+    silent = sorted({peer["name"] for node in nodes for peer in node.status["peers"]} - keys.keys())
+    if silent:
+        detail = f"{', '.join(silent)} did not respond, and may need an older key than {key}: keep all keys"
+        return Check("disk encryption", "warn", detail)
+    return Check("disk encryption", "ok", f"every data directory is encrypted with the key {key} alone")
+
+
+def backup_check(nodes: Sequence[Node]) -> Check:
+    problem = backup_problem(nodes)
+    if problem:
+        return Check("backup", "warn", problem)
+    return Check("backup", "ok", store_of(nodes[0]) or "off")
+
+
+def clocks_check(nodes: Sequence[Node]) -> Check:
+    """No guarantee of raftkv depends on synchronized clocks, but logs, backup times and certificates do."""
+    timed = [node for node in nodes if "time" in node.status]
+    if not timed:
+        return Check("clocks", "ok", "no node reports its time")
+    behind = min(timed, key=lambda node: node.offset_s)
+    ahead = max(timed, key=lambda node: node.offset_s)
+    skew = ahead.offset_s - behind.offset_s
+    # A node read its clock at some point during the request, so each offset may be off by half its latency.
+    uncertainty = (behind.latency_s + ahead.latency_s) / 2
+    detail = f"at most {skew * 1000:.0f} ms apart, ± {uncertainty * 1000:.0f}"
+    if skew - uncertainty > CLOCK_S_MAX:
+        advice = "Run NTP: logs, backups and certificates need it"
+        return Check("clocks", "warn", f"{behind.name} and {ahead.name}: {detail}. {advice}")
+    return Check("clocks", "ok", detail)
+
+
+def capacity_check(node: Node) -> Check:
+    """Reports the node's own alarms about quota, disk and memory."""
+    raised = {
+        alarm["name"]: alarm["detail"] for alarm in node.status["alarms"] if alarm["name"] in ROOM_ALARMS
+    }
+    if raised:
+        return Check("room", "fail" if "no_room" in raised else "warn", "; ".join(raised.values()))
+    room = node.status["room"]
+    quota = f", {node.status['bytes']} of {room['quota_bytes']} bytes used" if room["quota_bytes"] else ""
+    return Check("room", "ok", f"{gib(room['disk_free_bytes'] or 0)} of disk free{quota}")
+
+
+class _Latency(NamedTuple):
+    detail: str
+    seconds: float  # the figure to compare with a threshold
+
+
+def readings_checks(
+    now: Readings, limits: Mapping[str, Any], earlier: Readings | None = None
+) -> Iterator[Check]:
+    """Checks one node's metrics. `earlier` holds its readings from a few seconds before."""
+    checks = (
+        fsync_check(now, earlier),
+        loop_lag_check(now, earlier),
+        round_trip_check(now),
+        available_memory_check(now),
+        open_files_check(now, limits),
+        certificate_expiry_check(now),
+    )
+    yield from (check for check in checks if check is not None)
+
+
+def fsync_check(now: Readings, earlier: Readings | None) -> Check | None:
+    sync = _latency(now, earlier, "raftkv_journal_sync_seconds")
+    if sync is None:
+        return None
+    if sync.seconds > SYNC_S_P99_MAX:
+        advice = "every write waits for it; use a faster or less busy disk"
+        return Check("fsync", "warn", f"{sync.detail}: {advice}")
+    return Check("fsync", "ok", sync.detail)
+
+
+def loop_lag_check(now: Readings, earlier: Readings | None) -> Check | None:
+    lag = _latency(now, earlier, "raftkv_loop_late_seconds")
+    if lag is None:
+        return None
+    detail = f"event loop lag: {lag.detail}"
+    if lag.seconds > LATE_S_P99_MAX:
+        return Check("cpu", "warn", f"{detail}: the node gets too little CPU, so requests wait")
+    return Check("cpu", "ok", detail)
+
+
+def round_trip_check(now: Readings) -> Check | None:
+    trips = now.by("raftkv_peer_round_trip_seconds", "peer")
+    if not trips:
+        return None
+    peer = max(trips, key=trips.__getitem__)
+    longest = trips[peer]
+    detail = f"{longest * 1000:.2f} ms at most, to {peer}"
+    if longest > ROUND_TRIP_S_MAX:
+        advice = "requests take that much longer. Above 300 ms, raise the election timeouts on every node"
+        return Check("round trip", "warn", f"{detail}: {advice}")
+    return Check("round trip", "ok", detail)
+
+
+def available_memory_check(now: Readings) -> Check | None:
+    """Counts all memory use, including other programs on the machine or container."""
+    remaining, limit = now.sum("raftkv_memory_available_bytes"), now.sum("raftkv_memory_limit_bytes")
+    if remaining is None or not limit:
+        return None
+    detail = f"{gib(remaining)} of {gib(limit)} left"
+    if remaining < (1 - SHARE_MAX) * limit:
+        warning = "when it is full, the kernel kills the node. All nodes hold the same data"
+        return Check("memory", "warn", f"{detail}: {warning}")
+    return Check("memory", "ok", detail)
+
+
+def open_files_check(now: Readings, limits: Mapping[str, Any]) -> Check | None:
+    used, limit = now.sum("raftkv_process_open_fds"), now.sum("raftkv_process_max_fds")
+    if used is None or not limit:
+        return None
+    needed = connections_max(limits) + RESERVED_DESCRIPTORS
+    detail = f"{used:.0f} of {limit:.0f} in use"
+    if used > SHARE_MAX * limit:
+        return Check("open files", "warn", f"{detail}: raise `ulimit -Hn`, LimitNOFILE")
+    if limit < needed:
+        detail += f", too few for --connections-max, which needs {needed}"
+        return Check("open files", "warn", f"{detail}: raise `ulimit -Hn`, LimitNOFILE")
+    return Check("open files", "ok", detail)
+
+
+def connections_max(limits: Mapping[str, Any]) -> int:
+    """Returns 0 if the limits are unknown."""
+    return next(
+        (int(limit["value"]) for limit in limits.get("limits", ()) if limit["name"] == "connections_max"), 0
+    )
+
+
+def certificate_expiry_check(now: Readings) -> Check | None:
+    remaining = now.by("raftkv_tls_certificate_expiry_seconds", "use")
+    if not remaining:
+        return None
+    use = min(remaining, key=remaining.__getitem__)
+    days = remaining[use] / 86_400
+    if days <= 0:
+        return Check("certificates", "fail", f"the certificate for {use} has expired: replace its files")
+    detail = f"the next to expire, for {use}, has {days:.1f} days left"
+    if now.sum("raftkv_alarm", alarm="certificate_expiring"):
+        return Check("certificates", "warn", f"{detail}: replace its files; the node reloads them by itself")
+    return Check("certificates", "ok", detail)
+
+
+def _latency(now: Readings, earlier: Readings | None, name: str) -> _Latency | None:
+    """Summarizes a histogram, or returns None if it is empty.
+
+    The figure is its p99 since startup, or the recent median if that is higher. After months of uptime, a
+    newly slow disk barely moves the p99.
+    """
+    buckets = now.buckets(name)
+    p99 = quantile(0.99, list(buckets), list(buckets.values()))
+    if p99 is None:
+        return None
+    detail = f"p99 {p99 * 1000:.1f} ms since its start"
+    median = None if earlier is None else Delta(earlier, now).quantile(0.5, name)
+    if median is None:
+        return _Latency(detail, p99)
+    return _Latency(f"median {median * 1000:.1f} ms now, {detail}", max(median, p99))

@@ -1,0 +1,697 @@
+"""The CLI: what it sends, what it prints, and the exit code for each outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import logging
+import os
+import resource
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+import pytest
+from click.testing import CliRunner, Result
+
+from cluster.cli import cli
+from cluster.commands import failures
+from cluster.commands.output import preview
+from raftkv.client import Client
+from raftkv.model import Member
+from raftkv.wire.problems import TABLE
+from tests.unit.fake_node import Drop, FakeNode, Reply, Request, Word, problem, written
+
+
+@contextmanager
+def node(*script: Word | Callable[[Request], Word]) -> Iterator[FakeNode]:
+    """Runs a fake node on its own event loop, because the CLI under test blocks this thread."""
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    fake = FakeNode(*script)
+    asyncio.run_coroutine_threadsafe(fake.__aenter__(), loop).result()
+    try:
+        yield fake
+    finally:
+        asyncio.run_coroutine_threadsafe(_finish(fake), loop).result()
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()
+
+
+async def _finish(fake: FakeNode) -> None:
+    await fake.stop()
+    others = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in others:
+        task.cancel()
+    await asyncio.gather(*others, return_exceptions=True)
+
+
+def run(*arguments: str, stdin: bytes | None = None) -> Result:
+    return CliRunner().invoke(cli, arguments, input=stdin, catch_exceptions=False)
+
+
+def run_against(fake: FakeNode, *arguments: str, stdin: bytes | None = None) -> Result:
+    return run(*arguments, "--endpoints", fake.url, "--timeout", "1", stdin=stdin)
+
+
+def commands() -> Iterator[tuple[str, ...]]:
+    for name in cli.list_commands(None):  # type: ignore[arg-type]
+        command = cli.get_command(None, name)  # type: ignore[arg-type]
+        yield (name,)
+        for sub in command.list_commands(click.Context(command)) if isinstance(command, click.Group) else ():
+            yield (name, sub)
+
+
+def test_every_command_has_help_with_an_example() -> None:
+    for path in commands():
+        result = run(*path, "--help")
+        assert result.exit_code == 0, path
+        if path[0] != "journal":
+            assert "Example" in result.output, path
+
+
+def test_get_prints_only_the_value() -> None:
+    with node(Reply(200, b"\x00\xffbytes", {"ETag": '"3"'})) as fake:
+        result = run_against(fake, "kv", "get", "k")
+    assert (result.exit_code, result.stdout_bytes) == (0, b"\x00\xffbytes")
+
+
+@pytest.mark.parametrize(
+    ("reply", "code"),
+    [
+        (problem(404, "key_not_found"), 3),
+        (problem(412, "precondition_failed"), 4),
+        (problem(503, "no_leader", retryable=True), 5),
+        (problem(504, "commit_timeout", outcome="unknown", retryable=True), 6),
+        (Drop(), 6),
+        (problem(413, "value_too_large"), 2),
+        (problem(409, "not_a_number"), 2),
+        (Reply(200, b"<html>"), 1),
+    ],
+)
+def test_exit_code_reflects_the_write_outcome(reply: Word, code: int) -> None:
+    with node(reply) as fake:
+        result = run_against(fake, "kv", "put", "k", "v")
+    assert result.exit_code == code
+    assert result.stderr.startswith("raftkv: ")
+    assert result.stdout == ""
+    assert ("may have been written" in result.stderr) == (code == 6)
+
+
+@pytest.mark.parametrize("words", [("kv", "put", "k", "v"), ("watch", "k")], ids=" ".join)
+def test_unreachable_node_is_unavailable(words: tuple[str, ...]) -> None:
+    with node(written()) as fake:
+        url = fake.url
+    result = run(*words, "--endpoints", url, "--timeout", "0.2")
+    assert result.exit_code == 5
+
+
+def test_watch_times_out_on_an_unresponsive_node() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        assert run("watch", "k", "--endpoints", url, "--timeout", "0.2").exit_code == 5
+
+
+def test_wrong_port_is_reported_during_retries() -> None:
+    with node(written()) as fake:
+        url = fake.url
+    result = run("kv", "put", "k", "v", "--endpoints", url, "--timeout", "3")
+    first, *_, last = result.stderr.splitlines()
+    assert first == f"raftkv: still trying: unreachable: PUT {url}: connection refused"
+    assert "RAFTKV_ENDPOINTS" in last
+
+
+@pytest.mark.parametrize("code", [error.code for error, row in TABLE.items() if row.status == 404])
+def test_not_found_exits_3(code: str) -> None:
+    if code in ("no_such_route", "no_such_operation"):  # no command causes these
+        return
+    with node(problem(404, code)) as fake:
+        assert run_against(fake, "role", "delete", "on-call").exit_code == 3
+
+
+@pytest.mark.parametrize(
+    ("reason", "advice"),
+    [
+        ("certificate verify failed: unable to get local issuer certificate", "--ca-file"),
+        ("certificate verify failed: certificate has expired", "give the node a new certificate"),
+        ("certificate verify failed: IP address mismatch, certificate is not valid for '::1'", "use a name"),
+        ("wrong version number", "http://"),
+        ("no response before the deadline", "--timeout"),  # perhaps for a snapshot, which is taken anyway
+    ],
+)
+def test_each_reason_has_its_own_advice(reason: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:
+    failures.advise(f"unreachable: GET https://h:1: [SSL: SOME_WORD] {reason} (_ssl.c:992)")
+    assert advice in capsys.readouterr().err
+
+
+def test_missing_token_error_says_what_to_set() -> None:
+    with node(problem(401, "unauthenticated")) as fake:
+        result = run("kv", "get", "k", "--endpoints", fake.url)
+    assert "--token-file or RAFTKV_TOKEN_FILE" in result.stderr
+
+
+def test_only_prolonged_retries_are_reported(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """An election is not reported. A wrong address is, within a second of the first failure."""
+    now = [100.0]
+    monkeypatch.setattr(failures.time, "monotonic", lambda: now[0])
+    log = logging.getLogger("raftkv.client")
+    reported = []
+    with failures.report_retries():
+        for now_s in (100.0, 100.3, 200.0, 200.4, 201.0, 204.0, 205.5):
+            now[0] = now_s
+            log.debug("retry code=%s reason=%s", "no_leader", "none")
+            if capsys.readouterr().err:
+                reported.append(now_s)
+    assert reported == [200.4, 205.5]
+
+
+@pytest.mark.parametrize(
+    "endpoints", ["localhost:http", "http://h:99999", "http://a..b:1", "http://[::1", ","]
+)
+def test_malformed_endpoints_in_the_environment_are_named(
+    endpoints: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", endpoints)
+    for command in (("kv", "get", "k"), ("status",), ("doctor",)):
+        result = run(*command)
+        assert (result.exit_code, "RAFTKV_ENDPOINTS" in result.stderr) == (2, True), result.stderr
+
+
+@pytest.fixture
+def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes stdin and stdout a terminal, for commands that prompt or draw."""
+    monkeypatch.setattr(sys.stdin.__class__, "isatty", lambda _: True, raising=False)
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True, raising=False)
+
+
+@pytest.mark.usefixtures("terminal")
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("kv", "del", "--all"),
+        ("kv", "rm", "--prefix", "tmp/"),
+        ("member", "remove", "n3"),
+        ("token", "revoke", "5f0d4c7a"),
+        ("lease", "end", "6d2f"),
+    ],
+)
+def test_destructive_commands_prompt_on_a_terminal(command: tuple[str, ...]) -> None:
+    response = {"revision": 3, "deleted": 5, "more": False, "dry_run": False}
+    current = {"voters": ["n1"], "learners": [], "quorum": 1, "reachable": 1, "tolerance": 0}
+    with node(Reply(200, json.dumps({**response, "before": current, "after": current}).encode())) as fake:
+        refused = run_against(fake, *command, stdin=b"n\n")
+        assert (refused.exit_code, fake.requests) == (1, [])
+        assert run_against(fake, *command, stdin=b"y\n").exit_code == 0
+        assert run_against(fake, *command, "--yes").exit_code == 0
+        assert len(fake.requests) == 2
+
+
+@pytest.mark.usefixtures("terminal")
+def test_member_list_prompts_before_removing_omitted_members() -> None:
+    listed = ("--member", "n1=10.0.0.1:8401,http://10.0.0.1:8400")
+    with node(Reply(200, json.dumps({"members": MEMBERS}).encode())) as fake:
+        result = run_against(fake, "member", "reconcile", *listed, stdin=b"n\n")
+    assert (result.exit_code, "Remove n2, n3 from the cluster?" in result.stderr) == (1, True)
+    assert [request.method for request in fake.requests] == ["GET"]
+
+
+MEMBERS = [
+    {"name": f"n{n}", "peer": f"10.0.0.{n}:8401", "client_url": f"http://10.0.0.{n}:8400"} for n in (1, 2, 3)
+]
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (("--by", "n3"), "n3 is a member of this cluster already"),
+        (("--by", "n4", "--peer", "10.0.0.1:8401"), "10.0.0.1:8401 is the raft address of n1"),
+        (("--by", "n4", "--client-url", "http://10.0.0.1:8400"), "is the URL of n1"),
+        (("--by", "n4", "--peer", "10.0.0.4"), "--peer"),
+        (("--client-url", "10.0.0.4:8400"), "--client-url"),
+        (("--by", "n 4"), "--by"),
+    ],
+    ids=lambda words: " ".join(words) if isinstance(words, tuple) else "",
+)
+def test_no_member_is_removed_if_its_replacement_cannot_be_added(
+    words: tuple[str, ...], message: str
+) -> None:
+    with node(Reply(200, json.dumps({"members": MEMBERS}).encode())) as fake:
+        result = run_against(fake, "member", "replace", "n2", *words)
+    assert (result.exit_code, message in result.stderr) == (2, True), result.stderr
+    assert {request.method for request in fake.requests} <= {"GET"}
+
+
+def test_a_member_is_not_replaced_through_itself_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    def members(client):
+        return {"n2": Member("n2", "10.0.0.2:8401", client.endpoints[0])}
+
+    monkeypatch.setattr("cluster.commands.members.member._members", members)
+    with node() as fake:
+        result = run_against(fake, "member", "replace", "n2")
+    assert (result.exit_code, "give another member" in result.stderr, fake.requests) == (2, True, [])
+
+
+def test_unfinished_replacement_explains_how_to_resume() -> None:
+    removed = {"before": {}, "after": {}, "dry_run": False}
+    with node(
+        Reply(200, json.dumps({"members": MEMBERS}).encode()),
+        Reply(200, json.dumps(removed).encode()),
+        problem(503, "draining"),
+    ) as fake:
+        result = run_against(fake, "member", "replace", "n2", "--by", "n4")
+    assert result.exit_code == 5
+    next_command = (
+        "raftkv member add n4 --peer 10.0.0.2:8401 --client-url http://10.0.0.2:8400 --auto-promote"
+    )
+    assert next_command in result.stderr
+
+
+def test_scripts_are_not_prompted() -> None:
+    with node(Reply(200, b'{"revision": 3, "deleted": 5, "more": false}')) as fake:
+        assert run_against(fake, "kv", "del", "--all").exit_code == 0
+
+
+@pytest.mark.usefixtures("terminal")
+def test_snapshot_id_is_never_wrapped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "40")
+    name = "0000000000000008-00000003-r7-20261123T171834.724Z-1f0c2a77"
+    with node(Reply(200, json.dumps({"snapshots": [{"id": name, "keys": 3}]}).encode())) as fake:
+        result = run_against(fake, "snapshot", "list")
+    assert any(line.startswith(f"{name}  ") for line in result.stdout.splitlines())
+
+
+def test_values_come_from_the_argument_a_file_or_stdin(tmp_path: Path) -> None:
+    (tmp_path / "value").write_bytes(b"\x00from file")
+    with node(written()) as fake:
+        for text, stdin in (
+            ("plain", None),
+            (f"@{tmp_path}/value", None),
+            ("-", b"\xff stdin"),
+            ("@@at", None),
+        ):
+            assert run_against(fake, "kv", "put", "k", text, stdin=stdin).exit_code == 0
+        assert [request.body for request in fake.requests] == [
+            b"plain",
+            b"\x00from file",
+            b"\xff stdin",
+            b"@at",
+        ]
+        missing = run_against(fake, "kv", "put", "k", "@/nowhere/at/all")
+    assert missing.exit_code == 2
+    assert "No such file" in missing.stderr
+
+
+def test_put_reports_its_result_as_text_and_json() -> None:
+    with node(written(57)) as fake:
+        assert run_against(fake, "kv", "put", "k", "v").stdout == "revision 57  created true\n"
+        result = run_against(fake, "kv", "put", "k", "v", "-o", "json")
+    assert json.loads(result.stdout) == {"revision": 57, "created": True}
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("put", "k", "v", "--if-absent", "--if-exists"),
+        ("put", "k"),
+        ("put", "k", "v", "--timeout", "0"),
+        ("put", "k", "v", "--endpoints", "ftp://h"),
+        ("del",),
+        ("del", "k", "--prefix", "p"),
+        ("del", "--prefix", ""),
+        ("del", "--prefix", "p", "--if-revision", "3"),
+        ("cas", "k", "v"),
+        ("cas", "k", "v", "--absent", "--revision", "1"),
+        ("incr", "k", "many"),
+        ("nothing",),
+    ],
+)
+def test_usage_error_exits_2_and_sends_nothing(arguments: tuple[str, ...]) -> None:
+    with node(written()) as fake:
+        endpoints = () if "--endpoints" in arguments else ("--endpoints", fake.url)
+        result = run("kv", *arguments, *endpoints)
+        assert result.exit_code == 2
+        assert fake.requests == []
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("put", "k", "v"),
+        ("append", "k", "v"),
+        ("cas", "k", "v", "--absent"),
+        ("cas", "k", "v", "--expected", "u"),
+        ("del", "k"),
+        ("del", "--prefix", "k", "--yes"),
+        ("incr", "k"),
+        ("touch", "k"),
+        ("txn", "-"),
+    ],
+    ids=" ".join,
+)
+def test_write_can_be_conditional_on_holding_a_lock(
+    words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTKV_LOCK_TOKEN", "57")
+    with node(problem(412, "lock_lost")) as fake:
+        result = run_against(
+            fake, "kv", *words, "--lock", "jobs", stdin=b'{"success": [{"delete": {"key": "k"}}]}'
+        )
+        assert "lock=jobs&token=57" in fake.requests[0].target
+        monkeypatch.delenv("RAFTKV_LOCK_TOKEN")
+        assert run_against(fake, "kv", *words, "--lock", "jobs", stdin=b"{}").exit_code == 2
+        assert len(fake.requests) == 1
+    assert (result.exit_code, "lock_lost" in result.stderr) == (4, True)
+
+
+def test_key_can_be_written_with_a_ttl() -> None:
+    with node(written()) as fake:
+        for words in (("put", "k", "v"), ("touch", "k")):
+            assert run_against(fake, "kv", *words, "--ttl", "30").exit_code == 0
+            assert run_against(fake, "kv", *words, "--lease", "6d2f").exit_code == 0
+        paths = [request.target.partition("?")[2] for request in fake.requests]
+    assert paths == ["ttl=30.000s", "lease=6d2f", "op=touch&ttl=30.000s", "op=touch&lease=6d2f"]
+
+
+def test_leaderless_election_is_not_reported_as_a_cluster_outage() -> None:
+    with node(Reply(200, b'{"value": null}')) as fake:
+        result = run_against(fake, "elect", "db", "--show")
+    assert (result.exit_code, result.stderr) == (3, "raftkv: db has no leader\n")
+
+
+def test_token_is_never_permanent_by_accident() -> None:
+    with node(written()) as fake:
+        result = run_against(fake, "token", "create", "ci", "--read", "", "--expires-in", "0d")
+    assert (result.exit_code, fake.requests) == (2, [])
+
+
+@pytest.mark.parametrize(
+    ("words", "parameters"),
+    [
+        (
+            "elect db node-a -- ./run --fast",
+            {"name": "db", "value": "node-a", "command": ("./run", "--fast")},
+        ),
+        ("elect db -- ./run --fast", {"name": "db", "value": None, "command": ("./run", "--fast")}),
+        ("lock backup --wait 0 -- ./run", {"name": "backup", "wait_s": 0, "command": ("./run",)}),
+        ("lock backup ./run", {"name": "backup", "command": ("./run",)}),
+    ],
+)
+def test_arguments_after_two_dashes_are_the_command(words: str, parameters: dict[str, object]) -> None:
+    name, *rest = words.split()
+    command = cli.get_command(click.Context(cli), name)
+    assert command is not None
+    with command.make_context(name, rest) as context:
+        assert parameters.items() <= context.params.items()
+
+
+@pytest.mark.needs("linux")
+def test_full_disk_is_reported_in_one_line() -> None:
+    with open("/dev/full", "wb") as full:
+        result = subprocess.run(
+            [sys.executable, "-m", "raftkv", "token", "generate"],
+            stdout=full,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+    assert result.returncode == 1
+    (line,) = result.stderr.splitlines()
+    assert "No space left on device" in line
+
+
+def test_a_closed_stdout_behaves_like_dev_null() -> None:
+    with node(Reply(200, b"v", {"ETag": '"3"'})) as fake:
+        result = subprocess.run(
+            ["/bin/sh", "-c", 'exec "$0" -m raftkv kv get k >&- <&-', sys.executable],
+            env={**os.environ, "RAFTKV_ENDPOINTS": fake.url},
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+    assert (result.returncode, result.stderr) == (0, "")
+
+
+def test_endpoints_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    with node(written()) as fake:
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", fake.url)
+        assert run("kv", "put", "k", "v").exit_code == 0
+
+
+def test_cas_compares_the_value_and_exits_4_on_mismatch() -> None:
+    mismatch = Reply(200, b'{"succeeded": false, "revision": 7, "responses": []}')
+    match = Reply(200, b'{"succeeded": true, "revision": 8, "responses": [{}]}')
+    with node(mismatch, match, written(9, 200)) as fake:
+        assert run_against(fake, "kv", "cas", "k", "new", "--expected", "old").exit_code == 4
+        assert run_against(fake, "kv", "cas", "k", "new", "--expected", "old").exit_code == 0
+        assert run_against(fake, "kv", "cas", "k", "new", "--absent").exit_code == 0
+        assert json.loads(fake.requests[0].body) == {
+            "compare": [{"key": "k", "target": "value", "op": "==", "value": "old"}],
+            "success": [{"put": {"key": "k", "value": "new"}}],
+            "failure": [],
+        }
+        assert fake.requests[2].target == "/v1/kv/k?if_revision=0"
+
+
+def test_prefix_delete_repeats_until_nothing_is_left() -> None:
+    more = Reply(200, b'{"revision": 3, "deleted": 10000, "more": true}')
+    last = Reply(200, b'{"revision": 4, "deleted": 5, "more": false}')
+    with node(more, last) as fake:
+        result = run_against(fake, "kv", "del", "--prefix", "tmp/")
+    assert result.stdout == "revision 4  deleted 10005\n"
+    assert fake.requests[0].target == "/v1/kv?prefix=tmp%2F"
+    with node(more, problem(503, "draining")) as fake:
+        assert "10000 keys were deleted before that" in run_against(fake, "kv", "del", "--all").stderr
+
+
+def test_incr_prints_the_sum() -> None:
+    with node(Reply(200, b'{"revision": 3, "value": -2}')) as fake:
+        assert run_against(fake, "kv", "incr", "k", "--", "-3").exit_code == 2  # the options came after --
+        result = run("kv", "incr", "--endpoints", fake.url, "k", "--", "-3")
+    assert result.stdout == "-2\n"
+    assert fake.requests[0].target == "/v1/kv/k?op=incr&by=-3"
+
+
+def test_list_is_plain_without_a_terminal_and_json_on_request() -> None:
+    items = [
+        {
+            "key": "a",
+            "value": "one\ntwo",
+            "content_type": "t",
+            "create_revision": 1,
+            "mod_revision": 2,
+            "version": 2,
+        },
+        {
+            "key": "b",
+            "base64": "AP8=",
+            "content_type": "t",
+            "create_revision": 3,
+            "mod_revision": 3,
+            "version": 1,
+        },
+    ]
+    with node(Reply(200, json.dumps({"items": items, "next_cursor": None}).encode())) as fake:
+        plain = run_against(fake, "kv", "list", "--prefix", "a/b")
+        assert plain.stdout.splitlines() == [
+            "key\trevision\tversion\tbytes\tvalue",
+            "a\t2\t2\t7\tone\\ntwo",
+            "b\t3\t1\t2\t<2 bytes>",
+        ]
+        assert "prefix=a%2Fb" in fake.requests[0].target
+        as_json = run_against(fake, "kv", "list", "-o", "json")
+    assert [json.loads(line) for line in as_json.stdout.splitlines()] == items
+
+
+def test_preview_is_one_short_line() -> None:
+    assert preview(b"x" * 1000) == "x" * 59 + "…"
+    assert preview("ü".encode() * 1000) == "ü" * 59 + "…"
+    assert preview(b"\x80") == "<1 bytes>"
+    assert preview(None) == ""
+
+
+def test_txn_takes_a_document_and_exits_4_if_nothing_ran() -> None:
+    mismatch = Reply(200, b'{"succeeded": false, "revision": 7, "responses": []}')
+    with node(mismatch) as fake:
+        document = b'{"compare": [{"key": "k", "target": "version", "op": "<", "value": 3}]}'
+        assert run_against(fake, "kv", "txn", "-", stdin=document).exit_code == 4
+        other = b'{"compare": [], "failure": [{"get": {"key": "k"}}]}'
+        assert run_against(fake, "kv", "txn", "-", stdin=other).exit_code == 0
+        for malformed in (b"{", b"[]", b'{"sucess": []}'):
+            result = run_against(fake, "kv", "txn", "-", stdin=malformed)
+            assert result.exit_code == 2
+        assert "sucess" in result.stderr
+
+
+def test_import_reports_the_malformed_line() -> None:
+    with node(written()) as fake:
+        result = run_against(fake, "kv", "import", "-", stdin=b'\n{"key": 3}\n')
+    assert result.exit_code == 2
+    assert "failed after 0 lines were written: line 2" in result.stderr
+
+
+def test_failed_import_exits_while_its_source_is_idle() -> None:
+    """The other end of the pipe stays open and sends nothing more."""
+    with node(problem(401, "unauthenticated")) as fake:
+        importing = subprocess.Popen(
+            [sys.executable, "-m", "raftkv", "kv", "import", "-", "--endpoints", fake.url],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
+        assert importing.stdin is not None
+        importing.stdin.write(b'{"key": "k", "value": "v"}\n')
+        importing.stdin.flush()
+        try:
+            assert importing.wait(120) == 2
+        finally:
+            importing.kill()
+            importing.communicate()
+
+
+def test_empty_import_succeeds() -> None:
+    with node(written()) as fake:
+        result = run_against(fake, "kv", "import", "-", stdin=b'{"_end":true,"count":0}\n')
+    assert result.exit_code == 0
+    assert result.stdout.startswith("0 written")
+
+
+def exported() -> tuple[bytes, bytes]:
+    lines = b'{"key":"a","value":"1","content_type":"t","create_revision":1,"mod_revision":1,"version":1}\n'
+    end = {"_end": True, "count": 1, "revision": 1, "sha256": hashlib.sha256(lines).hexdigest()}
+    return lines, json.dumps(end, separators=(",", ":")).encode() + b"\n"
+
+
+def test_export_writes_the_items_and_an_optional_trailer(tmp_path: Path) -> None:
+    lines, end = exported()
+    with node(Reply(200, lines + end)) as fake:
+        assert run_against(fake, "kv", "export").stdout_bytes == lines
+        assert run_against(fake, "kv", "export", "--with-end").stdout_bytes == lines + end
+        assert run_against(fake, "kv", "export", "--file", str(tmp_path / "out")).exit_code == 0
+    assert (tmp_path / "out").read_bytes() == lines
+    assert [path.name for path in tmp_path.iterdir()] == ["out"]
+
+
+def test_an_export_to_a_dash_goes_to_stdout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    lines, end = exported()
+    with node(Reply(200, lines + end)) as fake:
+        assert run_against(fake, "kv", "export", "--file", "-").stdout_bytes == lines
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_an_export_leaves_nothing_on_a_full_disk(tmp_path: Path) -> None:
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    with node(Reply(200, b"".join(exported()))) as fake:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1, before[1]))
+        try:
+            with pytest.raises(OSError, match="File too large"):
+                run_against(fake, "kv", "export", "--file", str(tmp_path / "items"))
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, before)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_truncated_export_leaves_the_file_unchanged(tmp_path: Path) -> None:
+    lines, _ = exported()
+    (tmp_path / "out").write_bytes(b"the last good one")
+    with node(Reply(200, lines)) as fake:
+        result = run_against(fake, "kv", "export", "--file", str(tmp_path / "out"))
+    assert result.exit_code == 1
+    assert "stream_cut" in result.stderr
+    assert (tmp_path / "out").read_bytes() == b"the last good one"
+    assert [path.name for path in tmp_path.iterdir()] == ["out"]
+
+
+def test_status_shows_every_node_and_exits_5_if_none_responds() -> None:
+    own_entry = {"name": "n1", "role": "leader", "reachable": True, "lag": 0, "client_url": "http://n1"}
+    leader_status = {
+        "name": "n1",
+        "role": "leader",
+        "leader": "n1",
+        "term": 3,
+        "commit_index": 9,
+        "applied_index": 9,
+    }
+    leader_status |= {"revision": 5, "keys": 2, "bytes": 10, "ready": True, "peers": [own_entry]}
+    with node(Reply(200, json.dumps(leader_status).encode())) as fake:
+        url = fake.url
+        result = run_against(fake, "status")
+        assert result.exit_code == 0
+        assert result.stdout.splitlines()[1] == f"{url}\tn1\tleader\tn1\t3\t9\t9\t5\t2\t10"
+        assert "build: interpreted\n" in result.stderr, "an older release reports no build"
+        document = json.loads(run_against(fake, "status", "-o", "json").stdout)
+        assert document["nodes"][0]["leader"] == "n1"
+    result = run("status", "--endpoints", url, "--timeout", "0.2")
+    assert result.exit_code == 5
+    assert "unreachable" in result.stdout
+    assert f"{url} can't be reached: unreachable: GET {url}: connection refused" in result.stderr
+    assert "RAFTKV_ENDPOINTS" in result.stderr
+
+
+def test_settings_can_be_checked_without_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTKV_SECRET", "0123456789abcdef")
+    words = ["serve", "--check", "--name", "n1", "--data-dir", "/nowhere", "--member", "n1=h:1,http://h:2"]
+    assert run(*words).exit_code == 0
+    refused = run(*words, "--election-timeout-ms-min", "5000")
+    assert refused.exit_code == 2
+    assert "(1000) must be greater than" in refused.stderr
+    refused = run(*words, "--tls-cert", "/nowhere.pem", "--tls-key", "/nowhere.key")
+    assert (refused.exit_code, refused.stdout) == (2, "")
+    assert "--tls-cert /nowhere.pem: cannot be read" in refused.stderr
+
+
+def test_serve_explains_an_invalid_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("RAFTKV_SECRET", raising=False)
+    result = run("serve", "--name", "n1", "--data-dir", "/d", "--member", "n1=h:1,http://h:2")
+    assert result.exit_code == 2
+    assert result.stderr.startswith("raftkv serve: --secret-file is not set")
+    result = run("serve", "--name", "n1", "--data-dir", "/d", "--member", "n1=h:1")
+    assert "--member" in result.stderr
+    assert result.exit_code == 2
+
+
+@pytest.mark.parametrize(("argument", "warns"), [("a/", True), ("b/", False), ("", False)])
+def test_list_warns_if_the_prefix_option_overrides_the_argument(argument: str, warns: bool) -> None:
+    with node(Reply(200, b'{"items": [], "revision": 1, "more": false}')) as fake:
+        alone = run_against(fake, "kv", "list", "--prefix", "b/")
+        both = run_against(fake, "kv", "list", argument, "--prefix", "b/")
+    assert (both.exit_code, both.stdout) == (0, alone.stdout)
+    assert fake.requests[0].target == fake.requests[1].target
+    assert both.stderr == ("raftkv: warning: 'a/' is ignored, because --prefix is given\n" if warns else "")
+
+
+def test_probe_does_not_blame_the_node_for_an_unusable_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTKV_TLS_CERT", str(tmp_path / "missing.pem"))
+    with node(Reply(200, b"ok")) as fake:
+        monkeypatch.setenv("RAFTKV_API", fake.url.removeprefix("http://"))
+        result = run("probe", "livez")
+    assert result.exit_code == 1
+    assert result.stderr.startswith("raftkv: the node was not probed: RAFTKV_TLS_CERT")
+
+
+@pytest.mark.parametrize("command", ["status", "member list"])
+@pytest.mark.parametrize(("options", "expected_s"), [("", 2), ("--timeout 1", 1), ("--timeout 15", 15)])
+def test_a_node_gets_as_long_for_its_status_as_the_user_asks(
+    command: str, options: str, expected_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts = []
+    request_status = Client.status
+
+    async def status(client: Client, url: str, *, timeout_s: float) -> object:
+        timeouts.append(timeout_s)
+        return await request_status(client, url, timeout_s=timeout_s)
+
+    monkeypatch.setattr(Client, "status", status)
+    with node(Reply(404, b"")) as fake:
+        run(*command.split(), *options.split(), "--endpoints", fake.url)
+    assert timeouts == [expected_s]

@@ -1,0 +1,86 @@
+"""Named cluster contexts: what is stored, and that every command uses it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.unit.cluster.commands.test_cli import node, run
+from tests.unit.fake_node import Reply, written
+
+
+@pytest.fixture(autouse=True)
+def home(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "home"))
+    return tmp_path / "home"
+
+
+def test_a_stored_cluster_is_used_until_another_one_is_named(home: Path, tmp_path: Path) -> None:
+    token = tmp_path / "token"
+    token.write_text("secret")
+    with node(written()) as first, node(written()) as second:
+        assert (
+            run("context", "add", "one", "--endpoints", first.url, "--token-file", str(token)).exit_code == 0
+        )
+        assert run("context", "add", "two", "--endpoints", second.url).exit_code == 0
+        assert run("kv", "put", "k", "v").exit_code == 0
+        assert run("kv", "put", "k", "v", "--context", "two").exit_code == 0
+        assert run("context", "use", "two").exit_code == 0
+        assert run("kv", "put", "k", "v").exit_code == 0
+        assert [len(fake.requests) for fake in (first, second)] == [1, 2]
+        assert first.requests[0].headers["authorization"] == "Bearer secret"
+        assert "authorization" not in second.requests[0].headers
+    file = home / "raftkv" / "contexts.json"
+    assert (file.stat().st_mode & 0o777, file.parent.stat().st_mode & 0o777) == (0o600, 0o700)
+
+
+def test_variable_overrides_the_current_context_but_not_a_named_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with node(written()) as stored, node(written()) as other:
+        run("context", "add", "stored", "--endpoints", stored.url)
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", other.url)
+        run("kv", "put", "k", "v")
+        run("--context", "stored", "kv", "put", "k", "v")
+        assert [len(fake.requests) for fake in (stored, other)] == [1, 1]
+
+
+def test_context_token_is_not_sent_to_another_address(tmp_path: Path) -> None:
+    token = tmp_path / "token"
+    token.write_text("secret")
+    run("context", "add", "stored", "--endpoints", "h1:8400", "--token-file", str(token))
+    with node(written()) as other:
+        run("kv", "put", "k", "v", "--endpoints", other.url)
+        run("kv", "put", "k", "v", "--endpoints", other.url, "--context", "stored")  # a node of that cluster
+    assert [request.headers.get("authorization") for request in other.requests] == [None, "Bearer secret"]
+
+
+def test_removed_context_is_no_longer_current() -> None:
+    run("context", "add", "one", "--endpoints", "h1:8400")
+    assert run("context", "list").stdout.splitlines()[1] == "one\t*\thttp://h1:8400\t-\t-"
+    assert run("context", "remove", "one").exit_code == 0
+    assert run("context", "list").stdout.splitlines()[1:] == []
+    for words in (("context", "use", "one"), ("context", "remove", "one")):
+        assert run(*words).exit_code == 3
+    assert run("status", "--context", "one").exit_code == 2
+
+
+def test_invalid_context_is_not_stored(home: Path) -> None:
+    for words in (
+        ("--endpoints", "http://h:port"),
+        ("--endpoints", "h:1", "--token-file", "/nowhere/token"),
+        (),
+    ):
+        assert run("context", "add", "one", *words).exit_code == 2
+    assert not home.exists()
+
+
+def test_options_may_precede_or_follow_the_command() -> None:
+    with node(Reply(200, b"value", {"ETag": '"3"'})) as fake:
+        for words in (
+            ("--endpoints", fake.url, "kv", "get", "k"),
+            ("kv", f"--endpoints={fake.url}", "--timeout", "1", "get", "k"),
+            ("get", "k", "--endpoints", fake.url),
+        ):
+            assert run(*words).stdout == "value", words

@@ -1,0 +1,102 @@
+"""What a user of etcdctl or Consul types either works, or is answered with what does."""
+
+import re
+import shlex
+import subprocess
+import sys
+
+import click
+import pytest
+
+from cluster.cli import cli
+from cluster.commands import guesses
+from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.test_help import ALL
+
+
+@pytest.mark.parametrize(("guess", "command"), guesses.SYNONYMS.items())
+def test_a_synonym_runs_its_command(guess, command):
+    def help_of(words):
+        return run(*words.split(), "--help").stdout.partition("\n\n")[2]
+
+    assert f"raftkv {guess}" not in ALL
+    assert help_of(guess) == help_of(command) != ""
+
+
+def test_shared_options_may_precede_a_synonym_of_two_words():
+    result = run("--timeout", "never", "endpoint", "status")
+    assert "Invalid value for '--timeout'" in result.stderr
+
+
+@pytest.mark.parametrize(("guess", "advice"), guesses.ADVICE.items())
+def test_a_guess_is_answered_with_advice(guess, advice):
+    result = run(*guess.split(), "argument")
+    assert (result.exit_code, advice in result.stderr) == (2, True)
+
+
+def test_advice_names_only_listed_commands_and_their_options():
+    for advice in (*guesses.ADVICE.values(), *guesses.OPTION_ADVICE.values()):
+        for words, rest in re.findall(r"`(raftkv(?: [a-z][a-z-]*)*)([^`]*)`", advice):
+            command = ALL[words]
+            options = {"--help", *(flag for option in command.params for flag in option.opts)}
+            assert not command.hidden, advice
+            assert set(re.findall(r"--[\w-]+", rest)) <= options, advice
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("put stock -1", "-- -1"),
+        ("kv incr stock -30", "-- -30"),
+        ("get app/ --prefix", "--prefix app/"),
+        ("kv delete -recurse app/", "Use --prefix PREFIX"),
+        ("kv get -stale a", "two dashes: --stale"),
+        ("get a -w json", "-o json"),
+        ("--cacert=ca.pem get a", "--ca-file"),
+        ("stauts", "Did you mean `raftkv status`?"),
+        ("backup verfy", "Did you mean `raftkv backup verify`?"),
+        ("snapshot remove", "are: create, inspect, list, prune."),
+    ],
+)
+def test_a_mistake_is_answered_with_what_to_type(line, advice):
+    result = run(*shlex.split(line))
+    assert (result.exit_code, advice in result.stderr) == (2, True), result.stderr
+
+
+@pytest.mark.parametrize("old", ["restore", "snapshot verify", "snapshot download", "snapshot drill"])
+def test_a_moved_command_keeps_its_old_name_but_is_not_listed_there(old):
+    *group, name = old.split()
+    assert ALL[f"raftkv {old}"].callback is ALL[f"raftkv backup {name}"].callback
+    assert not re.search(rf"^  {name} ", run(*group, "--help").stdout, re.MULTILINE)
+    assert re.search(rf"^  {name} ", run("backup", "--help").stdout, re.MULTILINE)
+
+
+@pytest.mark.parametrize("name", ["create", "create-store"])
+def test_a_lost_store_is_replaced_under_either_name(name, tmp_path):
+    def create(identity):
+        return run("backup", name, "--from", (tmp_path / "store").as_uri(), "--store-id", identity * 32)
+
+    assert create("a").exit_code == 0
+    assert f"another identity: {'a' * 32}" in create("b").stderr
+
+
+def test_the_help_lists_every_command_without_importing_one():
+    code = "import sys, cluster.cli; cluster.cli.cli(['--help'], standalone_mode=False); print(*sys.modules)"
+    output = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
+    assert set(re.findall(r"cluster\.commands\.(\w+)", output)) == {"group", "guesses"}
+    assert "raftkv.client" not in output
+    for name in cli.list_commands(click.Context(cli)):
+        assert (f"\n  {name} " in output) != ALL[f"raftkv {name}"].hidden
+
+
+def test_reading_a_key_loads_neither_other_commands_nor_the_systems_authorities():
+    code = """
+import sys, cluster.cli
+cluster.cli.cli(["kv", "get", "--help"], standalone_mode=False)
+from aiohttp.connector import _SSL_CONTEXT_VERIFIED
+from raftkv.net.tls.contexts import system_context
+assert not _SSL_CONTEXT_VERIFIED.get_ca_certs()
+assert system_context().get_ca_certs()  # An https endpoint still gets them.
+print(*sys.modules)"""
+    output = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
+    assert not {"cluster.formats", "cluster.migration", "raftkv.kv", "rich", "difflib"} & set(output.split())

@@ -1,0 +1,109 @@
+"""Tests for the output, errors and exit codes of `raftkv backup export|diff|changes|revert`.
+
+`tests/cluster/test_small_restores.py` covers what they write to a cluster.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from raftkv.backup.buckets.directory import DirectoryBucket
+from tests.unit.backup_samples import Source
+from tests.unit.cluster.commands.test_cli import node, run, run_against
+from tests.unit.fake_node import Reply
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Source:
+    source = Source(tmp_path / "source", bucket=DirectoryBucket(tmp_path / "store"))
+    source.archive(25)
+    return source
+
+
+@pytest.fixture
+def url(tmp_path: Path, source: Source) -> str:
+    return (tmp_path / "store").as_uri()
+
+
+def test_an_export_contains_the_historical_keys(source: Source, url: str, tmp_path: Path) -> None:
+    file = tmp_path / "out.ndjson"
+    result = run(
+        "backup", "export", "--prefix", "key/", "--to-index", "9", "--from", url, "--file", str(file)
+    )
+    assert result.exit_code == 0, result.stderr
+    items = [json.loads(line) for line in file.read_bytes().splitlines()]
+    expected = source.machine(9).scan(b"key/", b"key0", 1000)
+    assert [(item["key"], item["mod_revision"]) for item in items] == [
+        (item.key.decode(), item.mod_revision) for item in expected
+    ]
+
+
+def test_a_diff_is_printed_as_a_table_or_as_json_lines(url: str) -> None:
+    words = ("backup", "diff", "last", "--from", "index:9", "--to", "index:12", "--store", url)
+    assert run(*words).stdout == "change\tkey\told\tnew\nchanged\tlast\t9\t12\n"
+    document = json.loads(run(*words, "-o", "json").stdout)
+    assert (document["change"], document["key"]) == ("changed", "last")
+    assert (document["old"]["value"], document["new"]["value"]) == ("9", "12")
+
+
+def test_a_search_prints_the_command_that_undoes_the_change(source: Source, url: str) -> None:
+    revision = source.machine(12).revision
+    result = run("backup", "changes", "last", "--to-index", "12", "--from", url)
+    assert result.stdout.splitlines()[1].split("\t")[0] == str(revision)
+    assert f"raftkv backup revert last --to-revision {revision - 1} --from {url}" in result.stdout
+    several = run("backup", "changes", "last", "--count", "9", "--from", url, "-o", "json")
+    revisions = [json.loads(line)["revision"] for line in several.stdout.splitlines()]
+    assert len(revisions) == 9
+    assert revisions == sorted(revisions, reverse=True)
+
+
+def test_list_shows_snapshot_sizes_and_damage(source: Source, url: str) -> None:
+    names = [source.publish(index).id for index in (8, 14)]
+    run("backup", "pin", names[0], "--reason", "before the move", "--from", url)
+    result = run("backup", "list", "--from", url).stdout
+    sizes = json.loads(run("backup", "status", "--from", url, "-o", "json").stdout)["bytes_of"]
+    assert f"{names[0]}\t{sizes[names[0]]}\tpinned: before the move\n" in result
+    assert f"{names[1]}\t{sizes[names[1]]}\t\n" in result
+    assert all(sizes.values())
+
+
+def test_a_script_cannot_write_a_backup_into_another_cluster(url: str) -> None:
+    """The script may have the address of the wrong cluster."""
+    empty = Reply(200, b'{"items": [], "next_cursor": null}')
+    with node(Reply(200, b'{"cluster_id": "other"}'), empty) as fake:
+        result = run_against(fake, "backup", "revert", "last", "--to-index", "9", "--from", url)
+    assert (result.exit_code, "--yes to write it anyway" in result.stderr) == (2, True), result.stderr
+    assert {request.method for request in fake.requests} == {"GET"}
+
+
+@pytest.mark.parametrize(
+    ("words", "exit_code", "expected"),
+    [
+        ("export --to-index 99 --from URL", 1, "Restorable: --to-index 25"),
+        ("diff --from index:99 --store URL", 1, "Restorable: index:25"),
+        ("diff --from URL", 2, "--store names the store"),
+        ("diff --from yesterday --store URL", 2, "neither ISO 8601"),
+        ("export last --prefix key/ --from URL", 2, "either a KEY or a --prefix"),
+        ("revert --to-index 9 --from URL", 2, "one of KEY, --prefix and --all"),
+        ("revert last --all --to-index 9 --from URL", 2, "one of KEY, --prefix and --all"),
+        ("revert last --from URL", 2, "specify the moment"),
+        ("export nothing --from URL", 3, "nothing did not exist"),
+        ("changes nothing --from URL", 3, "the whole log was searched"),
+        ("changes --deletes --from URL", 3, "the whole log was searched"),
+        ("pin latest --reason= --from URL", 2, "--reason is empty"),
+        ("export --from URL/nowhere", 3, "no snapshot and no log"),
+        (
+            "revert last --to-index 9 --from URL --endpoints http://127.0.0.1:1 --timeout 0.1",
+            5,
+            "unreachable",
+        ),
+    ],
+)
+def test_each_error_has_an_exit_code_and_a_message(
+    url: str, words: str, exit_code: int, expected: str
+) -> None:
+    result = run("backup", *words.replace("URL", url).split())
+    assert (result.exit_code, expected in result.stderr) == (exit_code, True), result.stderr
