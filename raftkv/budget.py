@@ -8,6 +8,7 @@ then busy ones if the requesting caller holds less. So a caller can only slow it
 |---|---|
 | connections, watches of etcd's API; probes and metrics have a budget of their own | `--connections-max` |
 | bytes of unfinished requests and unread responses | `--buffered-body-bytes-max` |
+| bytes of watches | a quarter of the memory that the process itself does not need |
 | bytes of large values in transfer | half of `--buffered-body-bytes-max` |
 | exports | `--exports-max` |
 | requests and batches that a node relays to the leader | in `api/relay/relay.py` |
@@ -16,11 +17,16 @@ then busy ones if the requesting caller holds less. So a caller can only slow it
 
 from __future__ import annotations
 
-from itertools import islice
+from collections.abc import Iterator
+from itertools import chain, islice
 from typing import Final, Protocol
 
 NEARLY_FULL_SHARE: Final = 0.75
 EVICTION_CANDIDATES_MAX: Final = 256  # eviction candidates examined per caller; this takes 20 µs
+
+# What a slot is used for, so that the ledger (`api/ledger.py`) can count each kind.
+CONNECTION: Final = "connection"
+STREAM: Final = "stream"
 
 
 class Holder(Protocol):
@@ -39,12 +45,13 @@ class Holder(Protocol):
 class Part:
     """One holder's allocation. Call `release` when done; releasing twice is harmless."""
 
-    __slots__ = ("_budget", "caller", "holder", "size")
+    __slots__ = ("_budget", "caller", "holder", "size", "use")
 
-    def __init__(self, budget: Budget, caller: str, holder: Holder) -> None:
+    def __init__(self, budget: Budget, caller: str, holder: Holder, use: str = "") -> None:
         self._budget = budget
         self.caller = caller
         self.holder = holder
+        self.use = use
         self.size = 0
 
     def resize(self, size: int) -> bool:
@@ -81,10 +88,14 @@ class Budget:
         self._held: dict[str, int] = {}
         self._parts: dict[str, dict[Part, None]] = {}  # ordered sets; eviction begins at the front
 
-    def take(self, caller: str, holder: Holder, size: int = 1) -> Part | None:
+    def take(self, caller: str, holder: Holder, size: int = 1, use: str = "") -> Part | None:
         """Allocates `size` units. Returns None if there is no room."""
-        part = Part(self, caller, holder)
+        part = Part(self, caller, holder, use)
         return part if part.resize(size) else None
+
+    def parts(self) -> Iterator[Part]:
+        """Yields the parts that are not empty."""
+        return chain.from_iterable(self._parts.values())
 
     @property
     def is_shared(self) -> bool:

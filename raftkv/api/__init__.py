@@ -12,6 +12,7 @@ here. Consistency and the outcome of writes are the job of `service/`.
     router.py         matches a request to an endpoint of either API
     admission.py      authenticates the caller, and has the rules for routes and operations
     authorization.py  applies those rules to a request, its leases and forwarded writes, and audits it
+    ledger.py         what the node holds for each token: connections, watches, waiters and buffers
     turns.py          estimates which requests are expensive, and makes them wait for their turn
     scheduler.py      orders those turns, so that expensive requests don't delay cheap ones
     reads.py          freshness parameters and long polls

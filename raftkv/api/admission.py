@@ -135,6 +135,13 @@ class Admission:
             caller = proof.caller = guard.caller(self.credentials(head, certificate))
         return caller
 
+    def known_token(self, authorization: str) -> str:
+        """Returns the id of the token if this node has verified it before, or else ""."""
+        try:
+            return "" if self.guard is None else self._guard.caller(authorization).id
+        except (Unauthenticated, Unverified):
+            return ""
+
     def check_rate(self, caller: Caller) -> None:
         """Counts one operation against the caller's rate limit. Raises RateLimited."""
         self._guard.check_rate(caller)

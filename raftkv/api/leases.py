@@ -16,7 +16,7 @@ from raftkv.kv.leases import Lease
 from raftkv.kv.operations import EndLease, Fenced, GrantLease, Put
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.kv.record import Key
-from raftkv.service.locks import WaitingClient
+from raftkv.service.locks import Acquired, LockRequest, WaitingClient, acquire
 
 PER_STEP: Final = 1_000  # leases or keys that a listing handles before other requests may run
 
@@ -52,12 +52,15 @@ async def lock_turn(request: Request, prefix: bytes) -> None:
     turns.charge(request, keys=await turns.range_turn(request, fenced_write))
 
 
-def lock_client(request: Request) -> WaitingClient:
-    return WaitingClient(
+async def acquire_lock(request: Request, wanted: LockRequest) -> Acquired:
+    """Returns once the request holds the lock. Raises like `service.locks.acquire`."""
+    client = WaitingClient(
         is_gone=request.body.abandoned,
         recheck_token=partial(request.admission.recheck_token, request.caller),
         waited=request.exclude_from_latency,
     )
+    with request.pipeline.ledger.waiting(request.client):
+        return await acquire(request.service, wanted, client)
 
 
 async def visible_leases(request: Request, after: int, count: int) -> list[Lease]:

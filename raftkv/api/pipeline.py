@@ -55,6 +55,7 @@ from raftkv.api.authorization import (
     permit,
     permit_renewal,
 )
+from raftkv.api.ledger import Ledger
 from raftkv.api.relay.relay import Relay
 from raftkv.api.request import (
     Lookup,
@@ -132,6 +133,7 @@ class Pipeline(RequestPipeline):
         router: Router,
         *,
         limits: Limits,
+        ledger: Ledger,
         turns: Scheduler,
         requests: RequestLog,
         spawn: Spawn,
@@ -141,6 +143,8 @@ class Pipeline(RequestPipeline):
         self.admission = admission
         self.router = router
         self.limits = limits
+        self.ledger = ledger
+        self._request_counts = ledger.requests
         self.turns = turns
         self.requests = requests
         self.spawn = spawn
@@ -480,7 +484,13 @@ class Pipeline(RequestPipeline):
                 probe=not endpoint.uses_store,
             )
             self.requests.ended(ended, request.span)
-        if endpoint.uses_store and self.causes.count_request():
+        if not endpoint.uses_store:
+            return
+        try:
+            self._request_counts[request.caller.id or request.connection.who] += 1  # `client` is a call.
+        except KeyError:
+            self.ledger.add_owner(request.client)
+        if self.causes.count_request():
             self.causes.sample(request.caller.who, _key_or_prefix(request))
 
 

@@ -33,10 +33,12 @@ from raftkv.access.audit import Touched
 from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.certificates import Certificate
 from raftkv.api.admission import Admission
+from raftkv.api.ledger import Ledger, WatchCharge
 from raftkv.api.routes import CONDITION_HEADERS, Effect, Route
 from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import AnySpan
 from raftkv.api.telemetry.trace import TraceContext
+from raftkv.budget import Holder
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.kv.operations import Command, Get
@@ -207,6 +209,7 @@ class RequestPipeline(Protocol):
     service: KVService
     admission: Admission
     limits: Limits
+    ledger: Ledger
     turns: Scheduler
 
     async def execute(self, request: Request, plan: RequestPlan) -> Response | Streamed: ...
@@ -217,6 +220,11 @@ class RequestConnection(Carrier, Protocol):
 
     caller: Caller
     certificate: Certificate | None
+
+    @property
+    def slot_use(self) -> str:
+        """Whether its slot counts as a connection or as a stream."""
+        ...
 
     def responded(self, request: Request) -> None:
         """Called when the response is ready."""
@@ -399,6 +407,15 @@ class Request:
         """The id of the token that owns the idempotency key. It is empty without a token, and while a member
         may be running an older release."""
         return self.caller.id if self.service.leadership.level >= WITH_OWNED_KEYS else ""
+
+    @property
+    def client(self) -> str:
+        """Who is charged for the request: the token's id, or without a token the client's address."""
+        return self.caller.id or self.connection.who
+
+    def watch_charge(self, holder: Holder) -> WatchCharge:
+        """Returns the charge for the watches that this request opens on `holder`."""
+        return WatchCharge(self.pipeline.ledger, self.client, holder)
 
     @property
     def log_name(self) -> str:

@@ -34,7 +34,7 @@ async def take(request: Request) -> None:
     ConnectionResetError if the client is gone."""
     await take_for_write(request)
     server = request.connection.server
-    if server.memory.is_filled_by(charged_to(request)):
+    if server.memory.is_filled_by(request.client):
         raise no_room(server)
 
 
@@ -43,7 +43,7 @@ async def take_for_write(request: Request) -> None:
     memory."""
     try:
         async with asyncio.timeout(seconds_until(request.deadline)):
-            await request.pipeline.turns.take(charged_to(request))
+            await request.pipeline.turns.take(request.client)
     except TimeoutError:
         raise Overloaded(
             f"after {request.timeout_s:g} s, this request was still queued behind large ones; nothing was "
@@ -55,12 +55,7 @@ async def take_for_write(request: Request) -> None:
 
 async def take_next(request: Request) -> None:
     """Waits for the turn of a further part of a large response, without a timeout."""
-    await request.pipeline.turns.take(charged_to(request), continuation=True)
-
-
-def charged_to(request: Request) -> str:
-    """Returns whose turns the request uses: the token's id, or without a token the client's address."""
-    return request.caller.id or request.connection.who
+    await request.pipeline.turns.take(request.client, continuation=True)
 
 
 def many_range_keys(request: Request, command: Command) -> int:
@@ -105,4 +100,4 @@ async def range_turn(request: Request, command: Command) -> int:
 
 def charge(request: Request, *, keys: int, size_bytes: int = 0) -> None:
     """Charges the caller for an applied write of `size_bytes` that scanned `keys` keys."""
-    request.pipeline.turns.spent(charged_to(request), size_bytes * SECONDS_PER_BYTE + keys * SECONDS_PER_KEY)
+    request.pipeline.turns.spent(request.client, size_bytes * SECONDS_PER_BYTE + keys * SECONDS_PER_KEY)

@@ -253,6 +253,11 @@ def within_memory(memory_bytes_max: int) -> dict[str, int]:
     return {name: share * part for name, share in MEMORY_SHARES.items()}
 
 
+def watch_bytes_max(limits: Limits, machine_bytes: int) -> int:
+    """Returns the memory that watches may take. Few nodes have many, so no share is set aside for them."""
+    return (max(limits.memory_bytes_max or machine_bytes, MEMORY_BYTES_LEAST) - PROCESS_BYTES) // 4
+
+
 def with_lasting_history(limits: Limits, machine_bytes: int) -> Limits:
     """Returns the limits for a cluster that has etcd clients, which expect the history to last until they
     compact it. Each history limit that is at its default is raised as far as memory allows."""

@@ -23,6 +23,7 @@ from raftkv.access.guard import Guard
 from raftkv.access.hasher import Hasher
 from raftkv.access.sign_ins import SignIns
 from raftkv.api.admission import Admission
+from raftkv.api.ledger import Ledger
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.router import OtherApi, Router
 from raftkv.api.scheduler import Scheduler
@@ -42,6 +43,7 @@ from raftkv.rest.admin.node import VERSION, NodeHandlers
 from raftkv.rest.admin.snapshots import Operations
 from raftkv.rest.keyspace.watch import WatchStream
 from raftkv.rest.table import handlers
+from raftkv.service import resources
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import deadline_in
@@ -94,6 +96,7 @@ class ApiServer:
         "hasher",
         "heads",
         "last_client",
+        "ledger",
         "limits",
         "listeners",
         "memory",
@@ -162,9 +165,10 @@ class ApiServer:
         # State shared by all connections.
         self.connections: MutableSet[AnyConnection] = set()
         self.watch_streams: set[WatchStream] = set()
-        self.slots = Budget(limits.connections_max)  # for connections, streams and watches
+        self.ledger = Ledger(limits, resources.memory_limit())
+        self.slots = self.ledger.slots  # for connections, streams and watches
         self.ops_slots = Budget(OPS_CONNECTIONS_MAX)
-        self.memory = Budget(limits.buffered_body_bytes_max)  # for incomplete requests and unread responses
+        self.memory = self.ledger.memory  # for incomplete requests and unread responses
         # Large values may use half of `memory`. Downloads get only a part of that half, so that stalled ones
         # leave room for uploads.
         self.transfer_memory = Budget(limits.buffered_body_bytes_max // 2)
@@ -216,6 +220,7 @@ class ApiServer:
             self.admission,
             Router(native_handlers, other, self.limits, self.metrics, routing=route),
             limits=self.limits,
+            ledger=self.ledger,
             turns=turns,
             requests=self.requests,
             spawn=self._spawn,

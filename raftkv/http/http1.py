@@ -33,7 +33,7 @@ from typing import Final, cast
 from raftkv.access.caller import ANYONE
 from raftkv.access.certificates import Certificate
 from raftkv.api.request import Endpoint, Request, Streamed
-from raftkv.budget import Part
+from raftkv.budget import CONNECTION, Part
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.http.connection import (
     EVICTION_S,
@@ -133,6 +133,7 @@ class Http1Connection:
 
     __slots__ = (
         "_active_at",
+        "_address",
         "_body",
         "_client_ended",
         "_delivered",
@@ -180,6 +181,7 @@ class Http1Connection:
         # The client.
         self.certificate: Certificate | None = None  # None unless the client has presented a verified one
         self.caller = ANYONE  # of the last request whose token was checked
+        self._address = ""
         self.who = ""  # whom the budgets charge: that token's id, or else the client's address
         self._slot: Part | None = None  # None if the connection has not been admitted
         self._memory: Part | None = None  # the charge for `_unparsed` and `_unsent_bytes`, while there is one
@@ -231,7 +233,7 @@ class Http1Connection:
         server = self.server
         self._transport = cast(asyncio.Transport, transport)
         server.connections.add(self)
-        self.who = address_of(transport)
+        self.who = self._address = address_of(transport)
         self.certificate = certificate_of(transport)
         # A TLS 1.2 client can resume a session two hours later, which skips the expiry check.
         expired = self.certificate is not None and self.certificate.expires_s <= time()
@@ -242,7 +244,7 @@ class Http1Connection:
             self._speak_http2(b"")
             return
         slots = server.ops_slots if self._ops else server.slots
-        self._slot = slots.take(self.who, self)
+        self._slot = slots.take(self.who, self, use=CONNECTION)
         if self._slot is None:
             self._refuse(
                 Overloaded(
@@ -538,11 +540,16 @@ class Http1Connection:
         """Charges the connection to the request's token from now on, unless it comes from a node that
         forwards for many clients."""
         self.caller = request.caller
-        if "Raftkv-Forwarded-By" not in request.headers and request.caller.id != self.who:
-            self.who = request.caller.id
+        owner = request.caller.id or self._address
+        if "Raftkv-Forwarded-By" not in request.headers and owner != self.who:
+            self.who = owner
             for part in (self._slot, self._memory):
                 if part is not None:
                     part.move(self.who)
+
+    @property
+    def slot_use(self) -> str:
+        return CONNECTION
 
     def throttle(self) -> None:
         """Briefly stops reading from a client that sends too many requests. Does nothing while a task's body

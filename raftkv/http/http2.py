@@ -33,11 +33,12 @@ from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol, cast
 
 from raftkv.access.certificates import Certificate
-from raftkv.budget import Part
+from raftkv.budget import CONNECTION, STREAM, Part
 from raftkv.http.connection import EVICTION_S, LINGER_S, RETIRED, Server, Stall, address_of, certificate_of
 from raftkv.http.http2_requests import RequestStream
 from raftkv.net.throttled_log import ThrottledLog
 from raftkv.net.tls.transports import unsent_mark
+from raftkv.wire.headers import as_bearer
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.frames import (
     ENHANCE_YOUR_CALM,
@@ -170,6 +171,7 @@ class Http2Connection(Link):
         "_state",
         "_streams",
         "_tasks",
+        "_token",
         "_transport",
         "_unparsed",
         "_unparsed_since",
@@ -195,7 +197,10 @@ class Http2Connection(Link):
         self.active_at = monotonic()  # when bytes were last received or sent
 
         # The client, and its shares of the server's limits.
-        self.who = ""
+        self.who = ""  # its address
+        # The id of the one token that all authenticated streams have had. It is "" before the first of them,
+        # and None once they have differed.
+        self._token: str | None = ""
         self.certificate: Certificate | None = None
         self.memory = server.memory
         self._slots = server.ops_slots if ops else server.slots
@@ -252,7 +257,7 @@ class Http2Connection(Link):
         self.who = address_of(transport)
         self.certificate = certificate_of(transport)
         self._server.connections.add(self)
-        self._slot = self._slots.take(self.who, self)
+        self._slot = self._slots.take(self.who, self, use=CONNECTION)
         self.send(_server_preface(self._block_bytes_max))
         if self._slot is None:
             self._fail(Broken(ENHANCE_YOUR_CALM, f"{self._slots.capacity} connections are open already"))
@@ -556,7 +561,7 @@ class Http2Connection(Link):
         server = self._server
         # Streams whose response has ended hold no slot, but are kept until the client ends them too.
         if len(self._streams) >= self._slots.capacity + FREE_CALLS_MAX:
-            self._refuse(number, request)
+            self._refuse(number, request, self._token or self.who)
         elif not request.grpc or self._ops:
             self._open_http(number, request, ends=ends)
         elif (unary := server.grpc.unary.get(request.path.decode("latin-1"))) is None:
@@ -599,16 +604,38 @@ class Http2Connection(Link):
 
     def _take_slot(self, stream: Stream) -> Part | None:
         """Gives the stream a slot of its own. If there is none, refuses the stream and returns None."""
-        slot = stream.slot = self._slots.take(self.who, stream)
+        slots = self._slots
+        owner = self.who
+        if slots.taken >= slots.capacity:
+            owner = self._likely_owner(stream)
+            if self._token:  # If the stream is another's, it must not evict its own connection.
+                self.identified(owner)
+        slot = stream.slot = slots.take(owner, stream, use=STREAM)
         if slot is None:
-            self._refuse(stream.number, stream.received)
+            self._refuse(stream.number, stream.received, owner)
         return slot
 
-    def _refuse(self, number: int, request: RequestHeaders) -> None:
+    def _likely_owner(self, stream: Stream) -> str:
+        """Returns who a stream will be charged to once it is authenticated. When slots run out, that decides
+        whether it is refused, or takes the place of a larger holder's."""
+        token = stream.headers.get("token") or stream.headers.get("authorization")
+        if token is None:  # The client may have a certificate.
+            return self._token or self.who
+        return self._server.pipeline.admission.known_token(as_bearer(token)) or self.who
+
+    def identified(self, token_id: str) -> None:
+        """Charges the connection to the token of its streams. One that carries several tokens, as a proxy's
+        does, is charged to its address, so that it is not evicted because of one of them."""
+        if self._token is not None and self._token != token_id:
+            self._token = None if self._token else token_id
+            if self._slot is not None:
+                self._slot.move(self._token or self.who)
+
+    def _refuse(self, number: int, request: RequestHeaders, owner: str) -> None:
         """Refuses a stream for lack of slots. That costs no credit: the client could not know the limit, and
         must not lose its other streams."""
         capacity, flag = self._slots.capacity, self._server.limits.flag("connections_max")
-        _refusals.note(self.who, "stream_refused client=%s limit=%d flag=%s", self.who, capacity, flag)
+        _refusals.note(owner, "stream_refused client=%s limit=%d flag=%s", owner, capacity, flag)
         self._control_credit += CREDIT_PER_RESPONSE
         stream = self._streams.get(number)
         if stream is not None:

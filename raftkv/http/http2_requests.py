@@ -15,6 +15,7 @@ from typing import Any
 
 from raftkv.access.caller import ANYONE
 from raftkv.api.request import Request, Streamed
+from raftkv.budget import STREAM
 from raftkv.errors import Overloaded, RaftkvError
 from raftkv.http.connection import Server, send_streamed
 from raftkv.http.http2_transport import StreamTransport
@@ -177,13 +178,12 @@ class RequestStream(Stream):
         self.give_back(unconsumed)
 
     def identified(self, request: Request) -> None:
-        """See `http1.py`. Each stream of a connection may have another token."""
         self.caller = request.caller
-        if "Raftkv-Forwarded-By" not in request.headers:
-            self.who = request.caller.id
-            for part in (self.slot, self._memory):
-                if part is not None:
-                    part.move(self.who)
+        self.charge_to(request.caller.id)
+
+    @property
+    def slot_use(self) -> str:
+        return STREAM
 
     @property
     def is_idle(self) -> bool:

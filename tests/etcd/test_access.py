@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from grpc.aio import AioRpcError
 
+from raftkv.api.ledger import WATCHES_PER_SLOT
 from raftkv.api.request import Request
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
@@ -19,7 +20,7 @@ from raftkv.etcd import probes
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
 from raftkv.etcd.methods import OBSERVE, RANGE, WATCH, Method, methods
-from raftkv.etcd.services.watch import QUEUED_RESPONSES_MAX, WATCHES_PER_SLOT, WatchStream
+from raftkv.etcd.services.watch import QUEUED_RESPONSES_MAX, WatchStream
 from raftkv.etcd.transport import gateway, grpc
 from raftkv.etcd.transport.gateway import VERSIONS
 from raftkv.kv.operations.put import LeasedPut
@@ -40,6 +41,7 @@ from tests.contract.test_access import (
 )
 from tests.contract.tokens import install_token, make_token, revoke
 from tests.etcd.peers import Caller
+from tests.etcd.test_watches import watch_charge
 
 PUT = etcd.RequestOp(request_put=etcd.PutRequest(key=b"app/k"))
 GET = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"other/k"))
@@ -264,7 +266,7 @@ async def test_opening_a_watch_with_a_revoked_token_is_unauthenticated() -> None
 async def test_unread_responses_are_bounded() -> None:
     node = await start_node(Limits(), other=etcd_api())
     node.consensus.keep_history()
-    watching = WatchStream(node.service, lambda _: None, lambda: None)
+    watching = WatchStream(node.service, lambda _: None, lambda: None, charge=watch_charge(node))
     for _ in range(QUEUED_RESPONSES_MAX):
         await asyncio.wait_for(watching.queue.wait_for_room(), 20)
         watching.handle(watched(b"a"))

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftkv.api.ledger import WatchCharge
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader, RaftkvError
 from raftkv.etcd import encoding
@@ -27,6 +28,7 @@ from raftkv.service import watches
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.unit.service.test_watches import Loop, Reader, prefix, start_watches
+from tests.unit.test_budget import FakeHolder
 from tests.waiting import until
 
 PROGRESS = etcd.WatchRequest(progress_request={})
@@ -40,10 +42,14 @@ async def node() -> AsyncIterator[Node]:
     await node.close()
 
 
+def watch_charge(node: Node) -> WatchCharge:
+    return WatchCharge(node.api.ledger, "client", FakeHolder())
+
+
 class Stream:
     def __init__(self, node: Node, *, wants_leader: bool) -> None:
         self.watching = watch.WatchStream(
-            node.service, lambda _: None, lambda: None, wants_leader=wants_leader
+            node.service, lambda _: None, lambda: None, charge=watch_charge(node), wants_leader=wants_leader
         )
         self.responses: Any = self.watching.responses()
 

@@ -150,7 +150,7 @@ class Relay:
     async def _send(self, attempt: _Attempt, body: bytes) -> Response:
         """Waits for a slot, and returns the leader's response. Raises NoResponse or NoLeader."""
         slots = self._waiter_slots if _may_wait_for_lock(attempt.request) else self._slots
-        slot = Part(slots, attempt.request.connection.who, attempt)
+        slot = Part(slots, attempt.request.client, attempt)
         try:
             if not slot.resize(1):
                 await wait_unless(attempt.reason_to_stop, self._wait_for(slot))
@@ -331,7 +331,7 @@ class _RelayedBatch:
     async def response(self, slots: Budget) -> AsyncGenerator[Response | bytes, None]:
         """Yields the head of the leader's response, and then its body."""
         request = self._request
-        slot = slots.take(request.connection.who, request.connection)
+        slot = slots.take(request.client, request.connection)
         if slot is None:  # It does not wait for a slot, since a batch may take hours.
             raise Overloaded(
                 f"{slots.capacity} batches are already being forwarded to the leader; try again, or send it "

@@ -204,7 +204,7 @@ async def _with_password(request: Request, user: User, password: str) -> User:
     if len(password.encode()) > PASSWORD_BYTES_MAX:
         raise BadRequest(f"a password may have {PASSWORD_BYTES_MAX} bytes")
     request.service.check_leads()  # don't waste a hash on a follower
-    return await request.admission.hasher.run(lambda: with_password(user, password), request.connection.who)
+    return await request.admission.hasher.run(lambda: with_password(user, password), request.client)
 
 
 async def add_role(request: Request, message: pb.AuthRoleAddRequest) -> pb.AuthRoleAddResponse:

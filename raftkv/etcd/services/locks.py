@@ -14,7 +14,7 @@ from typing import Final
 from raftkv.access.guard import Superseded
 from raftkv.api import turns
 from raftkv.api.authorization import permit
-from raftkv.api.leases import lock_client, lock_turn, random_lease_id
+from raftkv.api.leases import acquire_lock, lock_turn, random_lease_id
 from raftkv.api.request import Request
 from raftkv.api.writes import check_history_and_leases, write
 from raftkv.errors import Compacted, Draining, NoLeader, NotLeader
@@ -92,7 +92,7 @@ async def _acquire(request: Request, name: bytes, lease: int, value: bytes | Non
         if request.service.leadership.leader is not None:  # otherwise the request waits for one
             check_history_and_leases(request, claim)
         await lock_turn(request, prefix)
-        return await locks.acquire(request.service, lock_request, lock_client(request))
+        return await acquire_lock(request, lock_request)
     except NotLeader:  # The request will be relayed to the leader.
         request.restart_deadline(RELAYED_WAIT_S)
         raise
@@ -140,7 +140,8 @@ async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[pb.LeaderR
             item = await service.resolver.items(claim.item, stream_deadline())
             yield pb.LeaderResponse(header=header(service, revision), kv=key_value(item))
         try:
-            with suppress(Compacted):  # the next round reads the state, and needs no history
+            # After Compacted, the next round reads the state, and needs no history.
+            with suppress(Compacted), request.pipeline.ledger.waiting(request.client):
                 await service.watches.changed(
                     ((prefix, prefix_end(prefix)),), revision, deadline=deadline_in(locks.RECHECK_S)
                 )

@@ -81,7 +81,7 @@ async def save_snapshot(
     service = request.service
     level = service.consensus.leadership.level
     with (
-        service.exports.slot(request.connection.who, request.connection),
+        service.exports.slot(request.client, request.connection),
         closing(
             SnapshotWriter(service.machine, tokens_required=request.admission.required, level=level)
         ) as file,

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Superseded
+from raftkv.api.ledger import WatchCharge
 from raftkv.errors import (
     Compacted,
     Draining,
@@ -62,7 +63,6 @@ from raftkv.system.clock import deadline_in, seconds_until
 from raftkv.values.resolver import records_of
 
 RECHECK_S: Final = 1.0  # how often an idle stream checks that its caller is still there and still authorized
-WATCHES_PER_SLOT: Final = 32  # this many watches take as much memory as a connection
 
 QUEUED_RESPONSES_MAX: Final = 100  # beyond this, the stream's requests and watches wait for the client
 QUEUED_BYTES_MAX: Final = 64 << 10
@@ -108,9 +108,8 @@ class WatchStream:
     """The watches of one stream. Pass its requests to `handle`, and send what `responses` yields.
 
     `permit` raises if the caller may not read a range, and `recheck_token` if its token is no longer valid.
-    `reserve_slots(slots)` reserves that many connection slots for the stream in total, and returns False if
-    there is no room. With `wants_leader`, which is etcd's metadata `hasleader`, the stream ends when this
-    node has no leader.
+    Each running watch is added to `charge`. With `wants_leader`, which is etcd's metadata `hasleader`, the
+    stream ends when this node has no leader.
     """
 
     def __init__(
@@ -119,13 +118,13 @@ class WatchStream:
         permit: Callable[[GetRange], None],
         recheck_token: Callable[[], None],
         *,
-        reserve_slots: Callable[[int], bool] = lambda slots: True,
+        charge: WatchCharge,
         wants_leader: bool = False,
     ) -> None:
         self._service = service
         self._permit = permit
         self._recheck_token = recheck_token
-        self._reserve_slots = reserve_slots
+        self._charge = charge
         self._wants_leader = wants_leader
         self._state = _State.NEW
         self._specs: dict[int, WatchSpec] = {}  # the watches that were accepted and have not ended, by id
@@ -172,6 +171,8 @@ class WatchStream:
         self.queue.add_created(spec.id)
         if not service.machine.history.has(spec.first_position):
             self.queue.add_compacted(spec.id, spec.first_position)
+            if self._state is _State.RESPONDING:
+                self._charge.remove([keys])
             return
         self._specs[spec.id] = spec
         if self._state is _State.RESPONDING:
@@ -189,8 +190,8 @@ class WatchStream:
             raise EtcdError(DUPLICATE_WATCH)
         self._permit(GetRange(start, end, limit=1, bytes_max=1))
         check_kept(self._service.machine)
-        if not self._reserve_slots(1 + len(self._specs) // WATCHES_PER_SLOT):
-            raise Overloaded("too many connections and watches are open")
+        if self._state is _State.RESPONDING:
+            self._charge.add([(start, end)])
         return start, end
 
     def _allocate_id(self) -> int:
@@ -214,6 +215,7 @@ class WatchStream:
         del self._specs[watch_id]
         watch = self._running.pop(watch_id, None)
         if watch is not None:
+            self._charge.remove([watch.spec.keys])
             self._paused.pop(watch, None)
             self._service.watches.leave(watch.feed, watch)
 
@@ -241,6 +243,7 @@ class WatchStream:
         ticker = _Ticker(self._woken)
         try:
             for spec in self._specs.values():
+                self._charge.add([spec.keys])
                 self._start(spec)
             while True:
                 self._woken.clear()

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterator
-from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, cast
 
@@ -21,7 +20,6 @@ from raftkv.api.authorization import permit
 from raftkv.api.parameters import TIMEOUT
 from raftkv.api.request import Handler, Planned, Request, Streamed
 from raftkv.api.routes import Route
-from raftkv.budget import Part
 from raftkv.errors import BadRequest, NoLeader, RaftkvError
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.encoding import MESSAGE
@@ -29,7 +27,7 @@ from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
 from raftkv.etcd.services import leases, locks
 from raftkv.etcd.services.maintenance import SERIES, VERSION
 from raftkv.etcd.services.transactions import operations_total_max
-from raftkv.etcd.services.watch import WATCHES_PER_SLOT, WatchStream, wait_until_current, wants_leader
+from raftkv.etcd.services.watch import WatchStream, wait_until_current, wants_leader
 from raftkv.etcd.transport import calls, json_mapping
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.service.kv_service import LONG_BYTES
@@ -178,28 +176,16 @@ async def watch(request: Request) -> Streamed:
     needs_leader = _wants_leader(request)
     await wait_until_current(request.service, wants_leader=needs_leader)
     watching = WatchStream(
-        request.service, partial(permit, request), partial(_check_client, request), wants_leader=needs_leader
+        request.service,
+        partial(permit, request),
+        partial(_check_client, request),
+        charge=request.watch_charge(request.connection),
+        wants_leader=needs_leader,
     )
     for message in messages:
         watching.handle(message)
-    responses = _with_slots(request, len(messages) // WATCHES_PER_SLOT, watching.responses())
+    responses = watching.responses()
     return Streamed(Response(200, content_type=JSON), json_mapping.lines(pb.WatchResponse, responses))
-
-
-async def _with_slots(
-    request: Request, count: int, responses: AsyncGenerator[bytes, None]
-) -> AsyncGenerator[bytes, None]:
-    """Holds `count` connection slots, besides the connection's own, until the responses end."""
-    connection = request.connection
-    slots = Part(connection.server.slots, connection.who, connection)
-    if not slots.resize(count):
-        raise connection.no_room()
-    try:
-        async with aclosing(responses):
-            async for response in responses:
-                yield response
-    finally:
-        slots.release()
 
 
 def _check_client(request: Request) -> None:

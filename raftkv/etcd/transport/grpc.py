@@ -17,6 +17,7 @@ from raftkv.access.caller import ANYONE
 from raftkv.api import turns
 from raftkv.api.pipeline import Pipeline, error_response
 from raftkv.api.request import Endpoint, Request, Streamed
+from raftkv.budget import STREAM
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, NoLeader, Overloaded, RaftkvError
 from raftkv.etcd.encoding import MESSAGE
@@ -86,6 +87,12 @@ class Call:
 
     def identified(self, request: Request) -> None:
         self.caller = request.caller
+        self.stream.charge_to(request.caller.id)
+        self.who = self.stream.who
+
+    @property
+    def slot_use(self) -> str:
+        return STREAM
 
     def is_next(self, request: Request) -> bool:
         return True

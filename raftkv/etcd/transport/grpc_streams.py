@@ -138,16 +138,11 @@ class StreamingCalls:
             permit(request, operation)
             audit_keys(request, 200)
 
-        def reserve_slots(count: int) -> bool:
-            """The stream keeps its connection slots until it ends."""
-            slot = stream.slot
-            return slot is not None and (count <= slot.size or slot.resize(count))
-
         watching = WatchStream(
             request.service,
             permit_and_audit,
             lambda: request.admission.recheck_token(request.caller),
-            reserve_slots=reserve_slots,
+            charge=request.watch_charge(stream),
             wants_leader=needs_leader,
         )
         listening = self._pipeline.spawn(_read_requests(watching, stream))

@@ -115,7 +115,7 @@ async def _create_secret_token(text: str, token: Token, request: Request) -> Res
     parts = split(text)
     assert parts is not None
     _, secret = parts
-    hashed = await request.admission.hasher.hash(secret, token, request.connection.who)
+    hashed = await request.admission.hasher.hash(secret, token, request.client)
     token = msgspec.structs.replace(token, hash=hashed)
     result = await write(request, CreateToken(token))
     assert isinstance(result, TokenCreated)

@@ -280,7 +280,7 @@ def _transferring(request: Request, size: int, *shares: Budget) -> Iterator[None
     began = monotonic()
     budgets = (*shares, share, memory)  # the smallest first
     charged_bytes = min(size, budgets[0].capacity)  # so that a single transfer always fits
-    parts = [Part(budget, connection.who, transfer) for budget in budgets]
+    parts = [Part(budget, request.client, transfer) for budget in budgets]
     try:
         if not all(part.resize(charged_bytes) for part in parts):
             raise Overloaded(

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from raftkv.api.authorization import permit, permit_renewal
-from raftkv.api.leases import lock_client, lock_turn
+from raftkv.api.leases import acquire_lock, lock_turn
 from raftkv.api.reads import linearizable_read, read_barrier
 from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import write
@@ -32,7 +32,7 @@ from raftkv.model import Item
 from raftkv.rest.schemas import leases as schemas
 from raftkv.service.kv_service import KVService
 from raftkv.service.lock_queue import claim_of, claims, lock_prefix, was_released
-from raftkv.service.locks import Comeback, LockRequest, acquire
+from raftkv.service.locks import Comeback, LockRequest
 from raftkv.service.reads.past import check_kept
 from raftkv.wire.parsing import check_key, check_value, lease_of, parse_ttl_ms, parse_wait_s, quoted
 from raftkv.wire.problems import idempotency_mismatch
@@ -87,7 +87,7 @@ async def take_lock(request: Request) -> Response:
 
 async def _acquire(request: Request, wanted: LockRequest) -> Response:
     try:
-        acquired = await acquire(request.service, wanted, lock_client(request))
+        acquired = await acquire_lock(request, wanted)
     except LockHeld as error:
         if not request.caller.may_all("read", wanted.prefix):
             error.holder = ""  # It is the value of a key that the caller may not read.

@@ -233,7 +233,7 @@ async def _delete_range(request: Request) -> RangeDeleted:
 async def export(request: Request) -> Streamed:
     await no_body(request)
     await read_barrier(request)
-    request.service.exports.check_count(request.connection.who, request.connection)
+    request.service.exports.check_count(request.client, request.connection)
     return Streamed(
         Response(200, content_type=NDJSON), export_lines(request, request.query.get("prefix", b""))
     )
@@ -243,7 +243,7 @@ async def export_lines(request: Request, prefix: bytes) -> AsyncIterator[bytes]:
     """Yields all items, page by page, as they were when the first line was requested."""
     digest = hashlib.sha256()
     count = 0
-    with request.service.exports.image(prefix, request.connection.who, request.connection) as image:
+    with request.service.exports.image(prefix, request.client, request.connection) as image:
         while page := image.next_page(EXPORT_ITEMS):
             records = await request.service.resolver.records(
                 list(page.records), stream_deadline(), keep=False

@@ -73,6 +73,7 @@ async def watch(server: Server, request: Request) -> Streamed:
     await read_barrier(request)
     machine = request.service.machine
     check_kept(machine)
+    _check_room(request, ((start, end),))
     opening = _Opening(server, request, start, end)
     can_resume = after is not None and machine.history.has(after) and after <= machine.revision
     if request.query.get("initial", False) and not can_resume:
@@ -85,6 +86,13 @@ async def watch(server: Server, request: Request) -> Streamed:
         response = opening.after(check_after(machine, after, linearizable=linearizable))
     request.revision = machine.revision  # an NDJSON client that names no position resumes from there
     return response
+
+
+def _check_room(request: Request, ranges: tuple[Range, ...]) -> None:
+    """Raises the error of `WatchCharge.add` now, while the response can still have its status."""
+    charge = request.watch_charge(request.connection)
+    charge.add(ranges)
+    charge.release()
 
 
 def _requested_position(request: Request) -> int | None:
@@ -126,7 +134,7 @@ class _Opening:
         service, connection = self._request.service, self._request.connection
         is_long = _exceeds_page(service.machine, self._start, self._end)
         if is_long:
-            service.exports.check_count(connection.who, connection)
+            service.exports.check_count(self._request.client, connection)
         return self._response(self._list_items(is_long=is_long))
 
     def _response(self, messages: AsyncIterator[bytes]) -> Streamed:
@@ -144,7 +152,7 @@ class _Opening:
             yield b": changes follow\n\n"
         service, connection = self._request.service, self._request.connection
         with service.exports.view(
-            self._start, self._end, connection.who, connection, is_long=is_long
+            self._start, self._end, self._request.client, connection, is_long=is_long
         ) as view:
             self._position = service.machine.revision
             keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
@@ -172,7 +180,7 @@ class _Opening:
             form=replace(self._form, chunked=chunked),
             position=self._position,
             check_access=partial(request.admission.recheck_token, request.caller),
-            who=request.connection.who,
+            request=request,
         )
 
 
@@ -191,11 +199,12 @@ class WatchStream(asyncio.Protocol):
     position in the history. `service/watches.py` calls `take` when there are changes after it. While the
     client does not read, the position stays where it is.
 
-    `check_access` raises once the caller may no longer read. The budgets charge `who`.
-
+    `check_access` raises once the caller may no longer read. The watch is charged to the client of
+    `request`, but does not keep that.
     """
 
     __slots__ = (
+        "_charge",
         "_check_access",
         "_ended",
         "_feed",
@@ -219,15 +228,16 @@ class WatchStream(asyncio.Protocol):
         *,
         position: int,
         check_access: Callable[[], None],
-        who: str,
+        request: Request,
     ) -> None:
         self.position = position  # Every change up to this revision has been written.
         self._server = server
         self.ranges = ranges
         self.form = form
         self._check_access = check_access
-        self._slot = Part(server.slots, who, self)
-        self._memory = Part(server.memory, who, self)  # charged while the client is not reading
+        self._slot = Part(server.slots, request.client, self, request.connection.slot_use)
+        self._memory = Part(server.memory, request.client, self)  # charged while the client is not reading
+        self._charge = request.watch_charge(self)
         self._share_bytes = 0  # its part of the last message, which all watchers of the feed share
         self._paused = False  # The transport's buffer is full. This may still change after the end.
         self._ended = False  # Set once, when the watch leaves its feed and releases its slot.
@@ -241,6 +251,10 @@ class WatchStream(asyncio.Protocol):
         self._slot.resize(1)  # takes over the request's connection slot
         server.watch_streams.add(self)
         self._feed = server.service.watches.follow(self, self.ranges, self.form)
+        try:
+            self._charge.add(self.ranges)
+        except RaftkvError as error:  # Other watches have taken the room since the request was admitted.
+            self.fail(error)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._end()
@@ -346,6 +360,7 @@ class WatchStream(asyncio.Protocol):
         self._ended = True
         server = self._server
         self._slot.release()
+        self._charge.release()
         self._memory.release()
         server.watch_streams.discard(self)
         server.service.watches.leave(self._feed, self)

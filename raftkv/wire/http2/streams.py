@@ -93,6 +93,10 @@ class Link(Protocol):
         """Returns `size` consumed bytes to the connection's receive window."""
         ...
 
+    def identified(self, token_id: str) -> None:
+        """Called when one of the streams has been authenticated."""
+        ...
+
     def leave(self) -> None:
         """Tells the client to send further requests elsewhere."""
         ...
@@ -402,6 +406,16 @@ class Stream:
         """Declares that the handler has the next `size` bytes for `write` in memory. They are charged to the
         budget while the client keeps them waiting."""
         self._held_bytes = size
+
+    def charge_to(self, token_id: str) -> None:
+        """Charges the stream to this token from now on. Each stream of a connection may have another."""
+        if token_id:
+            self.who = token_id
+            if self.slot is not None:
+                self.slot.move(token_id)
+            if self._memory is not None:
+                self._memory.move(token_id)
+            self.link.identified(token_id)
 
     def charge_memory(self, size: int) -> bool:
         """Sets the stream's charge to the memory budget. Returns False if it doesn't fit."""

@@ -78,7 +78,8 @@ async def test_an_export_renders_lines_in_small_batches() -> None:
 
     request = SimpleNamespace(
         service=SimpleNamespace(exports=exports, resolver=SimpleNamespace(records=records)),
-        connection=SimpleNamespace(who=""),
+        client="",
+        connection=None,
         admission=SimpleNamespace(recheck_token=lambda _: None),
         caller=None,
     )

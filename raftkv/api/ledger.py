@@ -1,0 +1,172 @@
+"""What this node holds for each client, on both APIs. No I/O.
+
+Everything is charged to an **owner**: the id of a token, or the address of a client without one. A connection
+belongs to its address until a request on it has been authenticated. So teams that share the address of a
+proxy are told apart by their tokens.
+
+| what is held | is charged to |
+|---|---|
+| a connection, or a stream that needs a task | `slots` |
+| an unfinished request, or an unread response | `memory` |
+| a watch | `watch_memory`; also `slots`, if it shares a stream with many others |
+| a request that waits for a lock or a change | the slot of its connection or stream |
+
+These are budgets (`raftkv/budget.py`). Nothing is refused while one has room, and then only to the owner that
+holds the most.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.budget import CONNECTION, STREAM, Budget, Holder, Part
+from raftkv.config.limits import Limits, watch_bytes_max
+from raftkv.errors import Overloaded
+from raftkv.net.throttled_log import ThrottledLog
+from raftkv.service.watch_feeds import Range
+
+_refusals: Final = ThrottledLog(logging.getLogger("raftkv.http"))
+
+WATCH_BYTES: Final = 2 << 10  # what a watch takes besides its keys, if no other has the same range
+WATCHES_PER_SLOT: Final = 32  # this many watches take as much memory as a connection
+COUNTED_OWNERS_MAX: Final = 4_096  # four times the number of tokens; addresses have no limit of their own
+
+
+@dataclass(slots=True)
+class Usage:
+    """What one owner holds on this node now, and how many requests it has sent since the node started."""
+
+    connections: int = 0
+    streams: int = 0
+    watches: int = 0
+    waiters: int = 0
+    buffer_bytes: int = 0
+    requests: int = 0
+
+
+class Ledger:
+    """The budgets of one node's clients. `machine_bytes` is the memory of the machine or the container."""
+
+    def __init__(self, limits: Limits, machine_bytes: int) -> None:
+        self.limits = limits
+        self.slots = Budget(limits.connections_max)
+        self.memory = Budget(limits.buffered_body_bytes_max)
+        self.watch_memory = Budget(watch_bytes_max(limits, machine_bytes))
+        # The pipeline adds to this itself, since a method would cost each request a call. See `add_owner`.
+        self.requests: dict[str, int] = {}
+        self._watches: Counter[str] = Counter()  # Both have only the owners whose count is not 0.
+        self._waiters: Counter[str] = Counter()
+
+    def add_owner(self, owner: str) -> None:
+        """Counts an owner's first request. If there are too many owners, the quieter half is forgotten."""
+        requests = self.requests
+        if len(requests) >= COUNTED_OWNERS_MAX:
+            for quiet in sorted(requests, key=requests.__getitem__)[: COUNTED_OWNERS_MAX // 2]:
+                del requests[quiet]
+        requests[owner] = 1
+
+    def watches_of(self, owner: str) -> int:
+        return self._watches[owner]
+
+    def count_watches(self, owner: str, change: int) -> None:
+        _add(self._watches, owner, change)
+
+    @contextmanager
+    def waiting(self, owner: str) -> Iterator[None]:
+        """Counts a request as a waiter for the duration of the block."""
+        _add(self._waiters, owner, 1)
+        try:
+            yield
+        finally:
+            _add(self._waiters, owner, -1)
+
+    def usage(self) -> dict[str, Usage]:
+        """Returns the usage of each owner that has any. It visits every connection and stream."""
+        usage: defaultdict[str, Usage] = defaultdict(Usage)
+        for slot in self.slots.parts():
+            usage[slot.caller].connections += slot.use == CONNECTION
+            usage[slot.caller].streams += slot.use == STREAM
+        for buffer in self.memory.parts():
+            usage[buffer.caller].buffer_bytes += buffer.size
+        for owner, count in self._watches.items():
+            usage[owner].watches = count
+        for owner, count in self._waiters.items():
+            usage[owner].waiters = count
+        for owner, count in self.requests.items():
+            usage[owner].requests = count
+        return dict(usage)
+
+
+class WatchCharge:
+    """The watches of one connection or stream, which is their `holder`. If another owner needs their room,
+    the holder is evicted with all of them. Call `release` when it ends."""
+
+    __slots__ = ("_bytes", "_count", "_ledger", "_memory", "_owner", "_slots")
+
+    def __init__(self, ledger: Ledger, owner: str, holder: Holder) -> None:
+        self._ledger = ledger
+        self._owner = owner
+        self._count = 0
+        self._bytes = 0
+        self._memory = Part(ledger.watch_memory, owner, holder)
+        self._slots = Part(ledger.slots, owner, holder)  # besides the holder's own
+
+    def add(self, ranges: Iterable[Range]) -> None:
+        """Charges for one more watch, on these ranges. Raises Overloaded, and has then charged nothing."""
+        ledger, size = self._ledger, _bytes_of(ranges)
+        if not self._slots.resize(self._count // WATCHES_PER_SLOT):
+            raise self._no_room(
+                f"{ledger.slots.capacity} connections are open, where {WATCHES_PER_SLOT} watches count as "
+                f"one ({ledger.limits.flag('connections_max')})"
+            )
+        if not self._memory.resize(self._bytes + size):
+            self._shrink()
+            raise self._no_room(
+                f"watches take up their share of the node's memory, {ledger.watch_memory.capacity} bytes "
+                f"({ledger.limits.flag('memory_bytes_max')})"
+            )
+        self._count += 1
+        self._bytes += size
+        ledger.count_watches(self._owner, 1)
+
+    def remove(self, ranges: Iterable[Range]) -> None:
+        """Undoes one `add`."""
+        self._count -= 1
+        self._bytes -= _bytes_of(ranges)
+        self._ledger.count_watches(self._owner, -1)
+        self._shrink()
+
+    def release(self) -> None:
+        """Undoes every `add`. Releasing twice is harmless."""
+        self._ledger.count_watches(self._owner, -self._count)
+        self._count = self._bytes = 0
+        self._shrink()
+
+    def _shrink(self) -> None:
+        """A part that was evicted is empty already, and must not grow again."""
+        self._memory.resize(min(self._memory.size, self._bytes))
+        self._slots.resize(min(self._slots.size, max(0, self._count - 1) // WATCHES_PER_SLOT))
+
+    def _no_room(self, reason: str) -> Overloaded:
+        owner, count = self._owner, self._ledger.watches_of(self._owner)
+        _refusals.note(owner, "watch_refused client=%s watches=%d", owner, count)
+        return Overloaded(
+            f"{reason}, and client {owner} holds the most, with {count} watches; cancel those that it no "
+            "longer needs"
+        )
+
+
+def _bytes_of(ranges: Iterable[Range]) -> int:
+    """The start counts twice, because the index of feeds has a copy of it."""
+    return WATCH_BYTES + sum(2 * len(start) + len(end or b"") for start, end in ranges)
+
+
+def _add(counts: Counter[str], owner: str, change: int) -> None:
+    counts[owner] += change
+    if not counts[owner]:
+        del counts[owner]
