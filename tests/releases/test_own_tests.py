@@ -29,7 +29,7 @@ PASSED_MIN = {
     "http": 335,
     "etcd": 100,
     "chart": 200,
-    "manual": 1,
+    "manual": 9,
 }
 
 
