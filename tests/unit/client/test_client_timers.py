@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import selectors
 from collections.abc import Iterator
 from dataclasses import dataclass
 from unittest import mock
@@ -13,26 +12,14 @@ import aiohttp
 import pytest
 
 from cluster.diagnosis.survey import Node, query_node
-from raftkv.client import Client, LockLost, QueueEmpty, Unavailable, coordination
+from raftkv.client import Client, LockLost, QueueEmpty, Unavailable
 from raftkv.client.responses import Response
 from raftkv.client.transport.connections import Connections
 from raftkv.net.resolver import Resolver
+from tests.unit.client.virtual import NEVER_S, virtual_runner
 
 URL = "http://127.0.0.1:1"  # Nothing connects to it.
-NEVER_S = 3600.0
 TIMEOUT_S = 15.0
-
-
-class SkippingSelector(selectors.SelectSelector):
-    """Advances its clock instead of waiting."""
-
-    now_s = 0.0
-
-    def select(self, timeout: float | None = None) -> list:
-        assert timeout is not None, "the client waits for ever"
-        self.now_s += timeout
-        assert self.now_s < NEVER_S, "the client never gives up"
-        return []
 
 
 @dataclass
@@ -51,12 +38,8 @@ class Cluster:
 
 
 @pytest.fixture
-def runner(monkeypatch) -> Iterator[asyncio.Runner]:
-    selector = SkippingSelector()
-    loop = asyncio.SelectorEventLoop(selector)
-    monkeypatch.setattr(loop, "time", lambda: selector.now_s)
-    monkeypatch.setattr(coordination, "now_s", loop.time)
-    with asyncio.Runner(loop_factory=lambda: loop) as running:
+def runner() -> Iterator[asyncio.Runner]:
+    with virtual_runner() as running:
         yield running
 
 

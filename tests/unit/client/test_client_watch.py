@@ -8,12 +8,13 @@ from typing import Any, Self, cast
 import msgspec
 import pytest
 
-from raftkv.client.responses import Response
+from raftkv.client.responses import Compacted, Response
 from raftkv.client.transport.failover import Nodes
 from raftkv.client.transport.requests import Requests
-from raftkv.client.watching import Change, Watching
+from raftkv.client.watching import Change, OpenWatch, Watching, follow
 from raftkv.model import Item
 from raftkv.wire.responses import envelope
+from tests.unit.client.virtual import Body
 
 
 class Stream:
@@ -40,11 +41,16 @@ class ScriptedClient(Watching):
     def __init__(self, *streams: Stream) -> None:
         self._remaining = list(streams)
         self._requests = cast(Requests, self)
-        self.nodes = Nodes(("http://n1",))
+        self.nodes = Nodes(("http://n1", "http://n2"))
+        self.origins: list[str] = []
         self.queries: list[dict[str, Any]] = []
+
+    def deadline(self) -> None:
+        return None
 
     async def open(self, path: str, query: dict[str, Any], **_: object) -> tuple[Stream, str]:
         self.queries.append(query)
+        self.origins.append(self.nodes.current)
         return self._remaining.pop(0), self.nodes.current
 
     async def first(self, count: int, *, initial: bool = False) -> list[tuple[int, str, str]]:
@@ -114,3 +120,54 @@ async def test_a_long_wait_is_split_into_short_requests() -> None:
 
     assert await FakeClient().changed("a/", after=7, timeout_s=60)
     assert [(request["after"], request["timeout"]) for request in requests] == [(7, "2.000s")] * 3
+
+
+async def test_a_listing_that_was_interrupted_is_forgotten_once_one_is_complete() -> None:
+    ready = {"revision": 6, "ready": True}
+    streams = ScriptedClient(Stream(5, items(5, "a")), Stream(6, ready, deleted(7, "b"), deleted(8, "c")))
+    assert await streams.first(4, initial=True) == [
+        (5, "put", "a"), (6, "delete", "a"), (7, "delete", "b"), (8, "delete", "c")
+    ]  # fmt: skip
+
+
+async def test_an_error_moves_a_watch_to_another_node_unless_the_history_is_gone() -> None:
+    streams = ScriptedClient(
+        Stream(7, {"code": "unauthenticated"}, deleted(8, "unseen")), Stream(9, {"code": "compacted"})
+    )
+    with pytest.raises(Compacted):
+        await anext(streams.watch(after=5, previous=True))
+    assert (streams.queries, streams.nodes.current) == ([{"previous": "true", "after": 5}] * 2, "http://n2")
+
+
+async def test_following_yields_whole_revisions_and_reports_each_reconnection() -> None:
+    listing = (items(5, "a"), items(5, "b"), {"revision": 5, "ready": True})
+    streams = ScriptedClient(
+        Stream(4, items(4, "cut off")),
+        Stream(5, *listing, deleted(6, "a"), {"code": "draining"}),
+        last := Stream(7, deleted(7, "b")),
+    )
+    updates = follow(streams, "", after=None, watch=(watch := OpenWatch()))
+
+    received = [await anext(updates) for _ in range(4)]
+
+    assert [(one.revision, [each.key for each in one.changes], one.is_listing) for one in received] == [
+        (5, ["a", "b"], True), (6, ["a"], False), (6, [], False), (7, ["b"], False)
+    ]  # fmt: skip
+    assert [query.get("after") for query in streams.queries] == [None, None, 6]
+    assert (watch.response, streams.origins) == (last, ["http://n1", "http://n2", "http://n1"])
+
+
+def test_a_stream_is_left_only_if_nothing_has_arrived_for_long_enough() -> None:
+    watch = OpenWatch()
+    watch.leave_if_still_at(watch.progress)  # There is none yet.
+    watch.response = body = Body()
+    before = watch.progress
+    watch.leave_if_stalled(now=10, silence_s=5)
+    body.total_bytes += 1
+    watch.leave_if_still_at(before)
+
+    closed = []
+    for now in (15, 19, 20):
+        watch.leave_if_stalled(now, silence_s=5)
+        closed.append(body.closed)
+    assert closed == [False, False, True]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack
 
 import pytest
 from hypothesis import given
@@ -375,3 +376,52 @@ def test_cache_hits_respect_max_age_and_read_your_writes(
 def test_synchronous_client_caches_too() -> None:
     with SyncClient("http://127.0.0.1:1", cache_bytes_max=MEGABYTE) as client:
         assert client._asynchronous._requests.cache is not None
+
+
+def read_into(cache: Cache, key: str, value: bytes = b"") -> None:
+    with cache.reading(key) as read:
+        cache.keep(read, Value(value, "", 1))
+
+
+def served(cache: Cache, key: str) -> bytes | None:
+    value = cache.fresh_value(key, age_ms_max=1e9, min_revision=None)
+    return value and value.value
+
+
+@pytest.mark.parametrize(("written", "is_affected"), [("a", True), (None, True), ("b", False)])
+@pytest.mark.parametrize("read_begins", ["before", "during"])
+@pytest.mark.parametrize("read_ends", ["during", "after"])
+def test_a_read_that_overlaps_a_write_of_its_key_is_not_kept(written, is_affected, read_begins, read_ends):
+    cache = Cache(10_000, lambda: 0)
+    with ExitStack() as reading:
+        if read_begins == "before":
+            read = reading.enter_context(cache.reading("a"))
+        with cache.writing(written):
+            if read_begins == "during":
+                read = reading.enter_context(cache.reading("a"))
+            if read_ends == "during":
+                cache.keep(read, Value(b"old", "", 1))
+                assert len(cache) == (not is_affected)
+        if read_ends == "after":
+            cache.keep(read, Value(b"old", "", 1))
+    assert served(cache, "a") == (None if is_affected else b"old")
+
+
+def test_replaced_and_invalidated_values_give_their_room_back() -> None:
+    cache = Cache(2 * (ENTRY_BYTES + 10), lambda: 0)  # for two entries
+    for _ in range(2):
+        for key, value in (("a", b"1"), ("b", b"1"), ("b", b"2")):
+            read_into(cache, key, value)
+        assert (served(cache, "a"), served(cache, "b")) == (b"1", b"2")
+        with cache.writing(None):
+            assert len(cache) == 0
+
+
+def test_a_key_that_was_found_missing_is_not_served_even_if_that_read_is_not_kept() -> None:
+    now_s = 0
+    cache = Cache(10_000, lambda: now_s)
+    with cache.reading("a") as slow:
+        now_s = 1
+        read_into(cache, "a", b"deleted since")
+        cache.absent(slow, store_revision=0)
+    assert served(cache, "a") is None

@@ -1,0 +1,116 @@
+"""When a lock counts as held, how it is renewed, and what its block sees once it is lost."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv.client import LockHeld, LockLost
+from raftkv.client.responses import Response
+from tests.unit.client.virtual import Attempt, Nodes, in_virtual_time, now_s, ok, refusal
+
+GONE, HELD = refusal(404, "lease_not_found"), refusal(409, "lock_held")
+TTL_S = 9
+
+
+class Cluster(Nodes):
+    """Grants and renews each lock, once it has sent the responses in `grants` and `renewals`."""
+
+    def __init__(self, *, grants: tuple[Response, ...] = (), renewals: tuple[Response, ...] = ()) -> None:
+        super().__init__()
+        self._grants, self._renewals = list(grants), list(renewals)
+
+    def respond(self, attempt: Attempt) -> Response:
+        if attempt.method == "DELETE":
+            return ok(deleted=1)
+        script = self._renewals if attempt.url.name == "keepalive" else self._grants
+        return script.pop(0) if script else ok(token=7)
+
+    def renewed_at(self) -> list[float]:
+        return [attempt.at_s for attempt in self.attempts if attempt.url.name == "keepalive"]
+
+
+class Exit(BaseException):
+    """Like KeyboardInterrupt, which would end the loop."""
+
+
+@in_virtual_time
+async def test_a_lock_is_renewed_thrice_per_ttl_and_soon_after_a_failure() -> None:
+    cluster = Cluster(renewals=(ok(), refusal(403, "forbidden")))
+    async with cluster.client.lock("a", ttl_s=TTL_S):
+        await asyncio.sleep(10)
+    await asyncio.sleep(10)
+    assert cluster.renewed_at() == [3, 6, 6.1, 9.1]
+
+
+@pytest.mark.parametrize("wait_s", [0, 60])
+@in_virtual_time
+async def test_a_waiter_asks_again_only_while_it_has_time(wait_s: float) -> None:
+    lock = Cluster(grants=(HELD, GONE)).client.lock("a", wait_s=wait_s)
+    if wait_s:
+        async with lock:
+            assert lock.token == 7
+    else:
+        with pytest.raises(LockHeld):
+            await lock.__aenter__()
+
+
+@in_virtual_time
+async def test_a_lock_is_held_only_inside_its_block_and_serves_one_block_at_a_time() -> None:
+    cluster = Cluster()
+    cluster.delay_s = 1
+    lock = cluster.client.lock("a", ttl_s=TTL_S)
+
+    async def hold() -> None:
+        async with lock:
+            await asyncio.sleep(1)
+
+    holder = asyncio.create_task(hold())
+    await asyncio.sleep(0.5)
+    for is_held in (False, True, False):  # while it is acquired, held and released
+        assert lock.held == is_held
+        with pytest.raises(RuntimeError, match="in use"):
+            await lock.__aenter__()
+        await asyncio.sleep(1)
+    await holder
+    assert not lock.held
+
+
+@in_virtual_time
+async def test_a_lock_whose_lease_is_gone_is_lost_at_once_and_can_be_acquired_again() -> None:
+    lock = Cluster(renewals=(GONE,)).client.lock("a", ttl_s=TTL_S)
+
+    async def hold() -> None:
+        async with lock:
+            try:
+                await asyncio.sleep(TTL_S)
+            finally:
+                assert (lock.held, now_s()) == (False, 3)
+
+    with pytest.raises(LockLost) as lost:
+        await hold()
+    assert isinstance(lost.value.__cause__, asyncio.CancelledError)
+    async with lock:
+        assert lock.held
+
+
+@pytest.mark.parametrize(("raised", "seen"), [(ValueError, LockLost), (Exit, Exit)])
+@in_virtual_time
+async def test_the_loss_of_a_lock_replaces_an_error_but_not_an_exit(raised, seen) -> None:
+    async def hold() -> None:
+        async with Cluster(renewals=(GONE,)).client.lock("a", ttl_s=TTL_S):
+            try:
+                await asyncio.sleep(TTL_S)
+            finally:
+                raise raised
+
+    with pytest.raises(seen):
+        await hold()
+
+
+@in_virtual_time
+async def test_leases_are_listed_to_the_last_page() -> None:
+    nodes = Nodes(ok(leases=[{"id": "1"}], next_cursor="1"), ok(leases=[{"id": "2"}]))
+    assert await nodes.client.leases() == ({"id": "1"}, {"id": "2"})
+    assert [dict(attempt.url.query) for attempt in nodes.attempts] == [{}, {"cursor": "1"}]

@@ -1,0 +1,186 @@
+"""Which of several open attempts counts, how a stream is cut into lines, and who may use a client."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from contextlib import closing, nullcontext, suppress
+from types import SimpleNamespace
+from unittest import mock
+
+import aiohttp
+import pytest
+from yarl import URL
+
+from raftkv.client.responses import Response
+from raftkv.client.retry import CUT_OFF
+from raftkv.client.transport import connections
+from raftkv.client.transport.connections import Connections, NoResponse, Race, read_lines
+from raftkv.client.transport.sessions import Link
+from raftkv.net.resolver import Resolver
+from tests.unit.client.virtual import N1, NEVER_S, Body, in_virtual_time, now_s, ok
+from tests.unit.fake_node import Drop, FakeNode, Reply
+
+BROKEN = NoResponse("broken", connected=True)
+
+
+class Scripted(Connections):
+    """Each attempt gets the next of `script`: its seconds, and its response or error."""
+
+    def __init__(self, *script: tuple[float, Response | Exception]) -> None:
+        super().__init__({}, None)
+        self._script = list(script)
+        self.links: list[Link] = []
+
+    async def request(self, *_: object, link: Link, **__: object) -> Response:
+        seconds, outcome = self._script.pop(0)
+        link.established, link.body = True, Body()
+        self.links.append(link)
+        with suppress(asyncio.CancelledError) if seconds == NEVER_S else nullcontext():  # It ends just then.
+            await asyncio.sleep(seconds)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+
+def attempt(race: Race, timeout_s: float = 1):
+    return race.request("GET", URL(N1), b"", {}, timeout_s=timeout_s)
+
+
+@pytest.mark.parametrize(
+    ("late", "counts"), [(ok(late=True), True), (Response(503, {}, b""), False), (BROKEN, False)]
+)
+@in_virtual_time
+async def test_a_late_response_counts_unless_it_is_a_failure(late, counts: bool) -> None:
+    with closing(Race(Scripted((2, late), (2, ok())), deadline=9)) as race:
+        with pytest.raises(NoResponse, match=CUT_OFF):
+            await attempt(race)
+        assert await attempt(race, timeout_s=5) == (late if counts else ok())
+
+
+@pytest.mark.parametrize(("arrives_for_s", "gives_up_at_s"), [(0, 1), (2, 3), (99, 5)])
+@in_virtual_time
+async def test_a_response_that_keeps_arriving_is_awaited_until_the_deadline(arrives_for_s, gives_up_at_s):
+    nodes = Scripted((999, ok()))
+    for second in range(arrives_for_s):
+        grow = lambda size=second + 1: setattr(nodes.links[0].body, "total_bytes", size)  # noqa: E731
+        asyncio.get_running_loop().call_later(second + 0.5, grow)
+    with closing(Race(nodes, deadline=5)) as race, pytest.raises(NoResponse):
+        await attempt(race)
+    assert now_s() == gives_up_at_s
+
+
+@in_virtual_time
+async def test_overdue_attempts_are_bounded_and_their_streams_are_closed(monkeypatch, caplog) -> None:
+    monkeypatch.setattr(connections, "OVERDUE_MAX", 2)
+    large = Response(200, {}, b"", stream=Body())
+    nodes = Scripted((NEVER_S, large), (NEVER_S, ok()), (NEVER_S, BROKEN), (999, ok()), (0, ok()))
+    with closing(Race(nodes, deadline=9)) as race:
+        for _ in range(4):
+            with pytest.raises(NoResponse):
+                await attempt(race)
+        assert (nodes.overdue, await attempt(race)) == (2, ok())
+    await asyncio.sleep(1)
+    assert (nodes.overdue, large.stream.closed, caplog.messages) == (0, True, [])
+
+
+@pytest.mark.parametrize(
+    ("pieces", "error"),
+    [((b"a\nb",), "is truncated"), ((b"a\nlong", b"er\n"), "more than 3 bytes"), ((b"a\n", 9), None)],
+)
+@in_virtual_time
+async def test_a_broken_line_is_an_error_but_the_silence_of_an_idle_stream_is_not(pieces, error) -> None:
+    lines = read_lines(Body(*pieces), silence_s=1, bytes_max=3, is_idle=lambda: True)
+    assert await anext(lines) == b"a"
+    with (
+        pytest.raises(aiohttp.ClientPayloadError, match=error) if error else pytest.raises(StopAsyncIteration)
+    ):
+        await anext(lines)
+
+
+@pytest.mark.parametrize("headers", [["Repr-Digest"], ["Accept-Ranges"], ["Repr-Digest", "Accept-Ranges"]])
+async def test_only_a_large_value_is_left_to_the_caller_to_read(headers: list[str]) -> None:
+    nodes, link = Connections({}, None), Link()
+    async with FakeNode(Reply(200, b"value", dict.fromkeys(headers, "x"))) as node:
+        response = await nodes.request("GET", URL(node.url), b"", {}, fresh=False, link=link)
+        assert (response.stream is not None) == (len(headers) == 2)
+        assert response.body or await response.stream.read() == b"value"
+        assert (link.established, link.received_bytes) == (True, 5)
+        await nodes.close()
+
+
+async def test_a_user_of_the_session_gets_aiohttps_own_errors() -> None:
+    nodes = Connections({}, None)
+    async with FakeNode(Drop()) as node:
+        with pytest.raises((aiohttp.ServerDisconnectedError, aiohttp.ClientOSError)):
+            await nodes.session().put(node.url)
+        await nodes.close()
+
+
+@pytest.mark.parametrize(
+    ("cause", "reason"),
+    [
+        (ConnectionRefusedError(errno.ECONNREFUSED, "Connect call failed"), "connection refused"),
+        (ConnectionResetError("during the handshake"), "during the handshake"),
+        (OSError(1, "certificate verify failed"), "certificate verify failed"),
+        (TimeoutError(), CUT_OFF),
+    ],
+)
+async def test_a_failure_to_connect_is_named_by_its_cause(cause: OSError, reason: str) -> None:
+    nodes = Connections({}, None)
+    error = aiohttp.ClientConnectorError(mock.Mock(), cause)
+    nodes.session = lambda **_: mock.Mock(request=mock.Mock(side_effect=error))
+    with pytest.raises(NoResponse, match=f"{reason}$") as failure:
+        await nodes.request("GET", URL(N1), b"", {}, fresh=False)
+    assert not failure.value.connected
+
+
+async def test_a_slow_connection_extends_the_timeout_only_until_one_succeeds(monkeypatch) -> None:
+    monkeypatch.setattr(connections, "system_context", lambda: "the system's CAs")
+    nodes = Connections({}, None)
+    send = mock.AsyncMock(side_effect=[aiohttp.ConnectionTimeoutError, *[mock.Mock(status=200)] * 2])
+    nodes.session = lambda **_: mock.Mock(request=send)
+    for _ in range(3):
+        with suppress(NoResponse):
+            await nodes.open("GET", URL("https://127.0.0.1:1"), None, {})
+    assert [call.kwargs["timeout"].sock_connect for call in send.mock_calls] == [1, 2, 1]
+    assert send.mock_calls[0].kwargs["ssl"] == "the system's CAs"
+
+
+async def test_a_lookup_asks_for_the_nodes_name_unless_the_client_is_closed(monkeypatch) -> None:
+    monkeypatch.setattr(Resolver, "learn", learn := mock.AsyncMock())
+    nodes = Connections({}, None)
+    await nodes.look_up("http://n1:1", 1)
+    await nodes.close()
+    with pytest.raises(RuntimeError, match="is closed"):
+        await nodes.look_up("http://n1:1", 1)
+    learn.assert_awaited_once_with("n1", 1)
+
+
+def test_a_client_moves_to_another_loop_only_once_its_own_is_closed(monkeypatch) -> None:
+    monkeypatch.setattr(connections, "open_session", lambda *arguments, **_: arguments[-1:])
+    monkeypatch.setattr(connections, "close_session", close := mock.AsyncMock())
+    nodes = Connections({}, None)
+
+    async def session() -> tuple[Resolver]:
+        return nodes.session()
+
+    with asyncio.Runner() as own:
+        (first,) = own.run(session())
+        with asyncio.Runner() as other, pytest.raises(RuntimeError, match="another event loop"):
+            other.run(session())
+    assert asyncio.run(session()) != (first,)
+    asyncio.run(nodes.close())
+    close.assert_not_awaited()  # Its loop is gone.
+
+
+async def test_a_forked_child_neither_uses_nor_closes_its_parents_connections() -> None:
+    nodes = Connections({}, None)
+    session = nodes.session()
+    with mock.patch.object(connections, "os", SimpleNamespace(getpid=lambda: -1)):
+        with pytest.raises(RuntimeError, match="fork"):
+            nodes.session()
+        await nodes.close()
+    assert not session.closed
+    await nodes.close()
+    assert session.closed

@@ -1,0 +1,163 @@
+"""When an upload gives up, starts again, or leaves its outcome unknown. The nodes are scripted."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections.abc import Callable
+from typing import NamedTuple
+
+import pytest
+
+from raftkv.client import BadRequest, Client, OutcomeUnknown, Unavailable, writes
+from raftkv.client.responses import Response
+from raftkv.client.transport import uploads
+from raftkv.client.transport.connections import NoResponse
+from raftkv.client.transport.requests import requests_of
+from tests.unit.client.virtual import N1, N2, NEVER_S, in_virtual_time, now_s, ok, refusal
+
+VALUE = b"abcdefgh"  # four blocks
+TIMEOUT_S = 10
+STORED = ok(revision=1)
+ALL = len(VALUE) + 1  # pieces, and the end of the body
+
+
+class Node(NamedTuple):
+    """Reads `pieces` of the body, each in `piece_s`. Then responds, breaks (None), or is silent (seconds)."""
+
+    pieces: int
+    then: Response | float | None = None
+    piece_s: float = 0
+
+
+class Cluster:
+    """Each attempt meets the next of `nodes`, of which the last repeats."""
+
+    def __init__(self, *nodes: Node, **options: object) -> None:
+        self.client = Client((N1, N2), timeout_s=TIMEOUT_S, **options)
+        self.nodes = list(nodes)
+        self.attempts: list[tuple[float, str]] = []
+        self.headers: list[dict] = []
+        self.received = b""
+        requests_of(self.client).connections.request = self._request
+
+    async def _request(self, method, url, body, headers, *, fresh) -> Response:
+        node = self.nodes.pop(0) if len(self.nodes) > 1 else self.nodes[0]
+        self.attempts.append((now_s(), str(url.origin())))
+        self.headers.append(headers)
+        self.received = b""
+        try:
+            for _ in range(node.pieces):
+                self.received += await anext(body, b"")
+                await asyncio.sleep(node.piece_s)
+        except OSError:
+            raise NoResponse("the body failed", connected=True) from None
+        if isinstance(node.then, Response):
+            return node.then
+        await asyncio.sleep(node.then or 0)
+        raise NoResponse("reset", connected=True)
+
+
+class Pipe(io.BytesIO):
+    def seekable(self) -> bool:
+        return False
+
+
+@pytest.fixture(autouse=True)
+def tiny_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def at_once(job: Callable):
+        return job()
+
+    for module in (uploads, writes):
+        monkeypatch.setattr(module, "in_thread", at_once)
+        monkeypatch.setattr(module, "STREAMED_BYTES_MIN", 2)
+    monkeypatch.setattr(uploads, "READ_BYTES", 2)
+    monkeypatch.setattr(uploads, "SEND_BYTES", 1)
+
+
+@in_virtual_time
+async def test_an_upload_lasts_as_long_as_it_advances_even_across_nodes() -> None:
+    cluster = Cluster(Node(4, piece_s=4), Node(ALL, STORED, piece_s=9))
+    await cluster.client.put("a", VALUE)
+    assert ([node for _, node in cluster.attempts], cluster.received) == ([N1, N2], VALUE)
+    assert cluster.headers[0] == cluster.headers[1]
+    assert cluster.headers[0]["Content-Length"] == "8"
+
+
+@in_virtual_time
+async def test_waiting_for_the_file_is_no_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def slowly(job: Callable):
+        await asyncio.sleep(2 * TIMEOUT_S)
+        return job()
+
+    monkeypatch.setattr(uploads, "in_thread", slowly)
+    cluster = Cluster(Node(ALL, STORED))
+    await cluster.client.put("a", VALUE)
+    assert len(cluster.attempts) == 1
+
+
+@in_virtual_time
+async def test_each_node_that_does_not_accept_gives_the_next_more_time() -> None:
+    cluster = Cluster(Node(0, NEVER_S))
+    with pytest.raises(Unavailable, match="no response in time"):
+        await cluster.client.put("a", VALUE)
+    first, second, third = (at_s for at_s, _ in cluster.attempts)
+    assert (first, 2.5 < second < 2.6, 7.5 < third < 7.6, now_s()) == (0, True, True, TIMEOUT_S)
+
+
+@pytest.mark.parametrize("file", [io.BytesIO, Pipe])
+@pytest.mark.parametrize("pieces", [3, len(VALUE), ALL])
+@pytest.mark.parametrize("then", [None, NEVER_S], ids=["breaks", "stalls"])
+@in_virtual_time
+async def test_the_outcome_is_unknown_only_if_a_node_may_have_had_all(file, pieces: int, then) -> None:
+    has_all = pieces == ALL or (pieces == len(VALUE) and file is not Pipe)  # Only its end completes a pipe.
+    cluster = Cluster(Node(pieces, then))
+    with pytest.raises(OutcomeUnknown if has_all else Unavailable):
+        await cluster.client.put("a", file(VALUE))
+    assert now_s() <= 2 * TIMEOUT_S
+    assert file is not Pipe or len(cluster.attempts) == 1
+
+
+@in_virtual_time
+async def test_sending_everything_again_gains_no_time() -> None:
+    with pytest.raises(OutcomeUnknown):
+        await Cluster(Node(ALL, 6), Node(ALL, NEVER_S)).client.put("a", VALUE)
+    assert now_s() == TIMEOUT_S
+
+
+@pytest.mark.parametrize(("idempotent", "key"), [(True, None), (True, "own"), (False, "own"), (False, None)])
+@in_virtual_time
+async def test_an_upload_in_doubt_is_repeated_only_with_an_idempotency_key(idempotent, key) -> None:
+    cluster = Cluster(Node(ALL), Node(ALL, STORED), idempotent=idempotent)
+    if idempotent or key:
+        await cluster.client.put("a", VALUE, idempotency_key=key)
+        assert cluster.headers[1]["Idempotency-Key"].startswith(key or "upload-")
+    else:
+        with pytest.raises(OutcomeUnknown):
+            await cluster.client.put("a", VALUE)
+        assert ["Idempotency-Key" in headers for headers in cluster.headers] == [False]
+
+
+@pytest.mark.parametrize(
+    ("response", "error"), [(refusal(403, "forbidden"), BadRequest), (ok(sha256="other"), OutcomeUnknown)]
+)
+@in_virtual_time
+async def test_a_rejection_or_another_digest_is_final(response: Response, error: type) -> None:
+    cluster = Cluster(Node(ALL, response))
+    with pytest.raises(error):
+        await cluster.client.put("a", VALUE)
+    assert len(cluster.attempts) == 1
+
+
+@in_virtual_time
+async def test_a_file_that_shrinks_or_has_text_is_not_stored() -> None:
+    class Shrinking(io.BytesIO):
+        def read(self, size: int = -1) -> bytes:
+            return super().read(size) if self.tell() < 4 else b""
+
+    cluster = Cluster(Node(ALL, STORED))
+    with pytest.raises(OSError, match="shrank from 8 to 4 bytes"):
+        await cluster.client.put("a", Shrinking(VALUE))
+    with pytest.raises(TypeError, match="binary mode"):
+        await cluster.client.put("a", io.StringIO("text"))
+    assert len(cluster.attempts) == 1
