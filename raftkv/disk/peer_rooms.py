@@ -2,7 +2,8 @@
 
 Followers must store whatever the leader accepts. Once too many of them are full, not even a delete commits.
 So a leader must stop accepting data when the followers that it needs for a majority run short, however much
-room it has itself. The figures come from the members' fitness reports.
+room it has itself. Who can be in that majority comes from the members' records, and the figures from their
+reports.
 """
 
 from __future__ import annotations
@@ -41,10 +42,8 @@ class PeerRooms:
         rooms = self.low_rooms()
         if self._room_of_majority(rooms) is None:
             return Stage.AMPLE
-        unfit = {
-            peer for peer, report in self._fitness.current_reports().items() if "no_room" in report.reasons
-        }
-        lasting = {peer: room for peer, room in rooms.items() if peer in unfit}
+        full = {record.name for record in self._fitness.records if record.lacks_disk}
+        lasting = {peer: room for peer, room in rooms.items() if peer in full}
         return Stage.RECLAIMING if self._room_of_majority(lasting) is None else Stage.LOW
 
     def expected_room_bytes(self, copies: int) -> int | None:
@@ -67,7 +66,12 @@ class PeerRooms:
         core = self._core
         if not core.is_leader:
             return None
-        reachable = core.replication.reachable
+        # The room on a disk that hangs is of no use. One that only waits for space will be needed again.
+        reachable = {
+            record.name
+            for record in self._fitness.records
+            if record.stores or (record.responds and record.lacks_disk)
+        }
         members = set(reachable).difference(rooms)
         if is_majority(members, core.members.voters):
             return None

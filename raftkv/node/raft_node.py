@@ -33,7 +33,7 @@ from msgspec import structs
 
 from raftkv.backup.layout.store import BackupStore
 from raftkv.disk.space import DiskSpace
-from raftkv.errors import Draining, Fatal, NotReady, Overloaded, RaftkvError, TransferFailed
+from raftkv.errors import Draining, Fatal, NotReady, Overloaded, QuorumAtRisk, RaftkvError, TransferFailed
 from raftkv.journal.kernel_sync import KernelSync
 from raftkv.kv.command import encode
 from raftkv.kv.machine import Machine
@@ -56,6 +56,7 @@ from raftkv.peers.tunnel import Accept
 from raftkv.raft.engine import Engine
 from raftkv.raft.engine_setup import EngineSettings
 from raftkv.raft.health.fitness import Condition
+from raftkv.raft.health.records import quorum_of
 from raftkv.raft.membership import Change, MembershipPlan, Remove
 from raftkv.raft.messages import Message
 from raftkv.raft.ports import NO_ARCHIVE, Hooks
@@ -106,7 +107,7 @@ class RaftNode:
         *,
         on_fatal: Callable[[Fatal], None],
         on_removed: Callable[[Fatal], None] | None = None,
-        on_room: Callable[[], None] = lambda: None,
+        on_records: Callable[[], None] = lambda: None,
         surroundings: Callable[[], Condition] = Condition,
         remote: BackupStore | None = None,
         credentials: Credentials | None = None,
@@ -114,14 +115,14 @@ class RaftNode:
         """`remote` is the cluster's backup store, and `credentials` enable peer TLS.
 
         `on_fatal` is called when the node must stop. `on_removed` replaces it if the node was removed, but
-        can still finish its requests. `on_room` is called when another member reports the room on its disk.
+        can still finish its requests. `on_records` is called when the members' records were updated.
         `surroundings` returns the part of the node's fitness that only the caller can observe.
         """
         self._settings = settings
         self._credentials = credentials
         self._on_fatal = on_fatal
         self._on_removed = on_removed or on_fatal
-        self._on_room = on_room
+        self._on_records = on_records
         self._surroundings = surroundings
         self._phase = _Phase.SERVING
 
@@ -259,7 +260,7 @@ class RaftNode:
                 on_applied=self._entries_applied,
                 on_role=self._note_leadership,
                 on_forwarded=lambda writes: self._accept_forwarded(writes),
-                on_room=self._on_room,
+                on_records=self._on_records,
                 on_sync=self.measures.synced,
                 on_membership=links.membership_changed,
                 on_snapshot=disk.reserve.renew_journal_part,
@@ -334,7 +335,10 @@ class RaftNode:
         assert self.disk_space is not None
         failing_jobs = sorted(self.supervisor.lasting_failures().items())
         condition = structs.replace(
-            condition, space_bytes=self.disk_space.space_bytes, failing_jobs=failing_jobs
+            condition,
+            space_bytes=self.disk_space.space_bytes,
+            failing_jobs=failing_jobs,
+            not_ready=self._why_not_ready(),
         )
         if self._stores is not None:
             condition = self._stores.add_condition(condition)
@@ -551,21 +555,38 @@ class RaftNode:
 
     def plan_membership(self, change: Change) -> MembershipPlan:
         engine = self._running_engine()
-        return MembershipPlan(
-            engine.membership, engine.changes.plan(change), engine.core.replication.reachable
-        )
+        records_for = engine.fitness.records_for
+        after = engine.changes.plan(change)
+        return MembershipPlan(quorum_of(records_for(engine.membership)), quorum_of(records_for(after)))
 
     async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership:
         """A leader can't remove itself, so it hands over first. The engine then rejects the change as any
         follower's does, and the caller repeats it at the new leader."""
         engine = self._running_engine()
+        await self._prove_quorum(engine, change, deadline)  # A refused change must not move leadership.
         if change == Remove(engine.name) and engine.core.is_leader:
-            engine.changes.plan(change)  # A change that would be refused must not move leadership.
             await self._transfer(engine, to=None)
         applied: asyncio.Future[Sequence[Applied]] = self._loop.create_future()
         after = engine.change_membership(change, callback_for(applied), _time_to_write_s(deadline))
         await applied
         return after
+
+    async def _prove_quorum(self, engine: Engine, change: Change, deadline: Deadline) -> None:
+        """Returns once a majority of the new voters has shown that it stores entries. Raises like
+        `change_membership`. Half of the time is left for the change itself."""
+        after = engine.changes.plan(change)
+        if after.voters == engine.membership.voters or engine.changes.has_proven_quorum(after):
+            return
+        index, end = engine.probe_disks(), self._loop.time() + seconds_until(deadline) / 2
+        while not engine.changes.has_proven_quorum(after, index=index):
+            if self._loop.time() >= end:
+                late = (name for name in after.voters if engine.core.match_index.get(name, index) < index)
+                raise QuorumAtRisk(
+                    f"{', '.join(late)} did not store an entry in time, and after this change the cluster "
+                    "could commit nothing without that. Check their disks, or give the request more time"
+                )
+            await asyncio.sleep(LEADER_POLL_S)
+            engine.changes.plan(change)  # Leadership may have moved, or a record may show the cause by now.
 
     async def transfer_leadership(self, to: str | None) -> None:
         await self._transfer(self._running_engine(), to)

@@ -6,7 +6,6 @@ reachable if there is a connection to it. `with_engine` refines that for a node 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal
@@ -17,8 +16,8 @@ from raftkv.model import Member
 from raftkv.node import measures
 from raftkv.node.links import Links
 from raftkv.node.settings import NodeSettings
-from raftkv.raft.core.quorum import Quorum, quorum_of
 from raftkv.raft.engine import Engine
+from raftkv.raft.health.records import MemberRecord, quorum_of
 from raftkv.raft.status import JournalStatus, Leadership, NodeStatus, PeerStatus, Role, SnapshotStatus
 from raftkv.system.clock import now_s
 
@@ -40,6 +39,7 @@ def node_status(
         else _peer_status(member, leadership, links)
         for member in links.known.members
     )
+    members = tuple(MemberRecord(peer.name, peer.role != "learner", peer.reachable) for peer in peers)
     return NodeStatus(
         name=settings.name,
         cluster_id=links.cluster,
@@ -54,7 +54,8 @@ def node_status(
             id=None, index=0, term=0, bytes=0, store=str(settings.data_dir / "snapshots")
         ),
         peers=peers,
-        quorum=_quorum(peers, responsive={peer.name for peer in peers if peer.reachable}),
+        members=members,
+        quorum=quorum_of(members),
         ready=not why_not_ready,
         ready_reason=why_not_ready,
         started=False,
@@ -70,13 +71,15 @@ def with_engine(
     """Returns `status` with what only a running member knows."""
     core = engine.core
     silent = core.liveness.silent_s()
+    members = engine.fitness.records_of((peer.name for peer in status.peers), status.quorum.learners)
     return replace(
         status,
         commit_index=core.commit_index,
         applied_index=core.last_applied,
         snapshot=_with_snapshot(status.snapshot, engine),
         peers=tuple(_with_progress(peer, engine, is_silent=peer.name in silent) for peer in status.peers),
-        quorum=_quorum(status.peers, responsive={peer.name for peer in status.peers}.difference(silent)),
+        members=tuple(members),
+        quorum=quorum_of(members),
         started=started,
         protocol_level=core.committed_membership.level,
         unfit=engine.fitness.defects,
@@ -137,12 +140,6 @@ def _snapshot_state(engine: Engine) -> Literal["installing", "writing", "idle"]:
     if engine.catch_up.running:
         return "installing"
     return "writing" if engine.compaction.running else "idle"
-
-
-def _quorum(peers: Sequence[PeerStatus], responsive: Collection[str]) -> Quorum:
-    voters = [peer.name for peer in peers if peer.role != "learner"]
-    learners = [peer.name for peer in peers if peer.role == "learner"]
-    return quorum_of(voters, learners, responsive)
 
 
 def _own_status(member: Member, leadership: Leadership, client_url_error: str) -> PeerStatus:

@@ -24,7 +24,7 @@ through `Hooks`, and may query a public part directly.
     snapshot_sender         sends a snapshot to a follower that is further behind
     first_commands          logs a new leader's settings and clock
     changes                 changes the membership
-    fitness, transfer       judges who should lead, and hands over
+    fitness, transfer       keeps a record of each member, judges who should lead, and hands over
 """
 
 from __future__ import annotations
@@ -153,9 +153,11 @@ class Engine:
         self.receiver = ForwardReceiver(core, self._send_or_deliver, hooks.on_forwarded)
         self.deadlines = Deadlines(self.applier, self._propose_for_leases, clock)
         self._first_commands = FirstCommands(core, self.applier, self.proposals, settings, hooks)
-        self.changes = MembershipChanges(core, self.proposals, hooks, self._check_accepts_writes)
 
-        self.fitness = FitnessMonitor(core, self.syncs.timer, hooks)
+        self.fitness = FitnessMonitor(core, self.syncs, hooks)
+        self.changes = MembershipChanges(
+            core, self.applier, self.proposals, self.fitness, hooks, self._check_accepts_writes
+        )
         self.transfer = Transfer(core, self.fitness, self.syncs.timer)
         self.agreement = Agreement(core, self.applier)
 
@@ -289,6 +291,13 @@ class Engine:
         after = self.changes.begin(change, done, timeout_s)
         self._advance_soon()
         return after
+
+    def probe_disks(self) -> int:
+        """Appends an entry that does nothing, and returns its index. Whoever acknowledges it has a disk that
+        works. Raises NotLeader, NoLeader or Draining."""
+        self._check_accepts_writes()
+        self._advance_soon()
+        return self.core.append(NO_OP)
 
     def maintain_members(
         self,
@@ -517,6 +526,7 @@ class Engine:
                 self.core.receive(peer, instance, message)
             case FitnessReport():
                 self.fitness.on_report(peer, message)
+                self._first_commands.limit_history(self.fitness.history_bytes_max())
                 self._snapshot_sender.rescue_if_full(peer, message, self.applier.machine.image_bytes)
             case StateHash():
                 self.agreement.on_message(peer, message)

@@ -17,7 +17,7 @@ that with the node that responds there.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -27,7 +27,8 @@ from msgspec.structs import replace
 from raftkv.errors import BadRequest, MemberExists, NoSuchMember, NotCaughtUp, QuorumAtRisk
 from raftkv.levels import WITH_PLACEHOLDERS
 from raftkv.model import Member, Membership, StoreList
-from raftkv.raft.core.quorum import quorum_of
+from raftkv.raft.core.quorum import Quorum, majority
+from raftkv.raft.health.records import MemberRecord, accepts_data
 from raftkv.raft.messages import MEMBERSHIP
 
 MEMBERS_MAX = 9  # more than five voters only add latency; nine leaves room for learners
@@ -112,11 +113,10 @@ Change = Add | Reserve | Introduce | Bind | Promote | Remove | Move | Redirect |
 
 
 class MembershipPlan(NamedTuple):
-    """What a change would do, and which members respond to the leader now."""
+    """The quorum before and after a change."""
 
-    before: Membership
-    after: Membership
-    reachable: frozenset[str]
+    before: Quorum
+    after: Quorum
 
 
 def changed(before: Membership, change: Change, *, term: int, index: int) -> Membership:
@@ -238,21 +238,30 @@ def _sorted_by_name(members: Collection[Member]) -> tuple[Member, ...]:
     return tuple(sorted(members, key=lambda member: member.name))
 
 
-def check_quorum(
-    before: Membership, after: Membership, reachable: Collection[str], cut_off: str | None = None
-) -> None:
-    """Raises QuorumAtRisk if too few of the new voters are reachable to commit anything. `cut_off` is a
-    member that the change makes unreachable."""
-    if after.voters == before.voters and cut_off is None:
-        return
-    reachable = [name for name in reachable if name != cut_off]
-    quorum = quorum_of(after.voters, after.learners, reachable)
-    if quorum.tolerance >= 0:
-        return
-    silent = [name for name in after.voters if name not in reachable]
-    raise QuorumAtRisk(
-        f"after this change {quorum.quorum} of the voters {', '.join(after.voters)} must respond, but "
-        f"{', '.join(silent)} do not, so the cluster would lose its quorum. Bring them back or remove them"
+def check_quorum(before: Sequence[MemberRecord], after: Sequence[MemberRecord]) -> None:
+    """Raises QuorumAtRisk if a change would end writes. It takes effect at once, and without a quorum it
+    can't be taken back. The arguments are the records of the members before and after it."""
+    voters = [record for record in after if record.is_voter]
+    if _lack_majority(voters, lambda voter: voter.is_dependable):
+        raise _quorum_at_risk(voters, [voter.why_undependable for voter in voters if not voter.is_dependable])
+    # If the disks are full already, replacing members may be the very cure.
+    if _lack_majority(voters, accepts_data) and not _lack_majority(before, accepts_data):
+        full = [voter for voter in voters if not accepts_data(voter)]
+        raise _quorum_at_risk(
+            voters, [voter.why_undependable or f"{voter.name} has no room on its disk" for voter in full]
+        )
+
+
+def _lack_majority(records: Sequence[MemberRecord], counts: Callable[[MemberRecord], bool]) -> bool:
+    voters = [record for record in records if record.is_voter]
+    return sum(map(counts, voters)) < majority(len(voters))
+
+
+def _quorum_at_risk(voters: Sequence[MemberRecord], causes: Sequence[str]) -> QuorumAtRisk:
+    return QuorumAtRisk(
+        f"after this change {majority(len(voters))} of the voters {', '.join(each.name for each in voters)} "
+        f"must respond and store each write, so the cluster would lose its quorum: {'; '.join(causes)}. "
+        "Bring them back or remove them"
     )
 
 

@@ -12,10 +12,14 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.errors import ChangeInFlight, NoLeader, NotCaughtUp, RaftkvError
+from raftkv.errors import ChangeInFlight, NoLeader, NotCaughtUp, QuorumAtRisk, RaftkvError
 from raftkv.levels import WITH_DEPARTURES
 from raftkv.model import Membership, StoreList
+from raftkv.raft.applier import Applier
 from raftkv.raft.core.core import Core
+from raftkv.raft.core.quorum import is_majority
+from raftkv.raft.health.fitness_monitor import FitnessMonitor
+from raftkv.raft.health.records import MemberRecord, tightest_voter
 from raftkv.raft.membership import (
     Change,
     Promote,
@@ -32,33 +36,26 @@ from raftkv.raft.requests.proposals import Done, Proposals
 
 log = logging.getLogger("raftkv.raft")
 
-# A member that lacks no more committed entries than this has caught up, however long that took.
-CAUGHT_UP_ENTRIES = 100
-
 DEPARTURE_S_MAX: Final = 70.0  # the longest `--drain-seconds`, and the shutdown after it
-
-
-def keeps_up(core: Core, peer: str) -> bool:
-    """Returns whether the peer responds, and lags no more than distance and a slow disk explain."""
-    return (
-        peer in core.replication.reachable and core.replication.progress[peer].lag_s <= core.timing.lag_s_max
-    )
-
-
-def is_caught_up(core: Core, peer: str) -> bool:
-    """Returns whether the peer could vote or lead without delaying commits."""
-    return core.commit_index - core.match_index.get(peer, 0) <= CAUGHT_UP_ENTRIES or keeps_up(core, peer)
 
 
 class MembershipChanges:
     """Checks and proposes changes. `check_leads` raises an error if this node does not accept writes."""
 
     def __init__(
-        self, core: Core, proposals: Proposals, hooks: Hooks, check_leads: Callable[[], None]
+        self,
+        core: Core,
+        applier: Applier,
+        proposals: Proposals,
+        fitness: FitnessMonitor,
+        hooks: Hooks,
+        check_leads: Callable[[], None],
     ) -> None:
         self.departures = Departures(core)
         self._core = core
+        self._applier = applier
         self._proposals = proposals
+        self._fitness = fitness
         self._hooks = hooks
         self._check_leads = check_leads
         self._logged = (0, False)  # The index of the membership last logged, and whether it was committed.
@@ -75,8 +72,22 @@ class MembershipChanges:
         after = changed(core.membership, change, term=core.term, index=core.last_index + 1)
         self._check_quorum(change, after)
         if isinstance(change, Promote):
-            self._check_caught_up(change.name)
+            self._check_can_vote(change.name)
         return after
+
+    def has_proven_quorum(self, after: Membership, *, index: int | None = None) -> bool:
+        """Whether a majority of these voters has just stored an entry, or else has the one at `index`.
+
+        In a quiet cluster a disk can hang unnoticed, and the change would be the first entry to need it.
+        """
+        core = self._core
+        oldest = core.clock() - core.timing.lag_s_max
+        proven = (
+            peer
+            for peer, progress in core.replication.progress.items()
+            if (progress.stored_at > oldest if index is None else core.match_index[peer] >= index)
+        )
+        return is_majority((core.name, *proven), frozenset(after.voters))
 
     def begin(self, change: Change, done: Done, timeout_s: float = math.inf) -> Membership:
         """Appends the change, which takes effect at once. `done` is called as in `Engine.propose`.
@@ -103,26 +114,41 @@ class MembershipChanges:
         return not core.leading or core.members.index > core.commit_index
 
     def _check_quorum(self, change: Change, after: Membership) -> None:
-        core = self._core
-        # A new leader takes every member for responsive at first, even one that it has no connection to.
-        reachable = core.replication.reachable & {core.name, *core.connected}
-        if isinstance(change, Redirect):
-            # A redirected member is lost until it restarts. A sole voter needs no connection to itself.
-            cut_off = change.name if len(after.voters) > 1 else None
-            check_quorum(core.membership, after, reachable - self._hooks.awaiting_move(), cut_off)
-        else:
-            check_quorum(core.membership, after, reachable)
+        before = self._core.membership
+        lost: set[str] = set()
+        # A redirected member is lost until it restarts. A sole voter needs no connection to itself.
+        if isinstance(change, Redirect) and len(after.voters) > 1:
+            lost = {change.name, *self._hooks.awaiting_move()}
+        elif after.voters == before.voters:
+            return
+        records = [
+            MemberRecord(record.name, record.is_voter, responds=False) if record.name in lost else record
+            for record in self._fitness.records_for(after)
+        ]
+        check_quorum(self._fitness.records_for(before), records)
 
-    def _check_caught_up(self, name: str) -> None:
+    def _check_can_vote(self, name: str) -> None:
         core = self._core
-        match_index = core.match_index[name]
-        responds = name in core.replication.reachable
-        if not responds or not is_caught_up(core, name):
+        (learner,) = self._fitness.records_of([name])
+        if not learner.is_dependable:
             raise NotCaughtUp(
-                f"{name} has the log up to {match_index} of {core.commit_index}"
-                f"{'' if responds else ' and does not respond'}: as a voter it would delay "
-                "commits. Try again when it has caught up, or add it with auto_promote"
+                f"{name} has the log up to {core.match_index[name]} of {core.commit_index}, and as a voter "
+                f"it would delay commits: {learner.why_undependable}. Try again when it has caught up, or "
+                "add it with auto_promote"
             )
+        # If the memory of the voters is full as well, nothing gets worse.
+        data_bytes = self._applier.machine.bytes
+        tightest = tightest_voter(self._fitness.records_for(core.membership))
+        if learner.is_full(data_bytes) and not (tightest is not None and tightest.is_full(data_bytes)):
+            raise QuorumAtRisk(
+                f"{name} has no memory left, so as a voter it would stop all writes that add data: give it "
+                "as much memory as the voters have"
+            )
+
+    def _has_kept_up(self, name: str) -> bool:
+        """Whether a whole round of replication was fast. Nobody waits for an automatic promotion, so it
+        asks for more evidence than one by hand."""
+        return self._core.replication.progress[name].lag_s <= self._core.timing.lag_s_max
 
     def begin_due(
         self, change_due: Callable[[str], Change | None], level: int, store: StoreList | None
@@ -143,7 +169,7 @@ class MembershipChanges:
             return True
         for name in membership.names:
             change: Change | None = change_due(name)
-            if change is None and name in membership.promoting and keeps_up(core, name):
+            if change is None and name in membership.promoting and self._has_kept_up(name):
                 change = Promote(name)
             if change is not None and self._try(change):
                 return True
@@ -219,4 +245,4 @@ class Departures:
 
     def _responds(self, name: str) -> bool:
         core = self._core
-        return core.is_leader and name in core.connected and name in core.replication.reachable
+        return core.is_leader and name in core.replication.responding

@@ -197,15 +197,25 @@ class StateHash(_Message, frozen=True, tag="sh"):
 
 
 class FitnessReport(_Message, frozen=True, tag="ft"):
-    """Why the sender is unfit to lead, or nothing if it is fit. Level 6; see `health/fitness_monitor.py`."""
+    """What the sender says about itself to every member. Level 6; see `health/fitness_monitor.py`."""
 
-    reasons: tuple[str, ...]
+    reasons: tuple[str, ...]  # why it is unfit to lead
     low_room_bytes: int | None = None  # the room on its disk, if that is low
     room_bytes: int | None = None  # the same, low or not, when it had applied `applied_index`
     applied_index: Number = 0
     stores: Number = 0  # for this and the next, see `fitness.Condition`
     space_bytes: int | None = None
     symptoms: tuple[str, ...] = ()  # see `fitness.symptoms`
+    # Level 8 adds the rest, most of which `records.MemberRecord` describes. Older members ignore it, so it
+    # does not wait for that level.
+    stalled: str = ""
+    data_bytes_max: Number | None = None
+    history_bytes_max: Number | None = None  # see `fitness.Condition`
+    not_ready: str = ""
+    unreached: tuple[str, ...] | None = None
+    alarms: tuple[tuple[str, str], ...] = ()  # (name, detail)
+    settings: dict[str, str] = {}
+    behind_ms: dict[str, Number] = {}  # from a leader: the members that have not caught up
 
 
 class Marks(_Message, frozen=True, tag="mk"):

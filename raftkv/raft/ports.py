@@ -52,8 +52,8 @@ class Hooks:
     on_sync: Callable[[float, int], None] = lambda seconds, size_bytes: None
     # A new local snapshot is durable.
     on_snapshot: Callable[[], None] = lambda: None
-    # Another member has reported the room on its disk.
-    on_room: Callable[[], None] = lambda: None
+    # The members' records were updated, which happens several times a second.
+    on_records: Callable[[], None] = lambda: None
     # The last index that is backed up. The journal keeps the entries after it.
     archived: Callable[[], int] = lambda: NO_ARCHIVE
     # What the node observes about its fitness.

@@ -19,6 +19,7 @@ from raftkv.backup.status import (
 )
 from raftkv.raft.core.quorum import Quorum
 from raftkv.raft.health.fitness import Defect
+from raftkv.raft.health.records import MemberRecord
 
 Role = Literal["leader", "follower", "candidate", "learner"]
 
@@ -199,6 +200,8 @@ class NodeStatus:
     """The number of accepted secrets, which exceeds 1 during a rotation."""
     disk_key: str | None = None
     """The ID of the key that encrypts the data directory, or None without encryption."""
+    members: tuple[MemberRecord, ...] = ()
+    """There is one entry per member. Absent before 0.5.0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from raftkv.config.load import Config
 from raftkv.disk.history_cut import HistoryCut
 from raftkv.disk.space import DiskSpace
 from raftkv.node.raft_node import RaftNode
+from raftkv.raft.health.records import tightest_voter
 from raftkv.service import resources
 from raftkv.service.capacity import memory_of
 from raftkv.service.kv_service import KVService
@@ -36,6 +37,7 @@ class CapacityCheck:
         self._data_dir = config.data_dir
         self._memory_bytes_max = config.limits.memory_bytes_max
         self._measured_space: DiskSpace | None = None  # None until the disk has been measured once
+        self.data_bytes_max: int | None = None  # that this node's memory holds, by the latest reading
         self._history_cut = HistoryCut(service.writes.write_own)
 
     async def run(self) -> float:
@@ -60,6 +62,7 @@ class CapacityCheck:
     async def _measure(self, space: DiskSpace | None) -> None:
         """Gives `Capacity` a new reading. `space` is None until the node has joined a cluster."""
         service, capacity = self._service, self._service.capacity
+        state_bytes = service.machine.bytes  # Data that arrives during the reading must not count as room.
         host = await asyncio.to_thread(
             resources.read, self._data_dir, memory_bytes_max=self._memory_bytes_max
         )
@@ -79,15 +82,17 @@ class CapacityCheck:
                 self._measured_space = space
         finally:  # a reserve that can't be kept must not turn off the other checks
             capacity.read(reading, memory_of(service.machine))
+            self.data_bytes_max = capacity.data_bytes_max(state_bytes)
 
     def read_followers(self) -> None:
-        """Call this when a member reports its room. A leader with a roomy disk checks only once a second, in
-        which its followers could fill up."""
-        capacity = self._service.capacity
+        """Call this when the members' records were updated. A leader with a roomy disk checks only once a
+        second, in which its followers could fill up."""
+        capacity, machine, engine = self._service.capacity, self._service.machine, self._raft.engine
+        if engine is not None:
+            followers = [each for each in engine.fitness.records if each.name != engine.name]
+            capacity.read_voter(tightest_voter(followers) if engine.core.is_leader else None, machine.bytes)
         if self._measured_space is not None:
-            capacity.read(
-                _with_others(capacity.reading, self._measured_space), memory_of(self._service.machine)
-            )
+            capacity.read(_with_others(capacity.reading, self._measured_space), memory_of(machine))
 
 
 def _with_others(reading: Reading, space: DiskSpace) -> Reading:

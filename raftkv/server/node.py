@@ -23,6 +23,8 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 
+from msgspec import structs
+
 from raftkv.access.audit import Audit
 from raftkv.access.bootstrap import make_first_token
 from raftkv.access.sign_ins import SignIns
@@ -39,6 +41,7 @@ from raftkv.server.capacity_check import CapacityCheck
 from raftkv.server.client_url import OwnUrl
 from raftkv.server.logs import audit_to_file, hide_in_log
 from raftkv.server.wiring import (
+    history_bytes_in_memory,
     host_names,
     issuers_of,
     make_service,
@@ -91,11 +94,12 @@ class NodeServer:
             node_settings(config),
             on_fatal=self._fail,
             on_removed=self._stop_as_removed,
-            on_room=self._room_reported,
+            on_records=self._records_updated,
             surroundings=self._surroundings,
             remote=open_store(config),
             credentials=self.security.peer,
         )
+        self._history_bytes_max = history_bytes_in_memory(config.limits)
         self._open_files = open_files
         self._on_listening = on_listening
         self._on_ready = on_ready
@@ -175,9 +179,15 @@ class NodeServer:
             raft.supervisor.repeat("create_first_token", bootstrap)
 
     def _surroundings(self) -> Condition:
-        return Condition() if self._service is None else _condition_of(self._service, self.security)
+        if self._service is None or self._capacity is None:
+            return Condition()
+        return structs.replace(
+            _condition_of(self._service, self.security),
+            data_bytes_max=self._capacity.data_bytes_max,
+            history_bytes_max=self._history_bytes_max,
+        )
 
-    def _room_reported(self) -> None:
+    def _records_updated(self) -> None:
         if self._capacity is not None:
             self._capacity.read_followers()
 

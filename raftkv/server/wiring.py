@@ -115,6 +115,13 @@ def _drill_settings(config: Config) -> DrillSettings | None:
     )
 
 
+def history_bytes_in_memory(limits: Limits) -> int | None:
+    """Returns the most history that this node's memory limit allows for, or None if it has no such limit."""
+    if not limits.memory_bytes_max:
+        return None
+    return with_lasting_history(limits, limits.memory_bytes_max).history_bytes_max
+
+
 def _history_window(limits: Limits) -> bounds.Window:
     return bounds.Window(
         limits.history_changes_max, limits.history_bytes_max, 1000 * limits.history_seconds_max
@@ -283,6 +290,7 @@ def make_service(config: Config, node: RaftNode) -> KVService:
             disk_free_bytes_min=limits.disk_free_bytes_min,
             memory_available_bytes_min=limits.memory_available_bytes_min,
             full_near_quota=not Compat.HEALTHY_NEAR_QUOTA.enabled(),
+            quota_guards_memory=limits.memory_bytes_max > 0,
         ),
     )
 

@@ -7,6 +7,10 @@ except on the last megabytes of the disk, because they too take space in the jou
 A *reading* is a periodic measurement of disk and memory (`resources.py`). From it, `disk/admission.py` and
 `Memory` decide whether either is short. `Capacity` applies those two and the `Quota` to writes.
 
+Every voter holds all the data, so the leader also stops for the one with the least memory. Each member says
+how much data it can hold (`data_bytes_max`). Unlike an amount of free memory, that figure does not go stale
+during a burst of writes, or while the member is behind.
+
 Only the leader checks, when it admits a write. Nodes must agree on a command's effect, but their disks
 differ, so nothing is checked when a command is applied. Writes in flight can therefore slightly exceed the
 quota.
@@ -23,10 +27,12 @@ from raftkv.errors import MemoryLow, NoRoom, Overloaded, QuotaExceeded
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.operation import Sizes
+from raftkv.raft.health.records import MemberRecord
 from raftkv.service.resources import Reading
 
 log = logging.getLogger("raftkv.service.capacity")
 
+CHECKED_MEMORY_BYTES = 1 << 30  # The data never grows by this much between two reports of a member.
 OVERHEAD_BYTES_MAX = 4096 + 1024  # a command's key and content type
 
 # The data rarely reaches the quota, because a write that would exceed it is rejected. So the quota counts
@@ -43,7 +49,8 @@ class Capacity:
     """Decides which writes there is space for, and explains why the others are rejected.
 
     A quota or a minimum of 0 disables that check, except for the last `ROOM_BYTES_MIN` of the disk.
-    Without `full_near_quota`, the quota raises no alarm until the data has reached it.
+    Without `full_near_quota`, the quota raises no alarm until the data has reached it. With
+    `quota_guards_memory`, the node has a memory limit that its quota was chosen for.
     """
 
     def __init__(
@@ -53,6 +60,7 @@ class Capacity:
         disk_free_bytes_min: int = 0,
         memory_available_bytes_min: int = 0,
         full_near_quota: bool = True,
+        quota_guards_memory: bool = False,
     ) -> None:
         self.quota = Quota(quota_bytes, has_margin=full_near_quota)
         self.disks = Disks(disk_free_bytes_min)
@@ -62,13 +70,48 @@ class Capacity:
         # While it is False, no limit can be reached before the next reading, so writes skip `fits`.
         self.bounded = quota_bytes > 0
         self.reading = Reading()  # the latest
+        self._quota_guards_memory = quota_guards_memory
+        self._tightest = VoterMemory(None)
+        self._state_bytes = 0  # at the latest `read_voter`
 
     def read(self, reading: Reading, data_bytes: int = 0) -> None:
         """Records the current free disk space and memory. `data_bytes` is the state's `memory_of`."""
         self.reading = reading
         self.disks.read(reading, data_bytes)
         self._read_memory(reading, data_bytes)
-        self.bounded = self.quota.limit_bytes > 0 or self.disks.may_run_short or self._stops_growth
+        self._update_bounded()
+
+    def read_voter(self, tightest: MemberRecord | None, state_bytes: int) -> None:
+        """Records which other voter has the least memory. Only a leader passes one."""
+        self._tightest, self._state_bytes = VoterMemory(tightest), state_bytes
+        self._update_bounded()
+
+    def _update_bounded(self) -> None:
+        self.bounded = (
+            self.quota.limit_bytes > 0
+            or self.disks.may_run_short
+            or self._stops_growth
+            or self._tightest.is_exceeded_by(self._state_bytes + CHECKED_MEMORY_BYTES)
+        )
+
+    def data_bytes_max(self, state_bytes: int) -> int | None:
+        """Returns how much data this node's memory can hold, or None if that is unknown or unchecked.
+        `state_bytes` is the size of the data at the latest reading.
+
+        The figure includes half of the minimum, so it stops only a burst that outruns the readings. Otherwise
+        the memory becomes low first, at the same point as on a leader.
+        """
+        if self._memory.is_low:
+            return 0
+        limits = [self.quota.limit_bytes] if self._quota_guards_memory and self.quota.limit_bytes else []
+        if self.reading.memory_available is not None and self.memory_available_bytes_min:
+            limits.append(state_bytes + self._memory.left_bytes - self.memory_available_bytes_min // 2)
+        return min(limits, default=None)
+
+    def check_voters_hold(self, state_bytes: int) -> None:
+        """Raises MemoryLow if another voter has no memory for this much data."""
+        if self._tightest.is_exceeded_by(state_bytes):
+            raise self._tightest.error()
 
     @property
     def _stops_growth(self) -> bool:
@@ -83,7 +126,13 @@ class Capacity:
 
     @property
     def memory_is_low(self) -> bool:
-        return self._memory.is_low
+        """Whether this node lacks memory, or another voter could not take one more large value."""
+        return self._memory.is_low or self._voter_is_full(self._state_bytes + FULL_ROOM_BYTES)
+
+    def _voter_is_full(self, state_bytes: int) -> bool:
+        """A voter that holds this node's whole quota is no obstacle of its own."""
+        holds_quota = self.quota.limit_bytes and not self._tightest.is_exceeded_by(self.quota.limit_bytes)
+        return not holds_quota and self._tightest.is_full(state_bytes)
 
     @property
     def memory_is_tight(self) -> bool:
@@ -108,10 +157,12 @@ class Capacity:
         reasons = self.own_shortages(state_bytes)
         if self.reading.followers_stage >= Stage.LOW:
             reasons.setdefault("disk", FOLLOWERS_ARE_LOW)
+        if self._voter_is_full(state_bytes):
+            reasons.setdefault("memory", str(self._tightest.error()))
         return reasons
 
     def own_shortages(self, state_bytes: int) -> dict[str, str]:
-        """Like `refusing`, without what any other leader would lack as well: the followers' disks."""
+        """Like `refusing`, without what any other leader would lack as well: room on the followers."""
         reasons: dict[str, str] = {}
         if self.quota.is_full(state_bytes):
             reasons["quota"] = str(self.quota.error(state_bytes))
@@ -129,21 +180,23 @@ class Capacity:
         already."""
         used_bytes = machine.bytes + in_flight_bytes
         used_bytes_max = used_bytes + size_bytes + OVERHEAD_BYTES_MAX * len(commands)
-        may_exceed_quota = self.quota.limit_bytes != 0 and used_bytes_max > self.quota.limit_bytes
         self.disks.notice_burst()
         only_deletes = not self.disks.hold(in_flight_bytes + size_bytes)
         is_low = self._stops_growth
-        if not (may_exceed_quota or is_low or only_deletes):
+        if not (is_low or only_deletes or self._exceeds_a_limit(used_bytes_max)):
             return len(commands)  # They fit even if each adds a key, so none has to be looked up.
         for number, command in enumerate(commands):
             sizes = Sizes(machine)
             growth = command.growth(sizes)
             if only_deletes and _stores_bytes(command, sizes):
                 return number
-            if growth > 0 and (is_low or self.quota.is_exceeded_by(used_bytes + growth)):
+            if growth > 0 and (is_low or self._exceeds_a_limit(used_bytes + growth)):
                 return number
             used_bytes += max(growth, 0)
         return len(commands)
+
+    def _exceeds_a_limit(self, state_bytes: int) -> bool:
+        return self.quota.is_exceeded_by(state_bytes) or self._tightest.is_exceeded_by(state_bytes)
 
     def reject(
         self, command: Command, machine: Machine, in_flight_bytes: int = 0, *, values_leave: bool = False
@@ -169,9 +222,38 @@ class Capacity:
         if error is not None or self.disks.stage is Stage.RECLAIMING:
             return error
         growth = command.growth(Sizes(machine))
-        if growth <= 0 or not self.quota.is_exceeded_by(machine.bytes + in_flight_bytes + growth):
+        grown_bytes = machine.bytes + in_flight_bytes + growth
+        if growth <= 0 or not self._exceeds_a_limit(grown_bytes):
             return None
-        return self.quota.reject(machine.bytes)
+        if self.quota.is_exceeded_by(grown_bytes):
+            return self.quota.reject(machine.bytes)
+        return self._tightest.error()
+
+
+class VoterMemory:
+    """The limit that another voter's memory sets on the data. Without a record, there is none."""
+
+    def __init__(self, voter: MemberRecord | None) -> None:
+        self._name = "" if voter is None else voter.name
+        self._limit_bytes = None if voter is None else voter.data_bytes_max
+
+    def is_exceeded_by(self, state_bytes: int) -> bool:
+        return self._limit_bytes is not None and state_bytes > self._limit_bytes
+
+    def is_full(self, state_bytes: int) -> bool:
+        limit = self._limit_bytes
+        return limit is not None and state_bytes + _margin_bytes(limit) >= limit
+
+    def error(self) -> MemoryLow:
+        holds = f"holds only {self._limit_bytes} bytes of data" if self._limit_bytes else "is low"
+        return MemoryLow(
+            f"the memory of {self._name} {holds}, and every voter needs all the data, so writes that add "
+            f"data are rejected: add memory to {self._name}, or delete keys"
+        )
+
+
+def _margin_bytes(limit_bytes: int) -> int:
+    return min(FULL_ROOM_BYTES, limit_bytes // FULL_ROOM_DIVISOR)
 
 
 class Quota:
@@ -192,7 +274,7 @@ class Quota:
 
     def is_full(self, state_bytes: int) -> bool:
         """Whether the quota is reported as full. Small writes may still fit into its margin."""
-        margin = min(FULL_ROOM_BYTES, self.limit_bytes // FULL_ROOM_DIVISOR) if self._has_margin else 0
+        margin = _margin_bytes(self.limit_bytes) if self._has_margin else 0
         return self.limit_bytes != 0 and state_bytes + margin >= self.limit_bytes
 
     def update(self, state_bytes: int) -> None:

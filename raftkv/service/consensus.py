@@ -158,7 +158,7 @@ class Consensus(Protocol):
         ...
 
     def plan_membership(self, change: Change) -> MembershipPlan:
-        """Returns the old and new membership, and who is reachable. Raises like `change_membership`."""
+        """Returns the quorum before and after the change. Raises like `change_membership`."""
         ...
 
     async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership:

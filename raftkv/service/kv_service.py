@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import partial
 
 from raftkv.errors import Draining, NoSuchMember, NotReady, RaftkvError
@@ -23,8 +22,7 @@ from raftkv.kv.operations import Command, MakeHistoryLast
 from raftkv.kv.record import Key, cold_bytes
 from raftkv.levels import WITH_LASTING_HISTORY
 from raftkv.model import Applied
-from raftkv.raft.core.quorum import Quorum, quorum_of
-from raftkv.raft.membership import Change
+from raftkv.raft.membership import Change, MembershipPlan
 from raftkv.raft.status import Leadership
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
@@ -44,14 +42,6 @@ from raftkv.values.resolver import Resolver, has_cold_value
 from raftkv.values.store import ValueStore
 
 LONG_BYTES = 64 << 10  # a larger value or transaction takes more than 0.1 ms
-
-
-@dataclass(frozen=True, slots=True)
-class Changed:
-    """The quorum before and after a change of membership."""
-
-    before: Quorum
-    after: Quorum
 
 
 class KVService:
@@ -203,20 +193,17 @@ class KVService:
         stored = self.machine.lookup(key)
         return stored is not None and len(stored) + cold_bytes(stored) > LONG_BYTES
 
-    async def change_membership(self, change: Change, *, dry_run: bool, deadline: Deadline) -> Changed:
+    async def change_membership(self, change: Change, *, dry_run: bool, deadline: Deadline) -> MembershipPlan:
         """Changes the membership. `dry_run` runs the same checks but changes nothing.
 
         Raises NotLeader, NoLeader, NotReady, Draining, ChangeInFlight, QuorumAtRisk, NotCaughtUp,
         TransferFailed, NoSuchMember, MemberExists, BadRequest (not applied); CommitTimeout, LeaderChanged
         (unknown)."""
         self.check_leads()
-        before, after, reachable = self.consensus.plan_membership(change)
+        plan = self.consensus.plan_membership(change)
         if not dry_run:
-            after = await self.consensus.change_membership(change, deadline=deadline)
-        return Changed(
-            before=quorum_of(before.voters, before.learners, reachable),
-            after=quorum_of(after.voters, after.learners, reachable),
-        )
+            await self.consensus.change_membership(change, deadline=deadline)
+        return plan
 
     async def transfer_leadership(self, to: str | None) -> Leadership:
         """Returns the new leadership. If `to` is None, the most up-to-date member takes over.

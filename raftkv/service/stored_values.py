@@ -118,6 +118,8 @@ class StoredValues:
                 size=size,
                 flag="--quota-bytes",
             )
+        if objects.live_bytes:
+            capacity.check_voters_hold(size)
         available = capacity.reading.memory_available
         if available is None:
             return

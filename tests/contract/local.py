@@ -28,7 +28,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Command, KeepHistory
 from raftkv.model import Applied, Member, Membership
 from raftkv.peers.tunnel import Tunnel
-from raftkv.raft.core.quorum import quorum_of
+from raftkv.raft.health.records import MemberRecord, quorum_of
 from raftkv.raft.membership import Change, MembershipPlan, Promote, changed, check_quorum
 from raftkv.raft.requests.lease_deadlines import Deadlines
 from raftkv.raft.requests.proposals import Done
@@ -225,6 +225,7 @@ class LocalConsensus:
         others = [
             replace(own_status, name=name, role="follower", reachable=name == "n2") for name in ("n2", "n3")
         ]
+        members = tuple(MemberRecord(peer.name, responds=peer.reachable) for peer in (own_status, *others))
         return NodeStatus(
             name=self.name,
             cluster_id="c" * 32,
@@ -237,7 +238,8 @@ class LocalConsensus:
             journal=JournalStatus(1, index, 1, index, 0, 1),
             snapshot=SnapshotStatus(None, 0, 0, 0),
             peers=(own_status, *others),
-            quorum=quorum_of(("n1", "n2", "n3"), (), ("n1", "n2")),
+            members=members,
+            quorum=quorum_of(members),
             ready=self.ready,
             ready_reason="" if self.ready else "it waits for n2 and n3",
             started=self.started,
@@ -260,15 +262,25 @@ class LocalConsensus:
         self.drained = True
 
     def plan_membership(self, change: Change) -> MembershipPlan:
-        reachable = frozenset({"n1", "n2"})
+        def records(membership: Membership) -> list[MemberRecord]:
+            return [
+                MemberRecord(name, name in membership.voters, name in ("n1", "n2"))
+                for name in membership.names
+            ]
+
         if isinstance(change, Promote) and change.name in self.membership.learners:
             raise NotCaughtUp(f"{change.name} has the log up to 0 of 9")
-        after = changed(self.membership, change, term=1, index=self.membership.index + 1)
-        check_quorum(self.membership, after, reachable)
-        return MembershipPlan(self.membership, after, reachable)
+        before, after = records(self.membership), records(self._changed(change))
+        if quorum_of(before).voters != quorum_of(after).voters:
+            check_quorum(before, after)
+        return MembershipPlan(quorum_of(before), quorum_of(after))
+
+    def _changed(self, change: Change) -> Membership:
+        return changed(self.membership, change, term=1, index=self.membership.index + 1)
 
     async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership:
-        _, self.membership, _ = self.plan_membership(change)
+        self.plan_membership(change)
+        self.membership = self._changed(change)
         return self.membership
 
     async def transfer_leadership(self, to: str | None) -> None:

@@ -7,12 +7,12 @@ show in a time series, such as a high error rate.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 
 from raftkv.access.audit import Audit
 from raftkv.backup.status import MoveStatus
 from raftkv.disk.stages import WARNING_BYTES, running_out_of
 from raftkv.net.tls.credentials import Security
+from raftkv.raft.health.records import Alarm
 from raftkv.raft.status import NodeStatus, Room
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
@@ -55,16 +55,6 @@ ALARMS = {
     "issuer_failing": "An `--issuer`'s keys can't be fetched; cached keys stay in use.",
     "audit_failing": "The audit file can't be written.",
 }
-
-
-@dataclass(frozen=True, slots=True)
-class Alarm:
-    """A problem that needs an operator."""
-
-    name: str
-    """Which alarm this is."""
-    detail: str
-    """The cause, in one sentence."""
 
 
 def alarms(service: KVService, status: NodeStatus, security: Security, audit: Audit) -> Iterator[Alarm]:

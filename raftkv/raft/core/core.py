@@ -83,7 +83,7 @@ class Core(MemberState):
         # These come first, because PySyncObj's constructor reads every attribute.
         self.apply = apply
         self.membership_is_new = False
-        self.liveness = Liveness(self, reachable=lambda: self.replication.reachable)
+        self.liveness = Liveness(self, responding=lambda: self.replication.responding)
         self.election = Election(self)
         self.follower = Follower(self, self.liveness)
         self.replication: Replication = Replication(self, self.liveness, offer_snapshot)

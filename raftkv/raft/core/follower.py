@@ -100,7 +100,7 @@ class Follower:
             raft.send(peer, reply, AT_ONCE)
             return False
         now = raft.clock()
-        self._liveness.last_leader_contact = now
+        self._liveness.last_leader, self._liveness.last_leader_contact = peer, now
         raft.timer.leader_heard(now)
         raft.report_role()
         return True

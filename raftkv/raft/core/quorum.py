@@ -138,14 +138,8 @@ class Quorum:
     reachable: int
     """How many voters do respond."""
     tolerance: int
-    """How many more voters may fail. Below 0 the quorum is lost."""
-
-
-def quorum_of(voters: Sequence[str], learners: Sequence[str], reachable: Collection[str]) -> Quorum:
-    """`reachable` names the members that respond, including this one."""
-    responding = sum(name in reachable for name in voters)
-    needed = majority(len(voters))
-    return Quorum(tuple(voters), tuple(learners), needed, responding, responding - needed)
+    """How many more voters may fail. One that stores no entries, is behind or has no room on its disk counts
+    as failed already. Below 0 the quorum is lost."""
 
 
 def missing_quorum(voters: Collection[str], silent_s: Mapping[str, float]) -> str:

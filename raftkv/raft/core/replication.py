@@ -9,6 +9,7 @@ is removed.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial
 
@@ -32,6 +33,9 @@ from raftkv.raft.messages import (
     SnapshotInstalled,
     TimeoutNow,
 )
+
+# Until its lag is measured, a member that lacks no more committed entries than this counts as caught up.
+CAUGHT_UP_ENTRIES = 100
 
 
 class _SharedAppend(msgspec.Struct, frozen=True, gc=False):
@@ -66,6 +70,7 @@ class Replication:
         self._next_heartbeat = 0.0  # When a broadcast is due even without new entries.
         self._unechoed_sequence: int | None = None  # Of the latest broadcast whose entries need no echo.
         self._last_append: _SharedAppend | None = None  # The latest message, which the next peer may share.
+        self._missing: set[str] = set()  # The peers that were silent already when this term began.
 
     def take_office(self) -> None:
         """Forgets what an earlier term has left. PySyncObj fills `next_index` and `match_index` right
@@ -75,6 +80,8 @@ class Replication:
         raft.next_index, raft.match_index = {}, {}
         self.timeout_now_sent = False
         self.broadcast_due = True
+        self._missing = self._liveness.silent_before_election()
+        self._liveness.note_silent_peers()
 
     def membership_changed(self) -> None:
         """Tracks the new peers as after an election, and forgets those that have left."""
@@ -318,6 +325,28 @@ class Replication:
         oldest = raft.clock() - raft.timing.election_timeout_s_max
         responsive = (peer for peer, progress in self.progress.items() if progress.last_response > oldest)
         return frozenset((raft.name, *responsive))
+
+    @property
+    def responding(self) -> frozenset[str]:
+        """Like `reachable`, without the members that are known to be gone.
+
+        A leader gives every peer an election timeout to respond, or it would step down too soon. Nobody else
+        should count on a peer in that time whose connection has closed, or whose silence caused the election.
+        """
+        raft = self._raft
+        unheard = {peer for peer in self._missing & self.progress.keys() if not self.progress[peer].echoed}
+        return (self.reachable & {raft.name, *raft.connected}) - unheard
+
+    def behind_s(self, peer: str) -> float | None:
+        """On a leader, returns how long `peer` takes to get what is committed, if that is longer than
+        distance and a slow disk explain. Returns None if it has caught up."""
+        raft, progress = self._raft, self.progress[peer]
+        if raft.match_index[peer] >= raft.commit_index:
+            return None
+        lag_s = progress.known_lag_s(raft.clock())
+        held_index = raft.match_index[peer] or raft.next_index[peer] - 1  # a guess, before it acknowledges
+        starts_far_back = progress.lag_s == math.inf and raft.commit_index - held_index > CAUGHT_UP_ENTRIES
+        return lag_s if starts_far_back or lag_s > raft.timing.lag_s_max else None
 
     @property
     def matched_by_all(self) -> int:

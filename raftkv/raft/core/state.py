@@ -101,15 +101,16 @@ class MemberState(PySyncObjAdapter):
 
 
 class Liveness:
-    """Which members are silent, for the status and for error messages. No Raft rule depends on it.
+    """Which members are silent, for their records and for error messages. No Raft rule depends on it.
 
-    `reachable` returns the members that respond to a leader, and is called only on one.
+    `responding` returns the members that respond to a leader, and is called only on one.
     """
 
-    def __init__(self, raft: MemberState, reachable: Callable[[], frozenset[str]]) -> None:
+    def __init__(self, raft: MemberState, responding: Callable[[], frozenset[str]]) -> None:
         self._raft = raft
-        self._reachable = reachable
+        self._responding = responding
         self.last_leader_contact = -math.inf  # When a whole message of a current leader last arrived.
+        self.last_leader = ""  # Who sent it.
         # The silent members and the duration of their silence, as the leader last announced them.
         self.announced_ms: tuple[tuple[str, int], ...] = ()
         self._quorum_lost = False  # Its loss was logged, and no leader has been known since.
@@ -117,6 +118,23 @@ class Liveness:
     def note_silent_peers(self) -> None:
         """On a leader, updates what its next messages tell the followers."""
         self.announced_ms = tuple((peer, int(seconds * 1000)) for peer, seconds in self.silent_s().items())
+
+    def silent_before_election(self) -> set[str]:
+        """Returns the last leader and those that did not respond to it, unless they have just been heard."""
+        raft = self._raft
+        oldest = raft.clock() - raft.timing.election_timeout_s_min
+        doubtful = (self.last_leader, *dict(self.announced_ms))
+        return {peer for peer in doubtful if raft.last_contact.get(peer, -math.inf) <= oldest}
+
+    def responding(self) -> set[str]:
+        """Returns the members that respond to the leader or, without one, to this member."""
+        raft = self._raft
+        if raft.is_leader:
+            return set(self._responding())
+        members = {raft.name, *raft.connected}  # The leader may have joined after this log's last entry.
+        if raft.leader in raft.connected:
+            members.update(raft.members.peers)
+        return members.difference(self.silent_s())
 
     def silent_s(self) -> dict[str, float]:
         """Returns the peers that do not respond, and for how many seconds each has been silent.
@@ -130,8 +148,10 @@ class Liveness:
                 peer: silent_ms / 1000 for peer, silent_ms in self.announced_ms if peer in raft.members.peers
             }
         if raft.is_leader:
-            reachable = self._reachable()
-            return {peer: self._since_contact_s(peer) for peer in raft.members.peers if peer not in reachable}
+            responding = self._responding()
+            return {
+                peer: self._since_contact_s(peer) for peer in raft.members.peers if peer not in responding
+            }
         silences_s = {peer: self._since_contact_s(peer) for peer in raft.members.peers}
         threshold_s = SILENT_ELECTIONS * raft.timing.election_timeout_s_max
         return {peer: seconds for peer, seconds in silences_s.items() if seconds > threshold_s}

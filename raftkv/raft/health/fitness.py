@@ -58,6 +58,12 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     agreed_store: str = ""  # the store that a majority of the voters names, if this node names another
     failing_jobs: Sequence[tuple[str, str]] = ()  # (job, error)
     divergence: str = ""  # how its state differed from the leader's
+    # The rest is no defect, and is only passed on to the other members; see `records.MemberRecord`.
+    data_bytes_max: int | None = None
+    history_bytes_max: int | None = None  # what its memory limit leaves for the history, if it has a limit
+    not_ready: str = ""
+    alarms: tuple[tuple[str, str], ...] = ()  # (name, detail)
+    settings: dict[str, str] = {}
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,7 @@
-"""Members tell each other how fit they are, and leadership goes to the fitter one. No I/O.
+"""Members tell each other how they are, and leadership goes to the fitter one. No I/O.
+
+Every member sends its report to all others. From these reports and from what the leader measures, each keeps
+a record of every member (`records.py`).
 
 One member is *fitter* than another if its defects are less severe (`fitness.severity`). A leader hands over
 to a voter that has been fitter for `HANDOVER_DELAY_S`. So a fault that all share causes no election, and a
@@ -15,16 +18,19 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
 from msgspec.structs import replace
 
 from raftkv.levels import WITH_FITNESS
+from raftkv.model import Membership
 from raftkv.raft.core.core import Core
 from raftkv.raft.core.quorum import is_majority
 from raftkv.raft.health.fitness import Condition, Defect, assess, severity, symptoms
-from raftkv.raft.journal_syncs import SyncTimer
+from raftkv.raft.health.records import Alarm, MemberRecord
+from raftkv.raft.journal_syncs import JournalSyncs
 from raftkv.raft.messages import AT_ONCE, FitnessReport
 from raftkv.raft.ports import Hooks
 
@@ -40,6 +46,7 @@ REPORT_INTERVALS: Final = 3
 JOB_MEMORY_S: Final = 600.0
 SYMPTOM_MEMORY_S: Final = 30.0  # This spans 15 probes, and a flaky store is unlikely to pass them all.
 ROOM_CHANGE_DIVISOR: Final = 8  # A member reports at once when its room has changed by this share.
+_NO_REPORT: Final = FitnessReport(())
 _OVERDUE: Final = -math.inf  # as the time of the next assessment or report
 
 
@@ -56,15 +63,16 @@ class FitnessMonitor:
     The node reports its condition through `hooks`, and the monitor adds how slow the journal's syncs are.
     """
 
-    def __init__(self, core: Core, syncs: SyncTimer, hooks: Hooks) -> None:
+    def __init__(self, core: Core, syncs: JournalSyncs, hooks: Hooks) -> None:
         self.defects: tuple[Defect, ...] = ()  # of this node, as last assessed
+        self.records: list[MemberRecord] = []  # as of the last assessment or report, for the path of a write
         self._core = core
         self._syncs = syncs
         self._hooks = hooks
         self._clock = core.clock
         self._reasons: frozenset[str] = frozenset()  # those of `defects`
         self._condition = Condition()  # from which `defects` were assessed
-        self._reported_room_bytes = 0  # in this node's latest report
+        self._own = self._sent = FitnessReport(())  # this node's report as last assessed, and as last sent
         self._reports: dict[str, _Report] = {}  # the latest of each peer, even if it has expired
         self._symptom_at: dict[str, float] = {}  # when this node last had each, within SYMPTOM_MEMORY_S
         self._job_failed_at: dict[str, float] = {}  # when each peer last reported a failing job
@@ -78,9 +86,10 @@ class FitnessMonitor:
             return
         self._assess_at = now + ASSESS_S
         self._assess()
-        if now >= self._report_at:
+        if now >= self._report_at or _is_news(self._own, self._sent):
             self._report()
         self._compare_with_voters(now)
+        self._update_records()
 
     def _compare_with_voters(self, now: float) -> None:
         """A follower lets fitter voters campaign first. A leader notes since when each has been fitter."""
@@ -90,25 +99,39 @@ class FitnessMonitor:
         self._fitter_since = {peer: self._fitter_since.get(peer, now) for peer in fitter if core.is_leader}
 
     def _assess(self) -> None:
-        """Updates this node's defects. Any news makes a report due."""
-        condition = self._hooks.condition()
-        if self._room_has_changed(condition):
-            self._report_at = _OVERDUE
+        """Updates this node's defects and its report."""
         stores = max((report.stores for report in self.current_reports().values()), default=0)
-        self._condition = replace(condition, slow_syncs_s=self._syncs.slow_s, stores_of_others=stores)
+        slow_s = self._syncs.timer.slow_s
+        self._condition = replace(self._hooks.condition(), slow_syncs_s=slow_s, stores_of_others=stores)
         self._note_symptoms()
         self.defects = assess(self._condition)
         before, self._reasons = self._reasons, frozenset(defect.reason for defect in self.defects)
         if self._reasons != before:
-            self._report_at = _OVERDUE
             self._log_defects(before)
+        self._own = self._own_report()
 
-    def _room_has_changed(self, condition: Condition) -> bool:
-        """Whether the others should learn the room at once. Any change counts while it is low."""
-        if condition.low_room_bytes != self._condition.low_room_bytes:
-            return True
-        change_bytes = abs((condition.room_bytes or 0) - self._reported_room_bytes)
-        return change_bytes > abs(self._reported_room_bytes) // ROOM_CHANGE_DIVISOR
+    def _own_report(self) -> FitnessReport:
+        core, condition = self._core, self._condition
+        peers = core.members.peers
+        reached = core.replication.responding if core.is_leader else core.connected
+        lags_s = {peer: core.replication.behind_s(peer) for peer in peers} if core.is_leader else {}
+        return FitnessReport(
+            reasons=tuple(sorted(self._reasons)),
+            low_room_bytes=condition.low_room_bytes,
+            room_bytes=condition.room_bytes,
+            applied_index=core.last_applied,
+            stores=condition.stores,
+            space_bytes=condition.space_bytes,
+            symptoms=tuple(sorted(self._symptom_at)),
+            stalled=self._syncs.why_stalled(),
+            data_bytes_max=condition.data_bytes_max,
+            history_bytes_max=condition.history_bytes_max,
+            not_ready=condition.not_ready,
+            unreached=tuple(peer for peer in peers if peer not in reached),
+            alarms=condition.alarms,
+            settings=condition.settings,
+            behind_ms={peer: int(lag_s * 1000) for peer, lag_s in lags_s.items() if lag_s is not None},
+        )
 
     def _log_defects(self, before: frozenset[str]) -> None:
         for defect in self.defects:
@@ -122,8 +145,6 @@ class FitnessMonitor:
         now = self._clock()
         recent = {reason: at for reason, at in self._symptom_at.items() if now - at < SYMPTOM_MEMORY_S}
         recent.update(dict.fromkeys(symptoms(self._condition), now))
-        if recent.keys() != self._symptom_at.keys():
-            self._report_at = _OVERDUE
         self._symptom_at = recent
 
     @property
@@ -136,28 +157,74 @@ class FitnessMonitor:
         self._assess_at = self._report_at = _OVERDUE
 
     def _report(self) -> None:
-        core, condition = self._core, self._condition
+        core = self._core
         if self.is_shared:
             self._report_at = self._clock() + core.timing.election_timeout_s_max
-            self._reported_room_bytes = condition.room_bytes or 0
-            report = FitnessReport(
-                reasons=tuple(sorted(self._reasons)),
-                low_room_bytes=condition.low_room_bytes,
-                room_bytes=condition.room_bytes,
-                applied_index=core.last_applied,
-                stores=condition.stores,
-                space_bytes=condition.space_bytes,
-                symptoms=tuple(sorted(self._symptom_at)),
-            )
+            self._sent = self._own
             for peer in core.members.peers:
-                core.send(peer, report, AT_ONCE)
+                core.send(peer, self._own, AT_ONCE)
 
     def on_report(self, peer: str, message: FitnessReport) -> None:
         now = self._clock()
         self._reports[peer] = _Report(frozenset(message.reasons), now, message)
         if "job_failing" in message.reasons:
             self._job_failed_at[peer] = now
-        self._hooks.on_room()
+        self._update_records()
+
+    def _update_records(self) -> None:
+        self.records = self.records_for(self._core.membership)
+        self._hooks.on_records()
+
+    def records_for(self, membership: Membership) -> list[MemberRecord]:
+        """Returns the current records of these members."""
+        return self.records_of(membership.names, membership.learners)
+
+    def records_of(self, names: Iterable[str], learners: Collection[str] = ()) -> list[MemberRecord]:
+        responding = self._core.liveness.responding()
+        return [
+            self._record(name, is_voter=name not in learners)
+            if name in responding
+            else MemberRecord(name, is_voter=name not in learners, responds=False)
+            for name in names
+        ]
+
+    def _record(self, name: str, *, is_voter: bool) -> MemberRecord:
+        """A member's last report holds for as long as it responds. The next may be queued on a slow link."""
+        report = self._own if name == self._core.name else self._last_report(name)
+        return MemberRecord(
+            name,
+            is_voter=is_voter,
+            stalled=report.stalled,
+            behind_s=self._behind_s(name),
+            lacks_disk="no_room" in report.reasons and report.low_room_bytes is not None,
+            data_bytes_max=report.data_bytes_max,
+            unfit=report.reasons,
+            not_ready=report.not_ready,
+            unreached=report.unreached,
+            alarms=tuple(Alarm(*alarm) for alarm in report.alarms),
+            settings=report.settings,
+        )
+
+    def _last_report(self, peer: str) -> FitnessReport:
+        """Returns an empty report if the peer has sent none, or if its connection has closed since."""
+        report = self._reports.get(peer)
+        return _NO_REPORT if report is None or peer not in self._core.connected else report.message
+
+    def _behind_s(self, name: str) -> float | None:
+        """Only a leader knows who has caught up, and tells its followers."""
+        core = self._core
+        if core.leader is None or name == core.leader:
+            return None
+        if core.is_leader:
+            return core.replication.behind_s(name)
+        behind_ms = self._last_report(core.leader).behind_ms.get(name)
+        return None if behind_ms is None else behind_ms / 1000
+
+    def history_bytes_max(self) -> int | None:
+        """Returns the most history that the memory limits of all other voters allow, or None without any."""
+        reports = (report for peer, report in self._reports.items() if peer in self._core.members.voters)
+        limits = (report.message.history_bytes_max for report in reports)
+        return min((limit for limit in limits if limit is not None), default=None)
 
     def reasons_of(self, name: str) -> frozenset[str] | None:
         """Returns why a member is unfit, or None if it has not reported recently."""
@@ -206,11 +273,28 @@ class FitnessMonitor:
         """Whether a majority has fast disks. Otherwise commits would be as slow under any leader. And if
         those disks hang, so would the election, whereas this leader still serves reads."""
         core = self._core
-        prompt = (
-            name for name in core.replication.reachable if "disk_slow" not in (self.reasons_of(name) or ())
-        )
+        prompt = (each.name for each in self.records if each.stores and "disk_slow" not in each.unfit)
         return is_majority(prompt, core.members.voters)
 
     def postpone_handover(self) -> None:
         """Names no successor until one has been fitter for another `HANDOVER_DELAY_S`."""
         self._fitter_since.clear()
+
+
+def _is_news(report: FitnessReport, sent: FitnessReport) -> bool:
+    """Whether the others should get this report at once. Any change of the room counts while it is low, but
+    not a figure that has changed in the wording of a problem."""
+
+    def gist(report: FitnessReport) -> tuple[object, ...]:
+        problems = (bool(report.stalled), bool(report.not_ready), [name for name, _ in report.alarms])
+        links = (report.unreached, list(report.behind_ms))
+        return report.reasons, report.symptoms, report.low_room_bytes, problems, links
+
+    def has_moved(now: int | None, before: int | None) -> bool:
+        return abs((now or 0) - (before or 0)) > abs(before or 0) // ROOM_CHANGE_DIVISOR
+
+    return (
+        gist(report) != gist(sent)
+        or has_moved(report.room_bytes, sent.room_bytes)
+        or has_moved(report.data_bytes_max, sent.data_bytes_max)
+    )

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from raftkv.raft.core.core import Core
 from raftkv.raft.health.fitness import severity
 from raftkv.raft.health.fitness_monitor import FitnessMonitor
+from raftkv.raft.health.records import MemberRecord
 from raftkv.raft.journal_syncs import SyncTimer
-from raftkv.raft.membership_changes import is_caught_up
 
 log = logging.getLogger("raftkv.raft")
 
@@ -23,8 +23,8 @@ log = logging.getLogger("raftkv.raft")
 class _Merit(NamedTuple):
     """Ranks successors, the best one highest. Above all, it must be able to take over now."""
 
-    is_reachable: bool
-    is_caught_up: bool
+    stores: bool
+    is_dependable: bool
     fitness: int  # the negated `severity` of its defects, so that 0 is best
     match_index: int
 
@@ -64,13 +64,14 @@ class Transfer:
         return max(voters, key=self._merit, default=None)
 
     def _merit(self, peer: str) -> _Merit:
-        core = self._core
+        record = self._record_of(peer)
         return _Merit(
-            is_reachable=peer in core.replication.reachable,
-            is_caught_up=is_caught_up(core, peer),
-            fitness=-severity(self._fitness.reasons_of(peer) or ()),
-            match_index=core.match_index[peer],
+            record.stores, record.is_dependable, -severity(record.unfit), self._core.match_index[peer]
         )
+
+    def _record_of(self, peer: str) -> MemberRecord:
+        (record,) = self._fitness.records_of([peer])
+        return record
 
     def hand_over_if_unfit(self) -> None:
         """Starts a transfer if another voter is fitter to lead. Call it on every tick."""
@@ -80,7 +81,7 @@ class Transfer:
             return
         if not core.is_leader:
             return
-        candidates = [peer for peer in fitness.successors() if is_caught_up(core, peer)]
+        candidates = [peer for peer in fitness.successors() if self._record_of(peer).is_dependable]
         successor = self._best_of(candidates) if candidates else None
         if successor is not None:
             self._begin(successor)
@@ -114,7 +115,7 @@ class Transfer:
         if self.to is None:
             return
         timing = self._core.timing
-        keeps_up = self.to in self._core.replication.reachable and is_caught_up(self._core, self.to)
+        keeps_up = self._record_of(self.to).is_dependable
         timeout_s = timing.lag_s_max if keeps_up else timing.election_timeout_s_max
         if self._clock() - self._began_at >= timeout_s:
             self.to = None

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftkv.kv.command import encode
+from raftkv.kv.history.bounds import Window
 from raftkv.kv.operations import Adopt, BeginTerm, Command, EndLease, KeepHistory
 from raftkv.levels import WITH_HISTORY, WITH_LOGGED_LEASES
 from raftkv.raft.applier import Applier
@@ -35,6 +36,7 @@ class FirstCommands:
         self._proposals = proposals
         self._window = settings.history
         self._lasting = settings.lasting_history
+        self._history_bytes_max: int | None = None  # what the other voters have memory for, if limited
         self._hooks = hooks
         self._cluster = core.membership.cluster
         # The term in which they were last appended, or None before that and after `repeat`.
@@ -66,6 +68,21 @@ class FirstCommands:
         """Makes the first commands due again in the current term."""
         self.term = None
 
+    def limit_history(self, bytes_max: int | None) -> None:
+        """The leader's window holds for all members, so it must fit into the memory of every voter."""
+        before = self._windows()
+        self._history_bytes_max = bytes_max
+        if self._windows() != before:
+            self.repeat()
+
+    def _windows(self) -> tuple[Window, Window | None]:
+        """Returns the history's window, and that for etcd's clients if it differs."""
+
+        def limited(window: Window) -> Window:
+            return window._replace(bytes=min(window.bytes, self._history_bytes_max or window.bytes))
+
+        return limited(self._window), None if self._lasting is None else limited(self._lasting)
+
     def membership_changed(self) -> None:
         """Appends the first commands again if an upgrade has just made `BeginTerm` available."""
         if self._core.leading and self._level < WITH_LOGGED_LEASES <= self._core.committed_membership.level:
@@ -74,10 +91,11 @@ class FirstCommands:
     def entries(self, level: int, time_ms: int) -> Iterator[list[Command]]:
         """Yields the commands of each entry to append. `time_ms` is the Unix time."""
         machine = self._applier.machine
+        window, lasting = self._windows()
         if level >= WITH_LOGGED_LEASES:
-            yield [BeginTerm(*self._window, time_ms, lasting=self._lasting)]
+            yield [BeginTerm(*window, time_ms, lasting=lasting)]
         else:
-            yield [KeepHistory(*self._window, time_ms)]
+            yield [KeepHistory(*window, time_ms)]
         if machine.history.cluster == self._cluster:
             return  # The state is adopted already.
         adopt = Adopt(self._cluster, machine.history.adoption_point(machine.revision, time_ms))

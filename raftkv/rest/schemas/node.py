@@ -2,8 +2,8 @@
 
 from typing import Annotated, Literal, NotRequired, TypedDict
 
-from raftkv.api.telemetry.alarms import Alarm
 from raftkv.raft.core.quorum import Quorum
+from raftkv.raft.health.records import Alarm
 from raftkv.raft.status import PeerStatus
 from raftkv.rest.schemas.fields import ClusterId, Count, doc, example
 from raftkv.system.build import Build

@@ -11,7 +11,7 @@ import random
 from typing import TYPE_CHECKING
 
 from tests.model.history import Violation
-from tests.model.store import Delete, Range
+from tests.model.store import Delete, Put, Range
 from tests.model.workload import Workload, Writer, succeeded
 from tests.sim.program.network import Host
 from tests.sim.program.node import API_PORT, RAFT_PORT, Node
@@ -37,7 +37,7 @@ DEFECTS = {
     "blocked_raft": "",  # It can send but not receive, so it loses its leader or its followers.
 }
 # A leader with one of these fails requests. If all nodes have it, they all stay ready: docs/failover.md.
-HARMFUL = ("low_disk", "full_disk", "low_memory", "slow_disk")
+HARMFUL = ("low_disk", "full_disk", "slow_disk")
 
 
 class Affliction(Writer):
@@ -61,9 +61,17 @@ class Affliction(Writer):
         if ailment != "blocked_raft":  # Its reports still arrive, but it gets none.
             self._check_status(ailment, victims)
         self._check_leadership(term, leader if target == "leader" and ailment != "blocked_api" else None)
+        if ailment == "low_memory":
+            await self._check_only_growth_stops()
         if ailment == "full_disk":
             await self._check_recovery(victims)
         world.finish_early()
+
+    async def _check_only_growth_stops(self) -> None:
+        put = await self.call(Put("witness/new", "v"))
+        delete = await self.call(Delete(Range.prefix("witness/")))
+        if succeeded(put) or not succeeded(delete):
+            raise Violation("memory", f"a voter is short of memory, and yet: {put}; {delete}")
 
     async def _check_recovery(self, victims: list[Node]) -> None:
         """Nodes without a free byte must start again and accept a delete. The auditor checks their data."""
@@ -91,7 +99,9 @@ class Affliction(Writer):
         world.record_fault(lasts_s)
         if DEFECTS[ailment] == "no_room":
             world.history.lacks_room_since = world.scheduler.now
-        if ailment in HARMFUL and strikes_leader:
+        if ailment == "low_memory":  # One such voter stops the data from growing: docs/running.md.
+            world.promises.excuse(lasts_s)
+        elif ailment in HARMFUL and strikes_leader:
             world.promises.excuse(STEP_ASIDE_S if len(victims) == 1 else lasts_s)
         sync_s = self.rng.uniform(0.7, 4.0)
         for node in victims:

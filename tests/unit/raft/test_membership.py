@@ -22,7 +22,6 @@ from raftkv.errors import (
 from raftkv.model import Applied, Identity, Member, Membership, Reconfigured
 from raftkv.peers.admission import Hello, check_admission
 from raftkv.peers.known_members import KnownMembers
-from raftkv.raft.core.quorum import quorum_of
 from raftkv.raft.membership import (
     Add,
     Bind,
@@ -31,7 +30,6 @@ from raftkv.raft.membership import (
     Promote,
     Remove,
     changed,
-    check_quorum,
     decode_membership,
     encode_membership,
 )
@@ -104,22 +102,6 @@ def test_a_learner_that_has_not_joined_is_not_promoted() -> None:
 def test_the_only_voter_cannot_be_removed() -> None:
     with pytest.raises(QuorumAtRisk, match="only voter"):
         after(membership_of(("n1",)), Remove("n1"))
-
-
-def test_a_change_that_would_lose_quorum_is_rejected() -> None:
-    with pytest.raises(QuorumAtRisk, match="n3 do not, so"):
-        check_quorum(THREE, after(THREE, Remove("n2")), {"n1", "n2"})
-    check_quorum(THREE, after(THREE, Remove("n3")), {"n1", "n2"})
-    learner = membership_of(("n1", "n2"), ("n4",))
-    with pytest.raises(QuorumAtRisk, match="n2, n4 do not, so"):
-        check_quorum(learner, after(learner, Promote("n4")), {"n1"})
-    check_quorum(THREE, after(THREE, Add(N4)), {"n1"})  # A learner does not affect the quorum.
-
-
-def test_quorum_and_tolerance() -> None:
-    quorum = quorum_of(("n1", "n2", "n3"), ("n4",), {"n1", "n2", "n4"})
-    assert (quorum.quorum, quorum.reachable, quorum.tolerance) == (2, 2, 0)
-    assert quorum.learners == ("n4",)
 
 
 def test_membership_round_trips_and_is_compatible_with_the_first_release() -> None:

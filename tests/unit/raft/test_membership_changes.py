@@ -51,7 +51,7 @@ def test_a_redirect_counts_its_member_as_lost_unless_that_is_the_only_one() -> N
     assert changes.plan(redirect).index == cluster.leader.engine.core.last_index + 1
     set_hooks(cluster.leader.engine, awaiting_move=lambda: {cluster.third.name})
     with pytest.raises(
-        QuorumAtRisk, match=f"n1, n2, n3 must .* {redirect.name}, {cluster.third.name} do not"
+        QuorumAtRisk, match=f"n1, n2, n3 must .* {redirect.name} does not .*; {cluster.third.name} does not"
     ):
         changes.plan(redirect)
     assert Solo().engine.changes.plan(Redirect("n1", "new:1")).member("n1").peer == "new:1"

@@ -18,7 +18,7 @@ from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.node import store_duties
 from raftkv.raft.core.flow_control import LinkWindow
-from raftkv.raft.membership_changes import CAUGHT_UP_ENTRIES, is_caught_up
+from raftkv.raft.core.replication import CAUGHT_UP_ENTRIES
 from raftkv.raft.messages import (
     AppendEntries,
     Heartbeat,
@@ -121,9 +121,9 @@ def test_a_distant_member_of_a_busy_cluster_is_caught_up_but_a_stuck_one_is_not(
         leader.put(b"a")
         trio.settle()
     trio.wait(1)
-    assert is_caught_up(leader.engine.core, follower.name)
+    assert leader.engine.core.replication.behind_s(follower.name) is None
     trio.wait(trio.timing.lag_s_max)
-    assert not is_caught_up(leader.engine.core, follower.name)
+    assert leader.engine.core.replication.behind_s(follower.name) > trio.timing.lag_s_max
 
 
 # --- reads -------------------------------------------------------------------------------------------------

@@ -27,6 +27,7 @@ from raftkv.kv.operations import (
 )
 from raftkv.kv.operations.increment import DIGITS_MAX
 from raftkv.kv.operations.operation import Sizes
+from raftkv.raft.health.records import MemberRecord
 from raftkv.raft.status import Room
 from raftkv.service import resources
 from raftkv.service.capacity import Capacity
@@ -381,3 +382,41 @@ def test_measurements_work_on_this_machine(tmp_path: Path) -> None:
     assert readings.memory_available
     assert readings.memory_resident
     assert resources.disk_free(tmp_path / "nothing") is None
+
+
+@pytest.mark.parametrize("quota_bytes", [0, MIB])
+def test_a_leader_stops_for_the_voter_with_the_least_memory(quota_bytes: int) -> None:
+    machine, capacity = machine_with(a=100), Capacity(quota_bytes=quota_bytes)
+    capacity.read_voter(MemberRecord("n2", data_bytes_max=machine.bytes + 50), machine.bytes)
+    assert capacity.bounded
+    assert fits(capacity, machine, Put(b"b", b"v"), Put(b"c", b"v" * 50)) == 1
+    error = capacity.reject(Put(b"c", b"v" * 50), machine)
+    assert (type(error), "add memory to n2" in str(error)) == (MemoryLow, True)
+    assert not capacity.refusing(machine.bytes)
+
+    capacity.read_voter(MemberRecord("n2", data_bytes_max=0), machine.bytes)
+    assert fits(capacity, machine, Put(b"a", b"v" * 100), Delete(b"a"), Put(b"b", b"")) == 2
+    assert "the memory of n2 is low" in capacity.refusing(machine.bytes)["memory"]
+    assert not capacity.own_shortages(machine.bytes), "another leader would have to stop as well"
+    assert capacity.memory_is_low, "values must move to the store"
+
+    capacity.read_voter(None, machine.bytes)
+    assert (capacity.refusing(machine.bytes), capacity.memory_is_low) == ({}, False)
+
+
+def test_equal_members_are_stopped_by_the_quota_alone() -> None:
+    machine = machine_with(a=100)
+    capacity = Capacity(quota_bytes=machine.bytes)
+    capacity.read_voter(MemberRecord("n2", data_bytes_max=machine.bytes), machine.bytes)
+    assert isinstance(capacity.reject(Put(b"b", b"v"), machine), QuotaExceeded)
+    assert (list(capacity.refusing(machine.bytes)), capacity.memory_is_low) == (["quota"], False)
+
+
+@pytest.mark.parametrize(
+    ("available", "has_limit", "expected"),
+    [(None, False, None), (99, False, 0), (100, False, 80), (1000, False, 980), (1000, True, 500)],
+)
+def test_a_node_says_how_much_data_it_holds(available: int | None, has_limit: bool, expected: int) -> None:
+    capacity = Capacity(quota_bytes=500, memory_available_bytes_min=100, quota_guards_memory=has_limit)
+    capacity.read(Reading(memory_available=available))
+    assert capacity.data_bytes_max(state_bytes=30) == expected

@@ -1,0 +1,157 @@
+"""Each member's record says what it can do, and the quorum, changes of membership and admission follow it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftkv.errors import QuorumAtRisk
+from raftkv.raft.core.quorum import Quorum
+from raftkv.raft.engine_setup import HISTORY
+from raftkv.raft.health.fitness import Condition
+from raftkv.raft.health.records import MemberRecord, quorum_of, tightest_voter
+from raftkv.raft.journal_syncs import SYNC_S_MAX
+from raftkv.raft.membership import Remove, check_quorum
+from tests.unit.raft.core.test_failover import kill
+from tests.unit.raft.health.test_fitness import Cluster, afflict
+from tests.unit.raft.test_engine import Node
+
+DOWN = {"responds": False}
+STALLED = {"stalled": "the disk is full"}
+BEHIND = {"behind_s": 20.0}
+STOPPING = {"unfit": ("stopping",)}
+FULL = {"lacks_disk": True}
+LEARNER = {"is_voter": False}
+
+
+def records(count: int = 3, **fields: dict[str, Any]) -> list[MemberRecord]:
+    names = [f"n{number}" for number in range(1, count + 1)]
+    return [MemberRecord(name, **fields.get(name, {})) for name in names]
+
+
+def without(members: list[MemberRecord], name: str) -> list[MemberRecord]:
+    return [member for member in members if member.name != name]
+
+
+def quorum_at(node: Node) -> Quorum:
+    return quorum_of(node.engine.fitness.records_for(node.engine.membership))
+
+
+@pytest.mark.parametrize(
+    ("members", "reachable", "tolerance"),
+    [
+        (records(), 3, 1),
+        (records(4, n4=LEARNER | DOWN), 3, 1),
+        (records(n3={"unfit": ("disk_slow", "no_room"), "data_bytes_max": 0}), 3, 1),
+        (records(n3=DOWN), 2, 0),
+        (records(n3=STALLED), 3, 0),
+        (records(n3=BEHIND), 3, 0),
+        (records(n3=STOPPING), 3, 0),
+        (records(n3=FULL), 3, 0),
+        (records(n1=FULL, n2=FULL, n3=FULL), 3, 0),  # Deletes still commit, so the quorum is not lost.
+        (records(n2=STALLED, n3=DOWN), 2, -1),
+        (records(n2={"unreached": ("n3",)}), 3, 0),  # Without n1, nobody could be elected.
+        (records(5, n2={"unreached": ("n3",)}), 5, 1),
+        (records(5, n2={"unreached": ("n5",)}, n5=DOWN), 4, 1),
+    ],
+)
+def test_only_voters_that_could_carry_on_are_spare(members: list, reachable: int, tolerance: int) -> None:
+    quorum = quorum_of(members)
+    assert (quorum.reachable, quorum.tolerance) == (reachable, tolerance)
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [
+        (DOWN, "n3 does not respond"),
+        (STALLED, "n3 stores no entries: the disk is full"),
+        (BEHIND, "n3 has been behind its leader for 20 s"),
+        (STOPPING, "n3 is stopping"),
+        (FULL, "n3 has no room on its disk"),
+    ],
+)
+def test_only_the_failing_voter_may_be_removed(fault: dict[str, Any], cause: str) -> None:
+    before = records(n3=fault)
+    with pytest.raises(QuorumAtRisk, match=cause):
+        check_quorum(before, without(before, "n2"))
+    check_quorum(before, without(before, "n3"))
+
+
+def test_a_promotion_must_leave_a_majority_of_the_larger_cluster() -> None:
+    before = records(4, n2=DOWN, n3=DOWN, n4=LEARNER)
+    with pytest.raises(QuorumAtRisk, match="3 of the voters n1, n2, n3, n4 must respond"):
+        check_quorum(before, [replace(member, is_voter=True) for member in before])
+
+
+def test_members_can_be_replaced_while_all_disks_are_full() -> None:
+    before = records(n1=FULL, n2=FULL, n3=FULL)
+    check_quorum(before, without(before, "n3"))
+
+
+@pytest.mark.parametrize(("other", "tightest"), [({}, "n3"), (DOWN, "n2"), (STALLED, "n2"), (LEARNER, "n2")])
+def test_only_a_working_voter_limits_the_data(other: dict[str, Any], tightest: str) -> None:
+    members = records(n2={"data_bytes_max": 9}, n3={"data_bytes_max": 0} | other)
+    assert tightest_voter(members).name == tightest
+    assert tightest_voter(members[:1]) is None
+
+
+@pytest.mark.parametrize("seconds", [4.0, SYNC_S_MAX + 1], ids=["behind", "stalled"])
+def test_every_member_learns_that_a_disk_hangs_and_that_it_works_again(seconds: float) -> None:
+    cluster = Cluster()
+    cluster.third.held_lanes = {"journal"}
+    cluster.leader.put(b"a")
+    cluster.wait(seconds)
+    quorums = [quorum_at(node) for node in cluster.nodes.values()]
+    assert {(quorum.reachable, quorum.tolerance) for quorum in quorums} == {(3, 0)}
+    with pytest.raises(QuorumAtRisk, match=cluster.third.name):
+        cluster.leader.engine.changes.plan(Remove(cluster.second.name))
+
+    cluster.third.held_lanes = set()
+    cluster.third.work()
+    cluster.wait(0.5)
+    assert {quorum_at(node).tolerance for node in cluster.nodes.values()} == {1}
+    cluster.leader.engine.changes.plan(Remove(cluster.second.name))
+
+
+@pytest.mark.parametrize("hangs", [True, False])
+def test_a_quiet_cluster_needs_a_probe_to_trust_a_disk(hangs: bool) -> None:
+    cluster = Cluster()
+    engine = cluster.leader.engine
+    after = engine.changes.plan(Remove(cluster.second.name))
+    assert engine.changes.has_proven_quorum(after)
+    cluster.wait(cluster.timing.lag_s_max)
+    assert not engine.changes.has_proven_quorum(after)
+    cluster.third.held_lanes = {"journal"} if hangs else set()
+    index = engine.probe_disks()
+    cluster.wait(0.1)
+    assert engine.changes.has_proven_quorum(after, index=index) is not hangs
+
+
+@pytest.mark.parametrize("noticed", [True, False], ids=["process dies", "machine fails"])
+def test_a_new_leader_never_counts_its_dead_predecessor(noticed: bool) -> None:
+    cluster = Cluster()
+    survivors = (cluster.second, cluster.third)
+    kill(cluster, cluster.leader, *(survivors if noticed else ()))
+    for node in survivors if noticed else ():
+        node.engine.peer_disconnected(cluster.leader.name)
+    while not any(node.engine.core.leading for node in survivors):
+        cluster.wait(0.02)
+    assert [quorum_at(node).reachable for node in survivors] == [2, 2]
+
+
+def test_a_handover_costs_no_tolerance() -> None:
+    cluster = Cluster()
+    cluster.leader.engine.transfer_leadership(cluster.second.name)
+    cluster.settle()
+    assert cluster.second.engine.core.leading
+    assert {quorum_at(node).tolerance for node in cluster.nodes.values()} == {1}
+
+
+def test_the_history_fits_into_the_memory_of_every_voter() -> None:
+    cluster = Cluster()
+    for limit, expected in ((1000, 1000), (2 * HISTORY.bytes, HISTORY.bytes), (None, HISTORY.bytes)):
+        afflict(cluster.third, Condition(history_bytes_max=limit))
+        cluster.wait(1.5)
+        assert cluster.third.engine.machine.history.window.bytes == expected
