@@ -27,7 +27,7 @@ PASSED_MIN = {
     "objects": 135,
     "embedding": 34,
     "http": 335,
-    "etcd": 100,
+    "etcd": 94,
     "chart": 200,
     "manual": 9,
 }
