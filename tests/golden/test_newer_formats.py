@@ -156,8 +156,8 @@ def newer_identity_file(tmp_path: Path) -> None:
 NEWER: dict[str, tuple[Callable[[Path], None], str, str, str]] = {
     "the raft port's greeting": (newer_greeting, "version 2", "this node 1", "upgrade this node"),
     "a member with too new a protocol": (
-        lambda path: newer_hello(path, protocol=9, protocol_min=8),
-        "8 to 9",
+        lambda path: newer_hello(path, protocol=PROTOCOL + 2, protocol_min=PROTOCOL + 1),
+        f"{PROTOCOL + 1} to {PROTOCOL + 2}",
         f"{PROTOCOL_MIN} to {PROTOCOL}",
         "upgrade n2",
     ),
