@@ -32,14 +32,10 @@ that is given to `Ports.run` runs on an executor thread, and its result returns 
     protocol.py             the protocol levels that this release supports
     status.py               what a node reports about itself and its cluster
 
-**Concepts.**
-
-- A **term** has at most one leader. A higher term always wins.
 - An entry is **committed** once it is on the disks of a majority. Every later leader has it, and every member
   applies it. A leader commits entries of earlier terms only together with one of its own.
 - The **gate** holds back a message that claims something durable until the disk has it. Other messages leave
   at once, so the leader's and the followers' disks write in parallel.
-- A **learner** receives the log but has no vote.
 - A member is a name **and** a disk. An empty disk under a known name has no vote, because it has forgotten
   its promises.
 """
