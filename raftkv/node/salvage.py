@@ -3,7 +3,7 @@
 The surviving disks may lack committed entries and may hold uncommitted ones, and without a majority the two
 can't be told apart. So salvage takes the whole log of the disk with the highest (term, index), as an election
 would (Raft §5.4.1). That makes it unsafe. It therefore creates a new cluster (`restore.restore`), which
-rejects any member of the old one that returns.
+rejects any member of the old one that returns, and stops it (`succession.py`).
 
 The data directory is only read, except for locking the journal and removing unfinished snapshots.
 """
@@ -23,8 +23,7 @@ from raftkv.journal.disk import OsDisk
 from raftkv.journal.opening import read_all
 from raftkv.journal.record import INDEX, LogEntry
 from raftkv.kv.machine import Machine
-from raftkv.levels import FIRST_LEVEL
-from raftkv.model import FOUNDED_INDEX
+from raftkv.model import FOUNDED_INDEX, Membership
 from raftkv.node.startup import reconcile_log
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.messages import MEMBERSHIP
@@ -77,7 +76,8 @@ def _final_state(
     manifest, machine = _newest_snapshot(directory, keys)
     start = machine.applied_index
     later = _entries_after(start, manifest, entries, directory)
-    term, membership = (0, None) if manifest is None else (manifest.term, manifest.membership)
+    term = 0 if manifest is None else manifest.term
+    membership = _founding(entries, directory) if manifest is None else manifest.membership
     for payload, index, entry_term in later:
         try:
             apply_entry(machine, index, payload)
@@ -89,15 +89,15 @@ def _final_state(
     recovered = Recovered(
         machine=machine,
         term=max(term, journal_term),
-        cluster=_cluster_of(manifest, entries, directory),
+        cluster=membership.cluster,
         snapshot=manifest,
         entries=len(later),
         ranges=0,  # This and the next two describe a restore from a backup store.
         time_ms=0,
         target=Target(),
-        source_level=FIRST_LEVEL if membership is None else membership.level,
+        source_level=membership.level,
     )
-    store_url = "" if membership is None or membership.store is None else membership.store.url
+    store_url = "" if membership.store is None else membership.store.url
     return Salvaged(
         directory,
         last=LogEnd(term, machine.applied_index),
@@ -132,10 +132,8 @@ def _entries_after(
     return entries[start - first + 1 :] if verdict == "keep" else []
 
 
-def _cluster_of(manifest: Manifest | None, entries: list[LogEntry], directory: Path) -> str:
-    if manifest is not None:
-        return manifest.cluster
+def _founding(entries: list[LogEntry], directory: Path) -> Membership:
     if not entries:
         raise BadRequest(f"{directory} belongs to a node that was never part of a cluster")
     founding, _, _ = entries[0]
-    return decode_membership(founding).cluster
+    return decode_membership(founding)
