@@ -460,6 +460,12 @@ class DiskLost(IdentityRefused):
     """This node's disk is empty, but the cluster knows the member with another disk."""
 
 
+class ClusterReplaced(IdentityRefused):
+    """A cluster that was recovered or restored from this node's has taken its place."""
+
+    code = "cluster_replaced"
+
+
 class NotAMember(IdentityRefused):
     """This node's disk is empty, and the cluster has no member with its name."""
 

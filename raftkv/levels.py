@@ -46,3 +46,5 @@ WITH_SHORT_REVISIONS: Final = 7  # revisions of at most 14 digits after a restor
 WITH_SHARED_RECORDS: Final = 7  # snapshots hold each recent value once (`kv.history.format_6`)
 WITH_PINGS: Final = 7  # pings between members, as soon as both ends support them (`peers.pings`)
 WITH_STORE_LIST: Final = 7  # the list of stores, agreed retention, and log patches (`backup.stores`)
+
+WITH_PREDECESSORS: Final = 8  # a restored cluster names those that it came from (`node.succession`)

@@ -13,6 +13,7 @@ import msgspec
 
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
 FOUNDED_INDEX = 1  # Every log begins with the founding membership, which counts as committed and applied.
+ETCD_CLUSTER = "etcd"  # stands in for the old cluster's id in a state from a file of etcd's format
 
 Unsigned = Annotated[int, msgspec.Meta(ge=0, le=1 << 56)]  # small enough that sums fit into 64 bits
 
@@ -155,6 +156,14 @@ class StoreList:
     leaving: tuple[StoreIdentity, ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class Predecessor:
+    """A cluster from whose data another was made. It is `abandoned` if the operator has declared it lost."""
+
+    cluster: str
+    abandoned: bool
+
+
 class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     """The replicated configuration: the members in order of name, and each one's disk.
 
@@ -165,6 +174,7 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     - `store` is the store for backups, or None. `copies` and `leaving` complete the `StoreList`.
     - `placeholders` has (name, earlier name) for each member that began as a placeholder. Its etcd id
       derives from the earlier name.
+    - `predecessors` are the clusters that this one was recovered or restored from, the latest first.
     - (`term`, `index`) of its log entry orders the memberships of one cluster.
     """
 
@@ -180,6 +190,7 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     placeholders: tuple[tuple[str, str], ...] = ()
     copies: tuple[StoreIdentity, ...] = ()
     leaving: tuple[StoreIdentity, ...] = ()
+    predecessors: tuple[Predecessor, ...] = ()
 
     @property
     def stores(self) -> StoreList | None:

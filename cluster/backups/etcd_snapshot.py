@@ -13,6 +13,7 @@ from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
+from raftkv.model import ETCD_CLUSTER
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.system.etcd_directory import etcd_database
 from raftkv.wire.parsing import quoted
@@ -68,7 +69,7 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
     return Recovered(
         machine,
         term=1,
-        cluster=snapshot_file.SOURCE,
+        cluster=ETCD_CLUSTER,
         snapshot=None,
         entries=0,
         ranges=0,

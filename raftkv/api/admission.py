@@ -1,6 +1,7 @@
 """Authenticates and authorizes each request: first its route, then each operation in it.
 
     check_site        checks the Origin and Host headers                            403, 421
+    check_cluster     checks that the client has not seen this cluster's successor  503
     identify          checks the token, before any other work on the request        401, 429
     admit             checks the route's `access`, before the body is read          403
     check_operation   checks a transaction, a line of a batch, or any write         403
@@ -24,7 +25,7 @@ from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.certificates import Certificate, Notes
 from raftkv.access.guard import Guard, Unverified
 from raftkv.api.routes import POSTED, Route
-from raftkv.errors import Forbidden, RaftkvError, RateLimited, Unauthenticated
+from raftkv.errors import Forbidden, NotReady, RaftkvError, RateLimited, Unauthenticated
 from raftkv.kv.operations import Command, Get, GetRange
 from raftkv.kv.operations.operation import KeyRole, Rights
 from raftkv.service.kv_service import KVService
@@ -75,6 +76,17 @@ class Admission:
         """Raises WrongHost or ForeignOrigin. Health checks are exempt: load balancers use any host name."""
         if head.from_browser and (route.access != "open" or route.method != "GET"):
             self.sites.check(route.method, head.host, head.headers)
+
+    def check_cluster(self, head: Head) -> None:
+        """Raises NotReady if the client has seen a cluster that was made from this one, so that it tries its
+        next endpoint. Anyone can claim that, so only the request fails, and the node goes on."""
+        cluster = self._consensus.leadership.cluster
+        if cluster in head.predecessors.split():
+            raise NotReady(
+                f"this client has used a cluster that was recovered or restored from cluster {cluster}, and "
+                "must not go back to it. Remove this node from its endpoints, or restart the client if it is "
+                "meant to use this cluster"
+            )
 
     def credentials(self, head: Head, certificate: Certificate | None) -> str | None:
         """Returns the Authorization header, or a *note* in its place: this member's signed statement of the

@@ -200,6 +200,7 @@ class Pipeline(RequestPipeline):
             refused, is_open = error.bare(), False
         else:
             self.admission.check_site(request.head, request.route)
+            self.admission.check_cluster(request.head)
             is_open = request.route.access == "open"
         if not ops and not is_open:
             await self._authenticate(request)
@@ -250,6 +251,8 @@ class Pipeline(RequestPipeline):
         admission = self.admission
         guarded = admission.guard is not None
         try:
+            if request.head.predecessors:
+                admission.check_cluster(request.head)
             if guarded:
                 request.caller = admission.known_caller(request.head, request.connection.certificate)
             plan = request.endpoint.decode(request)  # type: ignore[misc]  # only such endpoints come here

@@ -27,11 +27,13 @@ class ResponseHeads:
             second, past = divmod(time.time(), 1.0)
             self._leadership, self._valid_until = leadership, now + 1.0 - past
             leader = f"Raftkv-Leader: {leadership.leader_url}\r\n" if leadership.leader_url else ""
+            ids = " ".join(leadership.predecessors)
+            predecessors = f"Raftkv-Predecessors: {ids}\r\n" if ids else ""
             self._common = (
                 f"Date: {formatdate(second, usegmt=True)}\r\n"
                 "Cache-Control: no-cache\r\n"  # otherwise a proxy may serve a stale read
                 f"Raftkv-Served-By: {self._name}\r\n"
-                f"{leader}Raftkv-Term: {leadership.term}\r\n"
+                f"{predecessors}{leader}Raftkv-Term: {leadership.term}\r\n"
             )
         return self._common
 

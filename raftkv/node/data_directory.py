@@ -5,6 +5,7 @@
     snapshots/      the state at an earlier index, from which the log continues (`startup.py`)
     reserve/        empty files that hold space for the two above (`journal/reserve.py`)
     witness         how far each member's log is known to have reached (`rollback_detection.py`)
+    successor.json  only if this node has met a cluster that was restored from its own (`succession.py`)
 
 A node that has lost entries or votes could break Raft's guarantees. So it does not start if the parts
 contradict each other, and it stops if its journal or its identity disappears while it runs.
@@ -26,6 +27,7 @@ from raftkv.journal.reserve import DiskWithReserve, Reserve
 from raftkv.journal.writer import data_removed
 from raftkv.node import startup
 from raftkv.node.rollback_detection import binding_marks, check_mark, load_marks
+from raftkv.node.succession import Verdict, load_verdict
 from raftkv.peers.forming import Persist
 from raftkv.peers.identity import FILE as IDENTITY_FILE
 from raftkv.peers.identity import Stored, begin_join, load_or_create, reconcile, record_founding
@@ -50,6 +52,7 @@ class DataDirectory:
     journal: OsDisk
     reserve: Reserve
     marks: dict[str, int]  # see `rollback_detection.py`
+    verdict: Verdict | None  # see `succession.py`
 
     @classmethod
     def open(
@@ -76,6 +79,7 @@ class DataDirectory:
             return OsDisk(path / "reserve")
 
         stored = load_or_create(path, name)
+        verdict = load_verdict(path)
         with ExitStack() as on_failure:  # releases the lock, since the process of an embedded node lives on
             try:
                 disk = on_failure.enter_context(closing(OsDisk(path / "journal", kernel_sync)))
@@ -97,7 +101,7 @@ class DataDirectory:
                 _, last_index, _ = opened.wal[-1]
                 check_mark(marks, name, stored.identity.instance, last_index)
             on_failure.pop_all()
-        return cls(path, stored, opened, disk, reserve, marks)
+        return cls(path, stored, opened, disk, reserve, marks, verdict)
 
     def close(self) -> None:
         self.opened.wal.close()

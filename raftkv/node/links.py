@@ -25,6 +25,7 @@ from raftkv.net.tls.credentials import Credentials
 from raftkv.node.data_directory import DataDirectory
 from raftkv.node.rollback_detection import RollbackDetector
 from raftkv.node.settings import NodeSettings
+from raftkv.node.succession import Succession
 from raftkv.node.threads import Executors
 from raftkv.peers.admission import DUPLICATE, AdmissionState, Hello, Refusal
 from raftkv.peers.forming import Action, Formed, Forming, Persist, SendControl
@@ -104,6 +105,7 @@ class Links:
             engine=lambda: None if self._running is None else self._running.engine,
             on_fatal=on_fatal,
         )
+        self.succession = Succession(disk.path, disk.verdict, executors, on_fatal)
         self._commits = CommitDelay(
             lambda peer, message: self.transport.send(peer, message),
             now_s,
@@ -127,7 +129,8 @@ class Links:
                 on_control=lambda sender, control: self._act(self._forming.receive(sender, control)),
                 on_connected=self._on_connected,
                 on_disconnected=self._on_disconnected,
-                on_refused=self._refusals.on_refused,
+                on_refused=self._on_refused,
+                on_rejected=self._on_rejected,
                 on_called=self._on_called,
                 on_gone=self._on_gone,
             ),
@@ -168,6 +171,7 @@ class Links:
             self._log_waiting()
         else:
             self._running.rollback.tick()
+            self.succession.has_had_leader |= self._running.engine.core.leader is not None
 
     def _log_waiting(self) -> None:
         waits_for = self._forming.waiting_for(self.transport.problem)
@@ -246,6 +250,17 @@ class Links:
         self.tunnel.reset(peer.name)  # Its previous connection may have lost segments.
         if self.known.inbound_connected(peer):
             self.membership_changed()
+
+    def _on_refused(self, peer: str, refused: Refused) -> None:
+        if self._running is not None:
+            core = self._running.engine.core
+            self.succession.on_dialed(core.membership, peer, refused.peer, has_leader=core.leader is not None)
+        if not self.succession.is_replaced:  # That error is on its way, and explains more.
+            self._refusals.on_refused(peer, refused)
+
+    def _on_rejected(self, peer: Hello) -> None:
+        if self.known.committed is not None:
+            self.succession.on_rejected(self.known.committed, peer)
 
     def _on_connected(self, peer: Hello) -> None:
         """This node's connection to the peer was admitted."""

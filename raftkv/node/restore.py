@@ -5,7 +5,8 @@
                                                            journal/    reset to the snapshot's (index, term)
                                                            identity.json
 
-The cluster id and every member's instance id are new, so a returning member of the old cluster is rejected.
+The cluster id and every member's instance id are new, so a returning member of the old cluster is rejected,
+and stops (`succession.py`).
 The members are already formed: their directories look like those of a cluster that has compacted its log at
 the snapshot's index. Instance ids derive from the cluster id and the member's name, so each machine can write
 its own directory. `backup/restore/restore_plan.py` coordinates such restores.
@@ -25,6 +26,8 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
+from msgspec.structs import replace
+
 from raftkv.backup.restore.recovery import Recovered
 from raftkv.backup.restore.replay import Progress
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
@@ -41,10 +44,11 @@ from raftkv.levels import (
     WITH_ANNOUNCEMENTS,
     WITH_HISTORY,
     WITH_OWNED_KEYS,
+    WITH_PREDECESSORS,
     WITH_ROLES,
     WITH_SHORT_REVISIONS,
 )
-from raftkv.model import Member, Membership
+from raftkv.model import ETCD_CLUSTER, Member, Membership, Predecessor
 from raftkv.node import startup
 from raftkv.peers.identity import UNFINISHED, adopt, begin_restore, draw_id, end_restore
 from raftkv.raft.messages import NO_OP
@@ -53,6 +57,7 @@ from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.store import write_snapshot
 
 NEW_DISK = "lost+found"  # the only entry in an empty ext4 file system
+PREDECESSORS_MAX = 4  # They are sent in each handshake, whose size is limited.
 
 Revisions = Literal["auto", "short", "long"]  # see `choose_revisions`
 
@@ -70,18 +75,26 @@ def restore(
     members: Sequence[Member],
     *,
     cluster: str = "",
+    abandons: bool = False,
     disk_keys: DiskKeys = NOT_ENCRYPTED,
     claim: Callable[[str, str], None] = lambda name, claimant: None,
     progress: Progress = lambda *_: None,
 ) -> Restored:
     """Creates `directories`, which maps the names of some or all members to paths.
 
-    `cluster` is the new cluster id, 32 hex digits, and is generated if empty. `claim(name, claimant)` is
-    called for each directory after all are complete and before any can be started.
+    `cluster` is the new cluster id, 32 hex digits, and is generated if empty. With `abandons`, the operator
+    has declared the old cluster lost. `claim(name, claimant)` is called for each directory after all are
+    complete and before any can be started.
 
     Raises BadRequest if a directory is not empty, Fatal on a disk error, and whatever `claim` raises.
     """
     membership = membership_of(cluster or draw_id(), members, level_of(recovered.machine))
+    # Members of earlier releases could not act on it, and a file of etcd's format names no cluster.
+    if recovered.source_level >= WITH_PREDECESSORS and recovered.cluster != ETCD_CLUSTER:
+        earlier = () if recovered.snapshot is None else recovered.snapshot.membership.predecessors
+        predecessors = (Predecessor(recovered.cluster, abandons), *earlier)
+        level = max(membership.level, WITH_PREDECESSORS)
+        membership = replace(membership, level=level, predecessors=predecessors[:PREDECESSORS_MAX])
     for name, directory in directories.items():
         assert name in dict(membership.instances), name
         refuse_unless_empty(directory, alone=len(directories) == 1)

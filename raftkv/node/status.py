@@ -62,6 +62,8 @@ def node_status(
         draining=draining,
         cluster_secrets=links.transport.secrets_accepted,
         disk_key=settings.disk_keys.newest_id,
+        predecessors=leadership.predecessors,
+        running_predecessor=links.succession.running_predecessor,
     )
 
 
@@ -105,6 +107,7 @@ def leadership_of(engine: Engine, links: Links) -> Leadership:
         placeholders=newest.placeholders,
         promoting=membership.promoting,
         cluster=membership.cluster,
+        predecessors=tuple(each.cluster for each in newest.predecessors),
     )
 
 

@@ -62,6 +62,7 @@ class Callbacks:
     on_connected: Callable[[Hello], None]  # the outbound connection is up
     on_disconnected: Callable[[str], None]  # the outbound connection to the named member has ended
     on_refused: Callable[[str, Refused], None]  # the named member rejects this node; called at each attempt
+    on_rejected: Callable[[Hello], None] = lambda _: None  # this node rejects a peer that has dialed it
     on_called: Callable[[Hello], None] = lambda _: None  # an inbound connection is up
     on_part: Callable[[Hello], None] = lambda _: None  # part of an incomplete message has arrived
     on_segment: Callable[[Hello, Segment], None] = lambda peer, segment: None

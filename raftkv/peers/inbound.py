@@ -289,6 +289,7 @@ class InboundConnection(asyncio.Protocol):
                 case Established():
                     self._established(event)
                 case Refused():
+                    self._context.callbacks.on_rejected(event.peer)
                     self.reject(event.refusal.reason)
 
     def _established(self, event: Established) -> None:

@@ -39,6 +39,7 @@ class Leadership:
     placeholders: tuple[tuple[str, str], ...] = ()  # as in the newest membership that it knows
     promoting: tuple[str, ...] = ()  # as in the membership in its log
     cluster: str = ""  # its id, which a node knows before it has applied any entry
+    predecessors: tuple[str, ...] = ()  # the ids of the clusters that it was recovered or restored from
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +203,10 @@ class NodeStatus:
     """The ID of the key that encrypts the data directory, or None without encryption."""
     members: tuple[MemberRecord, ...] = ()
     """There is one entry per member. Absent before 0.5.0."""
+    predecessors: tuple[str, ...] = ()
+    """The IDs of the clusters that this one was recovered or restored from, the latest first."""
+    running_predecessor: str = ""
+    """A member of one of those that has just dialed this node, or empty."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,6 +46,7 @@ HEADERS = {
         "Last-Event-ID",
         "Origin",
         "Raftkv-Forwarded-By",
+        "Raftkv-Predecessors",
         "Raftkv-Route",
         "Raftkv-Snapshot-Format",
         "Range",

@@ -85,6 +85,7 @@ class Head:
         "idempotency_key",
         "length",
         "plain",
+        "predecessors",
         "read_conditions",
         "refusal",
         "request_id",
@@ -113,6 +114,7 @@ class Head:
         self.refusal = refusal
         self.request_id = usable_request_id(headers)  # None if the server is to generate one
         self.routing: Routing | None = _if_valid(lambda: route_of(headers))  # None for the endpoint's default
+        self.predecessors = headers.get("Raftkv-Predecessors", "")  # clusters that must not serve it
         self.expects_continue = length != 0 and "Expect" in headers
         self.caller: Caller | None = None  # the owner of its token, set by `api/admission.py`
         self.idempotency_key = _if_valid(lambda: parse_idempotency_key(headers))  # None if absent or invalid

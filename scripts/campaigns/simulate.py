@@ -12,6 +12,7 @@ With --program, all of `raftkv serve` and its clients do (tests/sim/program).
     simulate.py --program                 run the whole program, including HTTP and clients
     simulate.py --program --stores        move, lose, fill and damage the store and its mirror
     simulate.py --program --slow          keep links, disks and name lookups slow for the whole run
+    simulate.py --program --recovery      recover a cluster or copy it, and bring its old machines back
     simulate.py --backups                 lose the disks, and restore from the store
     simulate.py --stock                   run unmodified PySyncObj, which must show violations
     simulate.py --mutant all              plant each known bug in turn, and expect a violation
@@ -73,12 +74,16 @@ def _program_kind(options: argparse.Namespace) -> str:
         return ""
     if options.slow:
         return "slow-read-lease" if options.read_lease else "slow"
+    if options.recovery:
+        return "recovery"
     return "stores" if options.stores else "program"
 
 
 def _mutants(kind: str) -> Sequence[Mutant]:
     if kind == "stores":
         from tests.sim.program.store_mutants import MUTANTS
+    elif kind == "recovery":
+        from tests.sim.program.recovery_world import MUTANTS
     elif kind.startswith("slow"):
         from tests.sim.program.slow_mutants import MUTANTS
     elif kind == "program":
@@ -104,6 +109,7 @@ def _options() -> argparse.Namespace:
     )
     parser.add_argument("--stores", action="store_true", help="with --program: an operator of the stores")
     parser.add_argument("--slow", action="store_true", help="with --program: slowness that never heals")
+    parser.add_argument("--recovery", action="store_true", help="with --program: old machines return")
     parser.add_argument("--scenario", metavar="NAME", help="with --program: only seeds of this scenario")
     parser.add_argument("--members", action="store_true", help="add, promote, remove and wipe members")
     parser.add_argument("--read-lease", action="store_true", help="use leader leases for reads")
@@ -152,6 +158,10 @@ def _kind(name: str) -> Callable[[int, int, Callable[[str], None] | None], objec
             from tests.sim.program.store_world import run_stores
 
             return run_stores
+        case "recovery":
+            from tests.sim.program.recovery_world import run_recovery
+
+            return run_recovery
         case "slow" | "slow-read-lease":
             from tests.sim.program.slow_world import run_slow
 

@@ -59,6 +59,7 @@ SIMULATIONS = (
     ("--members", "--nodes", "5"),
     ("--program", "--nodes", "5"),
     ("--program", "--stores"),
+    ("--program", "--recovery"),
     ("--program", "--slow"),
     ("--program", "--slow", "--read-lease", "--nodes", "5"),
 )

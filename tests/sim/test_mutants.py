@@ -6,8 +6,9 @@ import pytest
 
 from tests.sim import coordination, mutants
 from tests.sim.program import mutants as program_mutants
+from tests.sim.program import recovery_world
 
-ALL = (*mutants.MUTANTS, *coordination.MUTANTS, *program_mutants.MUTANTS)
+ALL = (*mutants.MUTANTS, *coordination.MUTANTS, *program_mutants.MUTANTS, *recovery_world.MUTANTS)
 
 
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)

@@ -16,6 +16,7 @@ SEEDS = {
     "--backups": 2,
     "--program": 3,
     "--program --stores": 1,
+    "--program --recovery": 2,
 }
 MARKS = {"--large-state": pytest.mark.interpreted}  # It patches the engine.
 

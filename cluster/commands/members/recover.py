@@ -96,7 +96,8 @@ def recover(
 ) -> None:
     """Build a new cluster from the surviving disks after a majority is lost. The old directories are kept.
 
-    The new cluster has a new id, so it rejects lost members that come back.
+    The new cluster has a new id, so it rejects lost members that come back. They stop once they find it at
+    the address of one of their members.
     """
     directories = {member.name: data_dir / member.name for member in members}
     if len(members) == 1:
@@ -114,7 +115,9 @@ def recover(
         if has_values(machine):
             _copy_values(best, cluster, values, keys.keys)
         choose_revisions(best.recovered, click.echo, "short" if short_revisions else "auto")
-        restored = restore(best.recovered, directories, members, cluster=cluster, disk_keys=keys)
+        restored = restore(
+            best.recovered, directories, members, cluster=cluster, abandons=True, disk_keys=keys
+        )
     click.echo(_WARNING)
     survivors = count_survivors(machine, click.echo)
     click.echo(

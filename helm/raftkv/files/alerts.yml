@@ -123,6 +123,17 @@ groups:
           description: Clients that follow a redirect or the list of members can't reach this node.
           runbook: docs/operations.md#alert-raftkvclienturlfailing
 
+      - alert: RaftkvPredecessorRunning
+        expr: >-
+          raftkv_alarm{alarm="predecessor_running"} == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} is dialed by the cluster that its own was made from"
+          description: Two clusters run with the same addresses, so clients may write to the wrong one.
+          runbook: docs/operations.md#alert-raftkvpredecessorrunning
+
       - alert: RaftkvFollowerLagging
         expr: >-
           max by (namespace, job, peer) (raftkv_peer_lag) > 1000

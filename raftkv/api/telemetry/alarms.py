@@ -24,6 +24,7 @@ QUOTA_SHARE_MAX = 0.85
 ALARMS = {
     "no_leader": "No leader is known. The detail names the unreachable members if they are a majority.",
     "client_url_failing": "This node's client URL does not lead to its API.",
+    "predecessor_running": "A member of the cluster that this one was recovered or restored from is running.",
     "state_diverged": "This node's data differs from the leader's.",
     "disk_slow": "The journal's syncs are so slow that the node should not lead.",
     "store_unreachable": "This node can't reach the backup store.",
@@ -186,6 +187,13 @@ def _node_alarms(status: NodeStatus) -> Iterator[Alarm]:
         yield Alarm("no_leader", status.ready_reason or "no leader is known here")
     if errors := [peer.client_url_error for peer in status.peers if peer.client_url_error]:
         yield Alarm("client_url_failing", "; ".join(errors))
+    if status.running_predecessor:
+        yield Alarm(
+            "predecessor_running",
+            f"{status.running_predecessor}, looks for one of its members at this node's address. This "
+            "cluster was made from that one. If it replaces it, stop the old nodes. If it is only a copy, "
+            "stop it and give it other addresses",
+        )
     for defect in status.unfit:
         if defect.reason in ("disk_slow", "store_unreachable", "job_failing", "state_diverged"):
             yield Alarm(defect.reason, defect.detail)  # Room and certificates have their own alarms.

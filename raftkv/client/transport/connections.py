@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import io
 import os
+import re
 import ssl
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
@@ -34,6 +35,11 @@ LINE_BYTES_MAX: Final = 64 << 20  # for a batch's response line or an exported i
 PLAIN_BODY_BYTES_MAX: Final = 1 << 20  # aiohttp warns of larger bodies that are bytes
 CLOSED: Final = "this client is closed; create a new one"
 TRANSPORT_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError)
+
+# Requests repeat this header of the responses. A cluster that finds its own ID in it rejects the request.
+PREDECESSORS: Final = "Raftkv-Predecessors"
+PREDECESSORS_MAX: Final = 8  # more restores than a client lives through, and still a short header
+_CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
 
 
 class NoResponse(Exception):
@@ -65,6 +71,7 @@ class Connections:
         self._loop: asyncio.AbstractEventLoop | None = None  # to which the sessions belong
         self._loop_lock = threading.Lock()  # two threads may find the loop closed at once
         self._closed = False
+        self._predecessors = ""  # the clusters that a node has named as replaced by its own
 
     async def request(
         self,
@@ -117,6 +124,8 @@ class Connections:
     ) -> aiohttp.ClientResponse:
         """Sends the request, and returns once the response's headers have arrived."""
         connect_s = self._connect_s.get(url.raw_authority, CONNECT_SECONDS)
+        if self._predecessors:
+            headers = {**headers, PREDECESSORS: self._predecessors}
         try:
             response = await self.session(fresh=fresh).request(
                 method,
@@ -132,6 +141,10 @@ class Connections:
             self._connect_s[url.raw_authority] = min(2 * connect_s, CONNECT_SECONDS_MAX)
             raise
         self._connect_s.pop(url.raw_authority, None)
+        if (named := response.headers.get(PREDECESSORS)) and named != self._predecessors:
+            # A late response from an earlier cluster names fewer of them, so none is forgotten.
+            ids = dict.fromkeys(_CLUSTER_ID.findall(f"{named} {self._predecessors}"))
+            self._predecessors = " ".join(list(ids)[:PREDECESSORS_MAX])
         return response
 
     def reserve_overdue(self) -> bool:

@@ -45,11 +45,10 @@ from raftkv.kv.state_hash import HASH_BYTES
 from raftkv.kv.table import Table
 from raftkv.kv.tokens import RECORDS_MAX, TokenTable
 from raftkv.levels import FIRST_LEVEL, WITH_LOGGED_LEASES
-from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.model import DEFAULT_CONTENT_TYPE, ETCD_CLUSTER
 from raftkv.values.resolver import Resolver, blank, stream_deadline
 from raftkv.wire.parsing import quoted
 
-SOURCE: Final = "etcd"  # stands in for the old cluster's id in a restored state
 # A backup whose log begins at entry 2 is taken to begin with an empty state, so this must be higher than 1.
 _RESTORED_INDEX: Final = 2
 _DIGEST_BYTES: Final = 32
@@ -248,9 +247,9 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
         machine.leases.add(lease, ttl_s * 1000, _RESTORED_INDEX, now_ms=machine.log_time_ms)
     for key in keys:
         machine.leases.move(key, before=0, after=record.lease(records[key]))
-    # The first leader sets its own window. It sees from `SOURCE` that the state was restored.
+    # The first leader sets its own window. It sees from `ETCD_CLUSTER` that the state was restored.
     machine.keep_history(Window(changes=0, bytes=0, age_ms=0), time_ms=0)
-    machine.open_history.adopt(SOURCE, revision, point=0)
+    machine.open_history.adopt(ETCD_CLUSTER, revision, point=0)
     # At a lower level the keys of a lease are limited, while etcd's may have any number.
     machine.open_history.set_level(WITH_LOGGED_LEASES, leases_since_ms=0)
     return machine

@@ -190,6 +190,11 @@ CASES = [
         good=per_node("raftkv_alarm", steady(0), steady(0), alarm="client_url_failing"),
     ),
     Case(
+        "RaftkvPredecessorRunning",
+        bad=per_node("raftkv_alarm", steady(0), steady(1), alarm="predecessor_running"),
+        good=per_node("raftkv_alarm", steady(0), steady(0), alarm="predecessor_running"),
+    ),
+    Case(
         "RaftkvFollowerLagging",
         bad={**per_node("raftkv_peer_lag", "2000+10x400", peer="n2"), **REACHABLE},
         good={**per_node("raftkv_peer_lag", "0+0x20 50000+0x3 0+0x400", peer="n2"), **REACHABLE},  # briefly

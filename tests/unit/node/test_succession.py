@@ -1,0 +1,126 @@
+"""A member stops for the cluster that has replaced its own, and for no other."""
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv.errors import ClusterReplaced, Fatal
+from raftkv.model import Member, Predecessor
+from raftkv.node import succession
+from raftkv.node.restore import membership_of
+from raftkv.node.succession import FILE, Succession, load_verdict
+from raftkv.peers.admission import Hello
+
+OLD, NEW, OTHER = "a" * 32, "b" * 32, "c" * 32
+MEMBERS = [Member(f"n{n}", f"10.0.0.{n}:8401", f"http://10.0.0.{n}:8400") for n in (1, 2, 3)]
+OWN = membership_of(OLD, MEMBERS)
+
+
+def hello(cluster, *predecessors):
+    membership = replace(membership_of(cluster, MEMBERS[:1]), predecessors=predecessors)
+    return Hello(8, "", cluster, "n1", "1" * 32, "n2", membership=membership, me=MEMBERS[0])
+
+
+def start(directory):
+    """Returns the `Succession` of a new process, and the errors that stop it."""
+    fatals = []
+
+    def run(_thread, job, done):
+        try:
+            result = job()
+        except OSError as error:
+            result = error
+        done(result)
+
+    return Succession(directory, load_verdict(directory), SimpleNamespace(run=run), fatals.append), fatals
+
+
+@pytest.mark.parametrize(
+    ("abandoned", "has_had_leader", "has_leader", "stops"),
+    [
+        (True, False, False, True),
+        (True, True, True, True),
+        (False, False, False, True),
+        (False, False, True, False),
+        (False, True, False, False),
+        (False, True, True, False),
+    ],
+)
+def test_the_verdict_on_a_new_cluster_at_a_members_address(
+    tmp_path, abandoned, has_had_leader, has_leader, stops
+):
+    node, fatals = start(tmp_path)
+    node.has_had_leader = has_had_leader
+    for _ in range(2):
+        node.on_dialed(OWN, "n1", hello(NEW, Predecessor(OLD, abandoned)), has_leader=has_leader)
+    assert [type(fatal) for fatal in fatals] == [ClusterReplaced] * stops
+
+
+def test_a_replaced_node_starts_only_after_its_file_is_deleted(tmp_path):
+    node, _ = start(tmp_path)
+    node.on_dialed(OWN, "n1", hello(NEW, Predecessor(OTHER, False), Predecessor(OLD, True)), has_leader=True)
+    with pytest.raises(ClusterReplaced, match=f"{NEW}.* at 10.0.0.1:8401.*delete {tmp_path / FILE}"):
+        start(tmp_path)
+    (tmp_path / FILE).unlink()
+    assert not start(tmp_path)[0].is_replaced
+
+
+def test_a_replaced_node_stops_even_if_it_cannot_record_that(tmp_path):
+    node, fatals = start(tmp_path / "gone")
+    node.on_dialed(OWN, "n1", hello(NEW, Predecessor(OLD, True)), has_leader=False)
+    assert len(fatals) == 1
+
+
+def test_an_original_remembers_a_copy_but_still_stops_for_a_successor(tmp_path):
+    copy = hello(NEW, Predecessor(OLD, False))
+    start(tmp_path)[0].on_dialed(OWN, "n1", copy, has_leader=True)
+    restarted, fatals = start(tmp_path)
+    restarted.on_dialed(OWN, "n1", copy, has_leader=False)
+    assert not fatals
+    restarted.on_dialed(OWN, "n1", hello(OTHER, Predecessor(OLD, False)), has_leader=False)
+    assert fatals
+
+
+def test_a_node_that_has_lost_its_leader_decides_at_its_next_start(tmp_path):
+    restored = hello(NEW, Predecessor(OLD, False))
+    node, _ = start(tmp_path)
+    node.has_had_leader = True
+    node.on_dialed(OWN, "n1", restored, has_leader=False)
+    restarted, fatals = start(tmp_path)
+    restarted.on_dialed(OWN, "n1", restored, has_leader=False)
+    assert fatals
+
+
+@pytest.mark.parametrize(
+    "found", [hello(NEW), hello(NEW, Predecessor(OTHER, True)), replace(hello(""), membership=None)]
+)
+def test_an_unrelated_node_at_a_members_address_stops_nobody(tmp_path, found):
+    node, fatals = start(tmp_path)
+    node.on_dialed(OWN, "n1", found, has_leader=False)
+    assert not fatals
+    assert not (tmp_path / FILE).exists()
+
+
+def test_adding_a_member_where_a_recovered_copy_runs_stops_nobody(tmp_path):
+    added = replace(OWN, instances=(("n1", ""), *OWN.instances[1:]))
+    node, fatals = start(tmp_path)
+    node.on_dialed(added, "n1", hello(NEW, Predecessor(OLD, True)), has_leader=True)
+    assert not fatals
+
+
+def test_a_damaged_verdict_is_not_guessed(tmp_path):
+    (tmp_path / FILE).write_text("{")
+    with pytest.raises(Fatal, match="If none has, delete the file"):
+        load_verdict(tmp_path)
+
+
+def test_only_a_recent_call_of_a_predecessor_is_reported(tmp_path, monkeypatch):
+    monkeypatch.setattr(succession, "now_s", lambda: 100.0)
+    (node, _), own = start(tmp_path), hello(NEW, Predecessor(OLD, True)).membership
+    node.on_rejected(own, hello(OTHER))
+    assert not node.running_predecessor
+    node.on_rejected(own, hello(OLD))
+    assert node.running_predecessor == f"n1 at 10.0.0.1:8401, of cluster {OLD}"
+    monkeypatch.setattr(succession, "now_s", lambda: 100.0 + succession.CALL_REMEMBERED_S)
+    assert not node.running_predecessor
