@@ -7,6 +7,7 @@ time. Labels are routes and fixed words, never keys, so their number is limited.
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -31,6 +32,17 @@ SHORT_BUCKETS = (
     *(0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5),
 )
 COUNT_BUCKETS = tuple(float(1 << power) for power in range(12))  # 1 to 2,048 in powers of two
+
+# The routes that read or write keys, in both APIs. A transaction counts as a write, even if it only reads.
+_KEY_ROUTES: Final = {
+    "read": re.compile(
+        r"(GET|HEAD) /v1/(kv(/\{key\})?|export)|POST (/v3\w*/kv/range|/etcdserverpb\.KV/Range\w*)"
+    ),
+    "write": re.compile(
+        r"(PUT|POST|DELETE) /v1/(kv(/\{key\})?|txn|batch)"
+        r"|POST (/v3\w*/kv/(put|deleterange|txn)|/etcdserverpb\.KV/(Put|DeleteRange|Txn))"
+    ),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,11 +87,12 @@ Derive = Callable[[Mapping[str, list[Metric]]], Iterable[Metric]]  # derives met
 class RequestTimes:
     """The latency histogram and status counts of one route and method."""
 
-    __slots__ = ("buckets", "seconds", "statuses")
+    __slots__ = ("buckets", "lines", "seconds", "statuses")
 
     def __init__(self) -> None:
         self.buckets = [0] * (len(BUCKETS) + 1)
         self.seconds = 0.0
+        self.lines = 0  # of batches, counted as they start, because one request may last for hours
         self.statuses: defaultdict[int, int] = defaultdict(int)
 
     def add(self, status: int, seconds: float) -> None:
@@ -152,6 +165,7 @@ class Metrics:
     def collect(self) -> Iterable[Metric]:
         """Implements the collector interface. Consecutive metrics may have the same name."""
         yield from self._request_families()
+        yield from self._key_request_families()
         families: dict[str, dict[tuple[str, ...], Sample]] = {}
         for source in self._sources:
             for sample in tuple(source()):
@@ -178,6 +192,29 @@ class Metrics:
             )
             times.add_metric(labels, cumulated(BUCKETS, request.buckets), request.seconds)
             yield times
+
+    def _key_request_families(self) -> Iterable[Metric]:
+        """Sums up the routes as reads and writes, so that no tool has to know the routes of each API."""
+        counts = CounterMetricFamily(
+            "raftkv_key_requests",
+            "Reads and writes of keys, through any API. A transaction or a line of a batch is one write.",
+            labels=["kind"],
+        )
+        times = HistogramMetricFamily(
+            "raftkv_key_request_seconds", "Latency of reads and writes of keys.", labels=["kind"]
+        )
+        for kind, pattern in _KEY_ROUTES.items():
+            total = RequestTimes()
+            count = 0
+            for (route, method), each in self.requests.items():
+                if pattern.fullmatch(f"{method} {route}"):
+                    count += each.lines if route == "/v1/batch" else sum(each.buckets)
+                    total.seconds += each.seconds
+                    total.buckets = [a + b for a, b in zip(total.buckets, each.buckets, strict=True)]
+            counts.add_metric([kind], count)
+            times.add_metric([kind], cumulated(BUCKETS, total.buckets), total.seconds)
+        yield counts
+        yield times
 
 
 def _family(samples: Mapping[tuple[str, ...], Sample]) -> Metric:

@@ -38,8 +38,8 @@ class NodeSample:
     revision: int = 0
     keys: int = 0
     bytes: int = 0
-    puts: float = 0.0
-    gets: float = 0.0
+    puts: float = 0.0  # all writes of keys, through either API
+    gets: float = 0.0  # all reads of keys
     others: float = 0.0
     puts_forwarded: float = 0.0  # the part forwarded to the leader, which counts it too
     others_forwarded: float = 0.0
@@ -141,8 +141,14 @@ def node_sample(node: Node, before: Readings | None, lag: int | None) -> NodeSam
     def requests(**labels: str) -> float:
         return delta.rate("raftkv_http_requests_total", **labels)
 
-    def latency(share: float, method: str) -> float | None:
-        return delta.quantile(share, "raftkv_http_request_seconds", route=KEY_ROUTE, method=method)
+    # A node before 0.5.0 does not sum up its routes, so only its requests for single keys are known.
+    is_summed = now.sum("raftkv_key_requests_total") is not None
+    family = "raftkv_key_request" if is_summed else "raftkv_http_request"
+    reads = {"kind": "read"} if is_summed else {"route": KEY_ROUTE, "method": "GET"}
+    writes = {"kind": "write"} if is_summed else {"route": KEY_ROUTE, "method": "PUT"}
+
+    def latency(share: float, labels: Mapping[str, str]) -> float | None:
+        return delta.quantile(share, f"{family}_seconds", **labels)
 
     def gauge(name: str) -> float:
         return now.sum(name) or 0.0
@@ -150,7 +156,9 @@ def node_sample(node: Node, before: Readings | None, lag: int | None) -> NodeSam
     def client_rate(**labels: str) -> float:
         return requests(**labels) - sum(requests(route=route, **labels) for route in OWN_ROUTES)
 
-    puts, gets = requests(route=KEY_ROUTE, method="PUT"), requests(route=KEY_ROUTE, method="GET")
+    puts, gets = delta.rate(f"{family}s_total", **writes), delta.rate(f"{family}s_total", **reads)
+    # This counts a batch once, as `client_rate` does, and `puts` counts its lines.
+    key_requests = sum(delta.rate(f"{family}_seconds_count", **labels) for labels in (reads, writes))
     forwarded = delta.rate("raftkv_http_forwarded_total")
     puts_forwarded = delta.rate("raftkv_http_forwarded_total", method="PUT")
     return NodeSample(
@@ -167,7 +175,7 @@ def node_sample(node: Node, before: Readings | None, lag: int | None) -> NodeSam
         bytes=status["bytes"],
         puts=puts,
         gets=gets,
-        others=max(0.0, client_rate() - puts - gets),
+        others=max(0.0, client_rate() - key_requests),
         puts_forwarded=puts_forwarded,
         others_forwarded=forwarded - puts_forwarded,
         failures=sum(
@@ -175,10 +183,10 @@ def node_sample(node: Node, before: Readings | None, lag: int | None) -> NodeSam
             for code in now.by("raftkv_http_requests_total", "status")
             if code == "429" or code.startswith("5")
         ),
-        put_p50_s=latency(0.5, "PUT"),
-        put_p99_s=latency(0.99, "PUT"),
-        get_p50_s=latency(0.5, "GET"),
-        get_p99_s=latency(0.99, "GET"),
+        put_p50_s=latency(0.5, writes),
+        put_p99_s=latency(0.99, writes),
+        get_p50_s=latency(0.5, reads),
+        get_p99_s=latency(0.99, reads),
         sync_p50_s=delta.quantile(0.5, "raftkv_journal_sync_seconds"),
         sync_p99_s=delta.quantile(0.99, "raftkv_journal_sync_seconds"),
         syncs=delta.rate("raftkv_journal_sync_seconds_count"),

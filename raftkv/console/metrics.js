@@ -2,10 +2,9 @@
 
 import { readText } from './api.js';
 
-const WANTED = /^raftkv_(http_requests_total|http_request_seconds_bucket|journal_sync_seconds_bucket)/;
+const WANTED = /^raftkv_(key_requests_total|key_request_seconds_bucket|journal_sync_seconds_bucket)/;
 const LINE = /^(\w+)(?:\{(.*)\})? (\S+)$/;
 const LABEL = /(\w+)="((?:[^"\\]|\\.)*)"/g;
-const DATA = /^\/v1\/(kv|txn|batch|export)/; // excludes probes and administration
 
 export async function scrape(signal) {
   const samples = [];
@@ -20,16 +19,16 @@ export async function scrape(signal) {
 
 /** Returns the requests per second and the latencies in seconds between two scrapes. A latency is null without data. */
 export function between(before, after) {
-  const isRead = ({ route, method }) => DATA.test(route) && ['GET', 'HEAD'].includes(method);
-  const isWrite = ({ route, method }) => DATA.test(route) && !['GET', 'HEAD'].includes(method);
+  const isRead = ({ kind }) => kind === 'read';
+  const isWrite = ({ kind }) => kind === 'write';
   const elapsed = (after.at - before.at) / 1000;
-  const rate = (filter) => increase(before, after, 'raftkv_http_requests_total', filter) / elapsed;
+  const rate = (filter) => increase(before, after, 'raftkv_key_requests_total', filter) / elapsed;
   const times = (name, filter) => [0.5, 0.99].map((fraction) => quantile(fraction, before, after, name, filter));
   return {
     reads: rate(isRead),
     writes: rate(isWrite),
-    read_times: times('raftkv_http_request_seconds_bucket', isRead),
-    write_times: times('raftkv_http_request_seconds_bucket', isWrite),
+    read_times: times('raftkv_key_request_seconds_bucket', isRead),
+    write_times: times('raftkv_key_request_seconds_bucket', isWrite),
     sync_times: times('raftkv_journal_sync_seconds_bucket', () => true),
   };
 }

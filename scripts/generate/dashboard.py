@@ -21,7 +21,6 @@ COLUMNS = 24
 # same name. Outside Kubernetes the namespace label is empty.
 CLUSTER = 'namespace="$namespace", job="$job"'
 NODES = CLUSTER + ', instance=~"$instance"'
-KEY = 'route="/v1/kv/{key}"'
 # Client requests on any API, excluding probes, scrapes and unmatched routes.
 CLIENT_ROUTES = 'route!~"/metrics|/livez|/readyz|/startupz|unmatched"'
 CLIENT_REQUESTS = f"{NODES}, {CLIENT_ROUTES}"
@@ -221,15 +220,15 @@ OVERVIEW = [
     ),
     stat(
         "Durable writes, p99",
-        "Latency of a single-key PUT, which returns once a majority has it on disk.",
-        quantile(0.99, "raftkv_http_request_seconds", "job", f'{CLUSTER}, {KEY}, method="PUT"'),
+        "Latency of writes through either API, which return once a majority has them on disk.",
+        quantile(0.99, "raftkv_key_request_seconds", "job", f'{CLUSTER}, kind="write"'),
         unit="s",
         field=LATENCY,
     ),
     stat(
         "Linearizable reads, p99",
-        "Latency of a single-key GET, including stale reads.",
-        quantile(0.99, "raftkv_http_request_seconds", "job", f'{CLUSTER}, {KEY}, method="GET"'),
+        "Latency of reads through either API, including stale reads.",
+        quantile(0.99, "raftkv_key_request_seconds", "job", f'{CLUSTER}, kind="read"'),
         unit="s",
         field=LATENCY,
     ),
@@ -249,14 +248,12 @@ OVERVIEW = [
         field=stacked(),
     ),
     Panel(
-        "Single-key latency",
-        "Median and p99 of PUT and GET.",
+        "Latency",
+        "Median and p99 of reads and writes of keys, through either API.",
         [
             (
-                quantile(
-                    share, "raftkv_http_request_seconds", "method", f'{NODES}, {KEY}, method=~"GET|PUT"'
-                ),
-                f"{{{{method}}}} {name}",
+                quantile(share, "raftkv_key_request_seconds", "kind", NODES),
+                f"{{{{kind}}}} {name}",
             )
             for share, name in ((0.5, "p50"), (0.99, "p99"))
         ],

@@ -17,6 +17,8 @@ def test_a_scrape_of_many_routes_is_rendered_in_small_parts() -> None:
     assert max(len(part.splitlines()) for part in parts) < 100
 
     families = {family.name: family for family in text_string_to_metric_families(b"".join(parts).decode())}
-    assert set(families) == {"raftkv_http_requests", "raftkv_http_request_seconds"}
+    assert set(families) == {
+        f"raftkv_{kind}_{name}" for kind in ("http", "key") for name in ("requests", "request_seconds")
+    }
     assert len(families["raftkv_http_requests"].samples) == 50
     assert len(families["raftkv_http_request_seconds"].samples) == 50 * (len(BUCKETS) + 3)

@@ -137,6 +137,7 @@ class BatchRunner:
         """
         await self._window.wait_for_room(len(lines), sum(map(len, lines)))
         self._request.restart_deadline(self._request.timeout_s)
+        self._request.endpoint.times.lines += len(lines)
         together: list[Line] = []  # writes that have yet to be proposed
         for parsed_line in _parse(lines, self._request.limits):
             line = self._admit(parsed_line, number=self._window.lines_added + len(together) + 1)

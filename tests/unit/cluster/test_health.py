@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from cluster.commands.diagnosis.top import duration, render, size
-from cluster.diagnosis.activity import History, cluster_now
+from cluster.diagnosis.activity import History, NodeSample, cluster_now
 from cluster.diagnosis.health import EXIT_CODES, assess_health, document
 from cluster.diagnosis.readings import Delta, Readings, quantile
 from cluster.diagnosis.survey import Node, in_order, unqueried
@@ -199,13 +199,63 @@ def test_top_counts_no_probes() -> None:
         metrics = Metrics(process=False)
         for _ in range(count):
             metrics.request("/readyz", "GET", 503, 0.001)
-            metrics.request("/v1/txn", "POST", 504, 0.001)
+            metrics.request("/v1/leases", "POST", 504, 0.001)
         return Readings(metrics.text().decode(), time_s)
 
     reachable_node = node(1)
     reachable_node.readings = after_probes(5, 2.0)
     now = cluster_now([reachable_node], {reachable_node.url: after_probes(1, 1.0)})
     assert (now.failures, now.others) == (4.0, 4.0)
+
+
+def sample_of(count, *, is_summed=True) -> NodeSample:
+    """Returns what `top` makes of a second in which `count(metrics)` was called."""
+
+    def scrape(time_s: float) -> Readings:
+        lines = metrics.text().decode().splitlines(True)
+        return Readings("".join(line for line in lines if is_summed or "raftkv_key_" not in line), time_s)
+
+    metrics, reachable_node = Metrics(process=False), node(1)
+    before = scrape(1.0)
+    count(metrics)
+    reachable_node.readings = scrape(2.0)
+    return cluster_now([reachable_node], {reachable_node.url: before}).nodes[0]
+
+
+@pytest.mark.parametrize(
+    ("request_line", "puts", "gets"),
+    [
+        *((f"{method} /v1/kv/{{key}}", 1, 0) for method in ("PUT", "POST", "DELETE")),
+        *(
+            (f"POST {route}", 1, 0)
+            for route in ("/v1/txn", "/v3/kv/put", "/v3beta/kv/txn", "/v3/kv/deleterange")
+        ),
+        *((f"POST /etcdserverpb.KV/{call}", 1, 0) for call in ("Put", "Txn", "DeleteRange")),
+        *((f"GET {route}", 0, 1) for route in ("/v1/kv/{key}", "/v1/kv", "/v1/export")),
+        *((f"POST {route}", 0, 1) for route in ("/v3/kv/range", "/etcdserverpb.KV/Range")),
+        *((f"POST {route}", 0, 0) for route in ("/v3/kv/compaction", "/v3/kv/lease/revoke", "/v1/tokens")),
+    ],
+)
+def test_top_counts_reads_and_writes_of_both_apis(request_line: str, puts: int, gets: int) -> None:
+    method, route = request_line.split()
+    sample = sample_of(lambda metrics: metrics.request(route, method, 200, 0.001))
+    assert (sample.puts, sample.gets, sample.others) == (puts, gets, 1 - puts - gets)
+    assert (sample.put_p99_s is not None, sample.get_p99_s is not None) == (puts, gets)
+
+
+def test_top_counts_the_lines_of_a_batch_that_is_still_running() -> None:
+    def count(metrics: Metrics) -> None:
+        metrics.times("/v1/batch", "POST").lines += 500
+        metrics.request("/v1/leases", "POST", 200, 0.001)
+
+    sample = sample_of(count)
+    assert (sample.puts, sample.others) == (500, 1)
+
+
+def test_top_counts_the_puts_of_an_earlier_release() -> None:
+    sample = sample_of(lambda metrics: metrics.request("/v1/kv/{key}", "PUT", 200, 0.001), is_summed=False)
+    assert (sample.puts, sample.others) == (1, 0)
+    assert sample.put_p99_s is not None
 
 
 def test_top_draws_reachable_and_unreachable_nodes() -> None:
