@@ -326,14 +326,19 @@ class ValueLost(RaftkvError):
     """The store responded, but can't deliver a value. Unlike StoreUnavailable, waiting does not help.
 
     `number` identifies the object that holds the value. `reason` is "missing", "damaged", or "other_key" if
-    the object is encrypted with a key that this node lacks.
+    the object is encrypted with a key that this node lacks. Inside a node, it is "blocked" if requests for
+    the object get no response. `part` is the part of the object that has the `problem`, such as "is missing".
     """
 
     code = "value_lost"
 
-    def __init__(self, message: str, *, reason: str, number: int = 0) -> None:
+    def __init__(
+        self, message: str, *, reason: str, number: int = 0, part: int = 0, problem: str = ""
+    ) -> None:
         super().__init__(message)
         self.number = number
+        self.part = part
+        self.problem = problem
         self.reason = reason
 
 

@@ -7,15 +7,15 @@ requested point, or it fails and names the points that it can restore.** Absence
 
 **Where to start.**
 
-    buckets/    directories, Ceph and S3 behind one interface, and encryption
-    layout/     what a store holds: its identity, catalogues, snapshots and log
-    shipping/   the leader's uploads
-    expiry/     retention and pruning
-    restore/    from a store to a state machine
-    older/      the formats and registers of older releases
-    stores.py   the stores that a node can reach, and which of them is the cluster's
-    mirror.py   copies the backups into a second store
-    status.py   what a node reports about all this
+    buckets/        directories, Ceph and S3 behind one interface, and encryption
+    layout/         what a store holds: its identity, catalogues, snapshots and log
+    shipping/       the leader's uploads
+    expiry/         retention and pruning
+    restore/        from a store to a state machine
+    older/          the formats and registers of older releases
+    stores.py       the stores that a node can reach, and which of them is the cluster's
+    comparison.py   whether two stores have the same history
+    status.py       what a node reports about all this
 
 `raftkv/replicas` finds and repairs damage.
 

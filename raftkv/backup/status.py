@@ -64,7 +64,7 @@ class ArchiveStatus:
     error: str
     """Why the last attempt failed, or empty."""
     lost: tuple[str, ...] = ()
-    """On the leader, the snapshots and log entries that are known to be missing or damaged in the store."""
+    """On the leader, the snapshots, log entries and values that are known to be lost in the store."""
     damage: str = ""
     """Set while such a loss affects the newest backup or a pinned snapshot."""
     retention_mismatch: str = ""
@@ -91,18 +91,19 @@ class DrillStatus:
 
 @dataclass(frozen=True, slots=True)
 class ScrubStatus:
-    """The leader's checks of the values in the store."""
+    """The leader's checks of the store. A cluster without values in the store has this only while they
+    fail."""
 
     bytes: int
     """The bytes verified since this node started."""
     repaired: int
     """The objects repaired since this node started."""
     lost: int
-    """The number of objects that are damaged beyond repair."""
+    """The number of objects that keys refer to, and that are damaged beyond repair."""
     damage: str
     """What is wrong with one of them."""
     error: str
-    """Why the scrub can't run, or empty."""
+    """Why the scrub can't run, or which object gets no response. Otherwise empty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +119,7 @@ class MirrorStatus:
     unmirrored_bytes: int = 0
     """The values that had to leave memory while the mirror was down, and that it still lacks."""
     lost: tuple[str, ...] = ()
-    """On the leader, the snapshots and log entries that are known to be missing or damaged in the mirror."""
+    """On the leader, the snapshots, log entries and values that are known to be lost in the mirror."""
 
 
 @dataclass(frozen=True, slots=True)

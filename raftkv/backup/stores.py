@@ -73,6 +73,12 @@ class Stores:
         """Whether the route that `of` returns has led to this store before."""
         return self._ids.get(self.of(identity)) == identity.id
 
+    def describe(self, identity: StoreIdentity) -> str:
+        """Returns the store's URL, with its id if this node's own store is another one with that URL."""
+        if identity.url == self.own.url and self.of(identity) is not self.own:
+            return f"{identity.url} (the one with the id {identity.id})"
+        return identity.url
+
     def name_of(self, store: BackupStore) -> str:
         """Tells routes with the same URL apart."""
         return f"{store.url} #{self._all_routes().index(store)}"
@@ -109,11 +115,6 @@ class Stores:
     def is_own(self, identity: StoreIdentity) -> bool:
         """Whether this store has been found at this node's `--snapshots`."""
         return self.of(identity) is self.own and self.has_found(identity)
-
-    def update_own_id(self, recorded: StoreIdentity) -> None:
-        """Call this after `source`, which may have found the recorded store where `look_at_own` had not."""
-        if self.is_own(recorded):
-            self.own_id = recorded.id
 
     def check_recorded(self, membership: Membership) -> StoreList:
         """Returns the cluster's stores. Blocks, and raises StoreUnavailable unless the best route leads to

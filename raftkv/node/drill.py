@@ -28,10 +28,10 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import StoredLog
 from raftkv.backup.restore.recovery import Target, recover
 from raftkv.errors import RaftkvError
-from raftkv.replicas.repair import Repair
+from raftkv.replicas.backups import StoredBackups
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.store import manifest_like
-from raftkv.values.copying import affects_keys, describe_lost, verify_values
+from raftkv.values.copying import affects_keys, describe_lost, record_lost, verify_values
 from raftkv.values.objects import Objects
 
 MIB: Final = 1 << 20
@@ -65,6 +65,8 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
     objects = Objects(store.bucket, expected.cluster)
     lost = verify_values(recovered.machine, objects, threads=1)
     if affects_keys(recovered.machine, objects, lost):
+        with contextlib.suppress(RaftkvError):
+            record_lost(store, expected.cluster, recovered.machine, lost)
         return describe_lost(recovered.machine, objects, lost)
     if recovered.damage:
         return (
@@ -109,7 +111,7 @@ def _restore_and_record_damage(store: BackupStore, expected: Manifest) -> str:
         problem = str(error)
     if problem:
         with contextlib.suppress(RaftkvError):
-            Repair(store, expected.cluster).verify_state(expected.index)
+            StoredBackups(store, expected.cluster).verify_state(expected.index)
     return problem
 
 

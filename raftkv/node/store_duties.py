@@ -145,7 +145,7 @@ class StoreDuties:
         return structs.replace(
             condition,
             stores=1 if mirror is None else 2,
-            agreed_store=self.maintenance.other_agreed_store(),
+            agreed_store=self.maintenance.migration.other_agreed_store(),
             store_silent_s=store.silent_s,
             store_error=store.error,
         )
@@ -157,9 +157,9 @@ class StoreDuties:
             status,
             archive=None if backup is None else maintenance.explained(backup.status()),
             log_archive=None if backup is None else backup.log_status(),
-            scrub=maintenance.scrub_status(),
+            scrub=maintenance.scrub.status(),
             mirror=maintenance.mirror_status(),
-            store_move=maintenance.move_status(),
+            store_move=maintenance.migration.status(),
         )
 
     async def close(self) -> None:

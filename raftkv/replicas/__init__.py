@@ -1,7 +1,17 @@
 """Keeps the cluster's stores complete: the scrub, the mirror, and moves to another store.
 
-maintenance.py   runs the three on the leader, as the jobs of `jobs.py`
-replica.py       gives a store what it lacks, from any other; `mirroring.py` does that for the mirror
-scrub.py         finds and repairs damage in values, and `repair.py` in backups; `schedule.py` says when
-migration.py     moves the cluster to another store
+All three are the same work with other settings: one *pass* for each store, which finds out what the store
+lacks, and supplies that from any other. What no store has goes into the store's record of damage
+(`backup/layout/damage.py`), from which the status, the alarms and the restorable spans derive.
+
+    replica.py       the pass; start here
+    backups.py       what it does with snapshots and the log
+    schedule.py      when it reads what
+    scrub.py         the passes for the cluster's store, and their status
+    mirroring.py     the passes for the mirror, and its retention
+    migration.py     the passes and the other steps of a move
+    maintenance.py   runs the three on the leader, as the jobs of `jobs.py`
+
+**Threads.** A job's round is a coroutine on the event loop, which passes whatever blocks to the job's own
+thread and awaits it. So its state needs no lock.
 """

@@ -10,9 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Container, Iterable
+from collections.abc import AsyncIterator, Callable, Container, Iterable
 from contextlib import closing
-from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
 from raftkv.backup.expiry.restorable import Restorable, oldest_index
@@ -33,7 +32,6 @@ log = logging.getLogger("raftkv.values")
 T = TypeVar("T")
 
 STALL_TIMEOUT_S: Final = 60.0  # without progress; longer than any store's own timeout
-RELIST_S: Final = 3_600.0  # how long a listing of a store is trusted, unless there is a reason to doubt it
 
 
 class Member(Protocol):
@@ -62,7 +60,9 @@ class Job:
         self._run = run
         self._member = member
         self._progress_at: float | None = None  # None while the thread is idle
-        self.term: int | None = None  # in which the node led when the round began; None if it did not
+        self.term: int | None = (
+            None  # in which the node led when the round began; None if it did not, or has stopped
+        )
         self.error = ""  # why the last round failed, or ""
         self._conflicts = 0  # the rounds in a row that another writer has ended
 
@@ -70,12 +70,6 @@ class Job:
         """Starts a round. The failures of another term no longer count."""
         if term != self.term:
             self.term, self.error, self._conflicts = term, "", 0
-
-    @property
-    def is_leader_round(self) -> bool:
-        """Whether the node led when the round began, and the job was not stopped. `leads` says if it still
-        leads."""
-        return self.term is not None
 
     @property
     def leads(self) -> bool:
@@ -151,24 +145,10 @@ def used_by_keys(member: Member, numbers: Iterable[int]) -> tuple[int, ...]:
     return tuple(each.number for each in objects if each is not None and each.live > 0)
 
 
-@dataclass(frozen=True, slots=True)
-class Users:
-    """The keys that refer to one object, and their records."""
-
-    keys: list[Key]
-    records: list[Record]
-
-
-async def find_users(member: Member, numbers: Container[int]) -> dict[int, Users]:
-    """Searches all keys. Objects that no key refers to are left out."""
-    found: dict[int, Users] = {}
+async def find_users(member: Member, numbers: Container[int]) -> AsyncIterator[tuple[int, Key, Record]]:
+    """Searches all keys, and yields `(object number, key, record)` for those that refer to these objects."""
     with closing(referring(member.machine, numbers)) as pages:
         for page in pages:
-            for number, key, stored in page:
-                if number not in found:
-                    found[number] = Users([], [])
-                users = found[number]
-                users.keys.append(key)
-                users.records.append(stored)
+            for user in page:
+                yield user
             await asyncio.sleep(0)
-    return found

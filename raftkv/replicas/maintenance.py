@@ -14,15 +14,15 @@ from functools import partial
 from typing import Final
 
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.status import ArchiveStatus, MirrorStatus, MoveStatus, ScrubStatus
+from raftkv.backup.status import ArchiveStatus, MirrorStatus
 from raftkv.backup.stores import Addresses, OpenBucket
 from raftkv.errors import StoreFenced
 from raftkv.levels import WITH_STORE_LIST
 from raftkv.model import StoreIdentity, StoreList
 from raftkv.replicas.jobs import Job, Member
-from raftkv.replicas.migration import Move
+from raftkv.replicas.migration import Migration
 from raftkv.replicas.mirroring import Mirroring
-from raftkv.replicas.scrub import Scrubbing
+from raftkv.replicas.scrub import Scrub
 from raftkv.system.supervisor import Supervisor
 from raftkv.values.pool import Run
 from raftkv.values.store import ValueStore
@@ -66,25 +66,25 @@ class Maintenance:
         self._scrub_job = Job("scrub", run, member)
         self._mirror_job = Job("mirror", run, member)
         self._move_job = Job("move", run, member)
-        self._move = Move(name, values, member, self._move_job)
+        self.migration = Migration(name, values, member, self._move_job)
         self._mirror: Mirroring | None = None
         if settings.mirror is not None:
             self._mirror = Mirroring(
                 settings.mirror, settings.scrub_interval_s, values, member, self._mirror_job
             )
-        self._scrub = Scrubbing(
+        self.scrub = Scrub(
             settings.scrub_interval_s,
             values,
             member,
             self._scrub_job,
-            move=self._move,
+            migration=self.migration,
             mirroring=self._mirror,
         )
 
     def start(self, supervisor: Supervisor) -> None:
         period_s = min(PERIOD_S, self._settings.scrub_interval_s or PERIOD_S)
-        supervisor.repeat("scrub", partial(self._step, self._scrub_job, self._scrub.round, period_s))
-        supervisor.repeat("switch_store", partial(self._step, self._move_job, self._move.round, POLL_S))
+        supervisor.repeat("scrub", partial(self._step, self._scrub_job, self.scrub.round, period_s))
+        supervisor.repeat("switch_store", partial(self._step, self._move_job, self.migration.round, POLL_S))
         if self._mirror is not None:
             supervisor.repeat("mirror", partial(self._step, self._mirror_job, self._mirror.round, PERIOD_S))
 
@@ -101,7 +101,7 @@ class Maintenance:
         if (listed := membership.stores) is None:
             return None if backup.identity is None else StoreList(backup.identity)
         # Old stores stay listed until the move has finished. A switch that is ready replaces the whole list.
-        leaving = () if self._move.has_finished(listed.primary) else listed.leaving
+        leaving = () if self.migration.has_finished(listed.primary) else listed.leaving
         wanted = backup.successor or StoreList(listed.primary, self._copies(listed), leaving)
         return wanted if membership.level >= WITH_STORE_LIST else StoreList(wanted.primary)
 
@@ -115,11 +115,11 @@ class Maintenance:
         """Returns the seconds until the next round. `one_round` returns True if that is due at once."""
         may_run = self._values.ready or job is self._move_job  # Backups can move at any protocol level.
         job.begin(self._member.leading_term() if may_run else None)
-        if job.is_leader_round and (membership := self._member.committed_membership()) is not None:
+        if job.term is not None and (membership := self._member.committed_membership()) is not None:
             self._values.retention.update(self._name, membership, self._member.machine.objects)
         if self._mirror is None and self._member.leading_term() is None:
             self._values.mirror.on_not_leading()  # With a mirror, its round does this.
-        pause_s = period_s if job.is_leader_round and self._values.is_confirmed else POLL_S
+        pause_s = period_s if job.term is not None and self._values.is_confirmed else POLL_S
         try:
             has_more = await one_round()
         except StoreFenced as error:
@@ -130,9 +130,6 @@ class Maintenance:
             return max(period_s, RETRY_S)
         job.succeed()
         return 0 if has_more else pause_s
-
-    def scrub_status(self) -> ScrubStatus | None:
-        return self._scrub.status()
 
     def mirror_status(self) -> MirrorStatus | None:
         if self._mirror is not None:
@@ -149,23 +146,17 @@ class Maintenance:
         )
         return MirrorStatus(url, None, error, self._values.mirror.unmirrored_bytes)
 
-    def move_status(self) -> MoveStatus | None:
-        return self._move.status()
-
-    def other_agreed_store(self) -> str:
-        return self._move.other_agreed_store()
-
     def explained(self, archive: ArchiveStatus) -> ArchiveStatus:
         """Completes the status of the backups with what these jobs know.
 
         If the cluster's store fails and this node names another, what matters is why the cluster does not
         move there. Until the move has been tried, advice about the old store would mislead.
         """
-        move = self._move.status()
+        move = self.migration.status()
         if self._member.leading_term() is not None:
             archive = replace(archive, retention_mismatch=self._values.retention.mismatch())
         if archive.state != "failing" or move is None or move.store == move.wanted:
             return archive
-        if self._move.attempted_term != self._member.leading_term():
+        if self.migration.attempted_term != self._member.leading_term():
             return replace(archive, state="publishing", error="")
         return replace(archive, error=move.error or archive.error)

@@ -1,113 +1,476 @@
-"""Gives a store the values and backups that it lacks, from other stores.
+"""The pass: gives one store what it should have and lacks, from any other.
 
-The cluster's store, its mirror and the target of a move are all replicas. One that is new, was lost or went
-back to an older copy is simply behind. `catch_up` copies the values first, and then the snapshots and the log
-that refer to them, so the store does not offer a backup before its values were copied.
+The cluster's store, its mirror and the target of a move are all replicas. One that is new, was lost, went
+back to an older copy or has a bad sector is simply behind. The scrub, the mirror and a move differ only in
+the settings of their passes (`Pass`).
 
-Damage to what a store already has is found elsewhere: by `repair.py` in backups, and by `scrub.py` in values.
+A store *should have* the objects of values that the table and the pinned snapshots need, the backups in its
+own catalogue, and those of its *origin*, if it is a copy. To find out what it *has*, a pass
+
+- reads what is due, which spreads the whole store over the scrub's interval (`schedule.py`),
+- reads what somebody suspects, and what is in the record of damage once its next attempt is due,
+- and asks for whatever a listing omits. A listing only saves requests, and never proves a loss.
+
+Values come first, then the record of those that no store has, and then the backups that refer to them. So a
+store does not offer a moment whose values it lacks.
 """
 
 from __future__ import annotations
 
+import logging
+import math
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from functools import cached_property, partial
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache, partial
+from typing import Final
 
+from msgspec.structs import replace
+
+from raftkv.backup.buckets.bucket import is_full
+from raftkv.backup.buckets.timeouts import ObjectUnreadable
+from raftkv.backup.comparison import Comparison, compare
+from raftkv.backup.layout.catalogue import Catalogue, with_findings
+from raftkv.backup.layout.damage import NO_END, Damage, Extent
+from raftkv.backup.layout.ranges import sealed_firsts
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.mirror import BackupMirror, Point
-from raftkv.errors import ValueLost
-from raftkv.replicas.jobs import RELIST_S, Job, Member
-from raftkv.replicas.repair import Healer
-from raftkv.values.copying import supply_part
+from raftkv.errors import SnapshotMissing, StoreUnavailable, ValueLost
+from raftkv.kv.record import Record
+from raftkv.levels import WITH_STORE_LIST
+from raftkv.replicas.backups import StoredBackups, scheduled_sizes
+from raftkv.replicas.jobs import Job, Member, find_users, take_inventory
+from raftkv.replicas.schedule import DueBatch, next_batch
+from raftkv.values.copying import Digests, supply_part
 from raftkv.values.inventory import BackedUp, Inventory
-from raftkv.values.objects import Objects, parts_in
+from raftkv.values.objects import OTHER_BYTES, UNANSWERED, Objects, parts_in
+
+log = logging.getLogger("raftkv.values")
+
+RELIST_S: Final = 3_600.0  # how long a listing is trusted, unless there is a reason to doubt it
+RETRIES_S_MAX: Final = 5.0  # what one pass spends on known damage, so that new damage and copies don't wait
+SUSPECT_MS: Final = 300_000  # An object of values that gets no response for this long is lost.
+_PART_FAILURES: Final = ("io", "refused", "full")  # A store that fails so at one part may take the others.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pass:
+    """The settings of one pass. By default it only makes sure that nothing is missing."""
+
+    compared: Comparison | None = None  # with the origin, whose backups the store gets
+    sources: Sequence[BackupStore] = ()  # of values
+    # Whether this is the cluster's store. Its pass is what reports damage, so it goes on without a source
+    # that fails, and even if a repair can't be written.
+    is_primary: bool = False
+    # Returns the stores that are known to have this history. It is called once, and only if they are needed.
+    backup_sources: Callable[[], Sequence[BackupStore]] = tuple
+    suspects: Collection[int] = ()  # objects of values
+    interval_ms: int = 0  # in which everything is read once; with 0, nothing is due
+    due_bytes_max: int = 0  # Progress is saved after this much.
+    reads_all: bool = False  # whether to read each object of values that this replica has not read yet
+
+
+@dataclass(slots=True)
+class Outcome:
+    """What a pass has done. Objects of values are given by their numbers."""
+
+    catalogue: Catalogue  # afterwards, with the record of damage
+    bytes: int = 0  # of the values that were read
+    repaired: list[int] = field(default_factory=list)  # A first copy is no repair.
+    unavailable: list[int] = field(default_factory=list)  # They were looked for in every store, in vain.
+    has_read_due: bool = False
+    has_more: bool = False  # whether the next pass is due at once
+
+
+@dataclass(slots=True)
+class _Work:
+    """What one pass has to do, and what it has found so far."""
+
+    settings: Pass
+    outcome: Outcome
+    due: DueBatch
+    sources: list[Objects]
+    backup_sources: Callable[[], Sequence[BackupStore]]
+    values: list[Damage] = field(default_factory=list)  # the objects to supply
+    verified: set[int] = field(default_factory=set)  # those of them to check against their keys' digests
+    records: dict[int, list[Record]] = field(default_factory=dict)  # of those keys, by object
+    damage: dict[int, Damage] = field(default_factory=dict)  # the record of values, as this pass leaves it
 
 
 class Replica:
-    """Fills one store.
+    """Runs the passes for one store, and remembers what it has. The methods raise StoreUnavailable or
+    StoreFenced. A pass awaits each call to the job's thread, so the two never use a field at once."""
 
-    It remembers what `store` has, so replace it once it `is_stale`, and after an error of the store.
-
-    `origin` is the store whose backups it gets, if any. Without `trusts_listing`, a part counts only once it
-    was read, as it must before another store is given up. The methods raise StoreUnavailable or StoreFenced.
-    """
-
-    def __init__(
-        self,
-        store: BackupStore,
-        cluster: str,
-        member: Member,
-        job: Job,
-        *,
-        origin: BackupStore | None = None,
-        trusts_listing: bool = True,
-    ) -> None:
+    def __init__(self, store: BackupStore, cluster: str, member: Member, job: Job) -> None:
         self.store = store
-        self.origin = origin
-        self.backups = BackupMirror(origin or store, store, cluster, job.step)
-        self._objects = Objects(store.bucket, cluster)
+        self.backups = StoredBackups(store, cluster, job.step)
+        self.objects = Objects(store.guarded, cluster)
+        self._cluster = cluster
         self._member = member
         self._job = job
-        self._trusts_listing = trusts_listing
-        self._pinned = BackedUp(PublishedSnapshots((origin or store).with_object_errors(), cluster))
-        self.healer = Healer(store, cluster, job.step)
-        self._made_at = time.monotonic()
+        self.inventory = Inventory({}, set(), next_number=0)  # what it should have, as of the last pass
+        self._pinned: dict[int, Extent] = {}  # of those objects, the pinned states whose keys refer to them
+        self._tables = cache(self._tables_of)
+        self._may_patch = False  # An older member would take a patched log for a broken chain.
 
-    @property
-    def is_stale(self) -> bool:
-        return time.monotonic() > self._made_at + RELIST_S
+        self.parts: dict[int, set[int]] = {}  # that it is known to have, by object
+        self._read: set[int] = set()  # the objects that were read completely
+        self._damaged: Collection[int] = ()  # They are read again if the store loses its record of them.
+        self._ranges: set[int] | None = None  # the sealed ranges in the last listing, if there was one
+        self._relist_at = -math.inf  # monotonic
+        self._listed_for_ms: int | None = None  # `Catalogue.damaged_ms` at the last listing
 
-    @cached_property
-    def parts(self) -> dict[int, set[int]]:
-        """The parts that the store is known to have, by object. The first use blocks."""
-        return self._objects.list_parts() if self._trusts_listing else {}
+        # What failed to be copied is not tried again until there is a reason to.
+        self._retries_now = True
+        self._uncopied: set[str] = set()  # snapshots
+        self._extended: object = None  # what the two logs were like when the last pass found nothing to copy
 
-    async def point(self) -> Point:
-        """Notes which backups the origin and this store have now. See `BackupMirror.read`."""
-        return await self._job.call(partial(self.backups.read, lambda: self._member.machine.applied_index))
+    def doubt(self) -> None:
+        """Makes the next pass list the store, because it may have lost more than is known."""
+        self._relist_at = -math.inf
 
-    async def catch_up(
-        self,
-        sources: Sequence[BackupStore],
-        inventory: Inventory,
-        point: Point | None,
-        spares: Sequence[BackupStore] = (),
-    ) -> list[int]:
-        """Copies the values, and the origin's backups up to `point`, which must be older than `inventory`.
-        Without a point, it copies only values. Returns the objects that no store has.
+    def retry_now(self) -> None:
+        """Makes the next pass try to repair all damage, because another source is within reach."""
+        self._retries_now = True
 
-        Values come from `sources`. `spares` are searched for the missing parts of a damaged snapshot."""
+    async def compare(self, origin: BackupStore) -> Comparison:
+        """Raises StoreUnavailable if this store has another history."""
+        return await self._job.call(
+            partial(compare, origin, self.store, self._cluster, lambda: self._member.machine.applied_index)
+        )
 
-        def copy() -> list[int]:
-            needed = inventory if point is None else self._pinned.with_pinned(inventory, point.catalogue)
-            missing = self._fill(
-                needed.sizes, [Objects(each.bucket, self._objects.cluster) for each in sources]
-            )
-            if point is not None:
-                self.backups.copy(point, spares)
-            return [number for number in missing if number in inventory.sizes]
+    async def run(self, settings: Pass) -> Outcome:
+        call, compared = self._job.call, settings.compared
+        membership = self._member.committed_membership()
+        self._may_patch = membership is not None and membership.level >= WITH_STORE_LIST
+        own = await call(self.backups.snapshots.catalogue) if compared is None else compared.copy.catalogue
+        # The inventory is taken later than the catalogue, so it has every object that the backups refer to.
+        inventory = await take_inventory(self._member, own if compared is None else compared.origin.catalogue)
+        work = await call(partial(self._plan, settings, own, inventory))
+        if work.verified:
+            async for number, _, record in find_users(self._member, work.verified):
+                work.records.setdefault(number, []).append(record)
+        if work.values:
+            await call(partial(self._supply, work, work.values))
+        deleted = self._apply_table(work)
+        await call(partial(self._complete, work, deleted))
+        return work.outcome
 
-        return await self._job.call(copy)
+    def _plan(self, settings: Pass, own: Catalogue, inventory: Inventory) -> _Work:
+        """Chooses the objects of values to read or to ask for."""
+        self._add_pinned(inventory, own, settings.compared)
+        # A store seldom loses only one object, so new damage is a reason to list it again.
+        if time.monotonic() >= self._relist_at or own.damaged_ms != self._listed_for_ms:
+            self._list(own)
+            own = self.backups.snapshots.catalogue()
+        if self._retries_now:
+            own = self._make_retries_due(own)
+        sizes = inventory.sizes
+        damage = {each.number: each for each in own.damaged_values}
+        scheduled = Counter({number: size for number, size in sizes.items() if number not in damage})
+        scheduled.update(scheduled_sizes(own))
+        due = next_batch(
+            scheduled, own.scrubbed_ms, self.store.now_ms(), settings.interval_ms, settings.due_bytes_max
+        )
+        source_type = _Spare if settings.is_primary else Objects
+        sources = [source_type(each.guarded, self._cluster) for each in settings.sources]
+        work = _Work(settings, Outcome(own), due, sources, cache(settings.backup_sources), damage=damage)
 
-    def _fill(self, sizes: Mapping[int, int], sources: Sequence[Objects]) -> list[int]:
-        """Copies the parts that the store lacks. Returns the objects with a part that no source has."""
-        missing = set()
+        work.verified = {*settings.suspects, *due.numbers, *self._damaged}.intersection(sizes).difference(
+            damage
+        )
         for number, size in sizes.items():
-            present = self.parts.setdefault(number, set())
-            for part in range(parts_in(size)):
-                if part not in present:
+            is_unread = settings.reads_all and number not in self._read
+            is_unlisted = len(self.parts.get(number, ())) < parts_in(size)
+            if number not in damage and (is_unread or is_unlisted or number in work.verified):
+                work.values.append(Damage("value", str(number)))
+        for each in self._retries(work, (each for each in damage.values() if each.number in sizes)):
+            if self._may_have_changed(work, each):
+                work.values.append(each)
+                work.verified.add(each.number)
+            else:
+                damage[each.number] = self._failed(work, each)
+        return work
+
+    def _add_pinned(self, inventory: Inventory, own: Catalogue, compared: Comparison | None) -> None:
+        """A pin may need an object that the table has forgotten, if it was made in a mirror."""
+        self.inventory, self._pinned = inventory, {}
+        if not inventory.ever_had_objects:
+            return
+        pinned = list(self._tables(self.store).pinned(own))
+        if compared is not None:
+            pinned += self._tables(compared.origin.store).pinned(compared.origin.catalogue)
+        for index, each in pinned:
+            inventory.sizes[each.number] = each.size
+            _, last = self._pinned.get(each.number, (0, 0))
+            self._pinned[each.number] = Extent(each.first_index, max(last, index if each.live else 0))
+
+    def _tables_of(self, store: BackupStore) -> BackedUp:
+        return BackedUp(PublishedSnapshots(store.with_object_errors(), self._cluster))
+
+    def _make_retries_due(self, own: Catalogue) -> Catalogue:
+        self._retries_now, self._uncopied, self._extended = False, set(), None
+        if not any(each.retry_ms for each in own.damage):
+            return own
+        return self._record(replace(each, retry_ms=0) for each in own.damage)
+
+    def _list(self, own: Catalogue) -> None:
+        """Notes which parts the store lists, and looks for the backups that it omits. Only their heads say
+        which ranges there are, so those are read only after a sign of a loss, and the newest ones at
+        first."""
+        listed = set(self.store.bucket.names(""))
+        ranges, begins = set(sealed_firsts(self._cluster, listed)), own.log[0].first if own.log else NO_END
+        has_vanished = any(first >= begins for first in (self._ranges or set()) - ranges)
+        has_new_damage = self._listed_for_ms not in (None, own.damaged_ms)
+        self.backups.verify_unlisted(
+            listed, recent_log=self._ranges is None, whole_log=has_vanished or has_new_damage
+        )
+        self.parts, self._ranges = self.objects.parts_among(listed), ranges
+        self._relist_at, self._listed_for_ms = time.monotonic() + RELIST_S, own.damaged_ms
+
+    def _retries(self, work: _Work, damage: Iterable[Damage]) -> Iterator[Damage]:
+        """Yields the entries whose next attempt is due, the longest waiting first, while there is time."""
+        now_ms, until = self.store.now_ms(), time.monotonic() + RETRIES_S_MAX
+        due = [each for each in damage if each.retry_ms <= now_ms]
+        for each in sorted(due, key=lambda each: each.retry_ms):
+            if time.monotonic() > until:
+                # Objects that block would otherwise keep the job busy for ever.
+                work.outcome.has_more |= not each.retry_ms
+                return
+            self._job.step()
+            yield each
+
+    def _may_have_changed(self, work: _Work, damage: Damage) -> bool:
+        """Reads only the part that no store had, so that a large object is not read again in vain."""
+        if damage.problem == OTHER_BYTES:  # Only its keys can tell the right bytes from wrong ones.
+            return damage.last == NO_END
+        for objects in (self.objects, *work.sources):
+            with suppress(ValueLost):
+                objects.read_part(damage.number, damage.piece, self.inventory.sizes[damage.number])
+                return True
+        return False
+
+    def _failed(self, work: _Work, damage: Damage) -> Damage:
+        """Notes an attempt after which an object of values is still unreadable."""
+        now_ms = self.store.now_ms()
+        damage = damage.postponed(now_ms, work.settings.interval_ms)
+        return replace(damage, is_lost=damage.problem != UNANSWERED or now_ms >= damage.found_ms + SUSPECT_MS)
+
+    def _supply(self, work: _Work, lacking: Iterable[Damage]) -> list[Damage]:
+        """Supplies each of these from any store that has it, and returns them with what the attempt has
+        found. Every copy and every repair goes through this loop."""
+        attempted = []
+        for each in lacking:
+            self._job.step()
+            try:
+                if each.kind == "value":
+                    self._supply_value(work, each)
+                elif each.kind == "snapshot":
+                    each = self.backups.supply_snapshot(each, work.backup_sources())
+                elif each.is_lost:
+                    self.backups.supply_log(each.extent, work.backup_sources() if self._may_patch else ())
+                else:
+                    assert work.settings.compared is not None
+                    self.backups.extend_log(work.settings.compared)
+            except StoreUnavailable as error:
+                if not (work.settings.is_primary and is_full(error)):
+                    raise
+            attempted.append(each)
+        return attempted
+
+    def _supply_value(self, work: _Work, damage: Damage) -> None:
+        number = damage.number
+        if damage.problem == OTHER_BYTES and number not in work.records:  # No key is left to tell.
+            return
+        error = self._supply_parts(work, number)
+        if error is None:
+            work.damage.pop(number, None)
+        else:
+            work.damage[number] = self._failed(work, replace(damage, problem=error.problem, piece=error.part))
+            work.outcome.unavailable.append(number)
+
+    def _supply_parts(self, work: _Work, number: int) -> ValueLost | None:
+        """Returns why the object is still unreadable, if it is. One such part doesn't hold up the others."""
+        settings, size = work.settings, self.inventory.sizes[number]
+        present = self.parts.setdefault(number, set())
+        reads = settings.reads_all or number in work.verified
+        digests, errors, defects = Digests(work.records.get(number, ())), [], set[str]()
+        for part in range(parts_in(size)):
+            self._job.step()
+            try:
+                if reads or not (part in present or self.objects.has_part(number, part)):
+                    data, defect = supply_part(self.objects, work.sources, number, part, size)
+                    digests.update(data)
+                    work.outcome.bytes += len(data)
+                    defects.update(() if defect is None else (defect.reason,))
+                present.add(part)
+            except ValueLost as error:
+                errors.append(error)
+            except StoreUnavailable as error:
+                if not (settings.is_primary and work.sources and error.reason in _PART_FAILURES):
+                    raise
+                errors.append(self.objects.lost(number, part, "damaged", f"can't be repaired ({error})"))
+        if errors:
+            return errors[0]
+        if not digests.match:
+            if not self._replace_wrong_bytes(work, number):
+                return self.objects.mismatch(number)
+            defects.add("damaged")
+        if settings.reads_all:
+            self._read.add(number)
+        if defects and (settings.is_primary or defects != {"missing"}):  # A copy may just be behind.
+            work.outcome.repaired.append(number)
+        return None
+
+    def _replace_wrong_bytes(self, work: _Work, number: int) -> bool:
+        """Overwrites an object that contradicts its keys' digests, if a source has one that matches them."""
+        size = self.inventory.sizes[number]
+        for source in work.sources:
+            with suppress(ValueLost):
+                digests = Digests(work.records[number])
+                for part in range(parts_in(size)):
                     self._job.step()
-                    try:
-                        supply_part(self._objects, sources, number, part, size)
-                        present.add(part)
-                    except ValueLost:
-                        missing.add(number)
-        return sorted(missing)
+                    digests.update(source.read_part(number, part, size))
+                if digests.match:
+                    for part in range(parts_in(size)):
+                        self._job.step()
+                        self.objects.replace_part(number, part, source.read_part(number, part, size))
+                    return True
+        return False
+
+    def _apply_table(self, work: _Work) -> list[int]:
+        """Notes which states need each damaged object. This runs on the event loop, since the inventory may
+        be stale by now. Returns the repaired objects that the cluster has deleted meanwhile."""
+        machine, own = self._member.machine, work.outcome.catalogue
+
+        def is_deleted(number: int) -> bool:
+            stored = machine.objects.get(number)
+            is_garbage = (stored is None or stored.state == "condemned") and number not in self._pinned
+            return is_garbage and work.settings.is_primary  # A copy may keep it for longer.
+
+        for number, each in list(work.damage.items()):
+            is_new = not each.first
+            if (stored := machine.objects.get(number)) is None:
+                first, last = self._pinned.get(number, (NO_END, 0)) if is_new else each.extent
+                last = min(last, machine.applied_index - 1)
+            elif stored.live:
+                first, last = stored.first_index, NO_END
+            else:
+                unused_from = stored.retired_index or machine.applied_index
+                first, last = stored.first_index, min(each.last, unused_from - 1)
+            is_needed = number in self.inventory.sizes or own.has_state(Extent(first, last))
+            if is_needed and not (is_new and is_deleted(number)):
+                work.damage[number] = replace(each, first=first, last=last)
+            else:
+                del work.damage[number]
+        deleted = list(filter(is_deleted, work.outcome.repaired))
+        work.outcome.repaired = [number for number in work.outcome.repaired if number not in deleted]
+        return deleted
+
+    def _complete(self, work: _Work, deleted: Iterable[int]) -> None:
+        """Records the damaged values, and goes on with the backups."""
+        outcome, due = work.outcome, work.due
+        self.remove(deleted)  # The repair may have recreated a part after its deletion.
+        self._record_values(work)
+        if due.numbers:
+            self.backups.verify_due(set(due.numbers))
+            outcome.catalogue = self.backups.snapshots.catalogue()
+        if work.settings.compared is not None:
+            self._copy_backups(work, work.settings.compared)
+        self._repair_backups(work)
+        if due.until_ms != outcome.catalogue.scrubbed_ms and work.settings.interval_ms:
+            self.store.record_finding(
+                self._cluster, "scrubbed", lambda known: replace(known, scrubbed_ms=due.until_ms)
+            )
+            outcome.catalogue = replace(outcome.catalogue, scrubbed_ms=due.until_ms)
+        for number in outcome.repaired:
+            log.warning("object_repaired object=%016x", number)
+            self.doubt()
+        outcome.has_read_due = bool(due.numbers)
+        outcome.has_more |= due.has_more
+
+    def _record_values(self, work: _Work) -> None:
+        own, compared = work.outcome.catalogue, work.settings.compared
+        before = {each.number: each for each in own.damaged_values}
+        catalogue = own if compared is None else compared.origin.catalogue
+        tables = self._tables_of(self.store if compared is None else compared.origin.store)
+        for number, each in work.damage.items():
+            known = before.get(number)
+            # The table does not say when the last key left the object.
+            if each.last != NO_END and (known is None or known.last == NO_END):
+                work.damage[number] = replace(each, last=tables.last_use(number, each.extent, catalogue))
+            if each.is_lost and not (known and known.is_lost) and work.settings.is_primary:
+                log.error("object_lost error=%s", self.describe(each))
+        self._damaged = work.damage.keys()
+        if work.damage != before:
+            backups = (each for each in own.damage if each.kind != "value")
+            work.outcome.catalogue = self._record((*work.damage.values(), *backups))
+
+    def _record(self, findings: Iterable[Damage]) -> Catalogue:
+        self.store.record_finding(self._cluster, "damage", partial(with_findings, findings=tuple(findings)))
+        return self.backups.snapshots.catalogue()
+
+    def describe(self, damage: Damage) -> str:
+        """Says what is wrong with an object of values."""
+        return str(self.objects.lost(damage.number, damage.piece, "damaged", damage.problem))
+
+    def _copy_backups(self, work: _Work, compared: Comparison) -> None:
+        """Copies the origin's log, its snapshots and their pins. The oldest snapshot comes first, so that
+        they share chunks as in the origin. One that is damaged there needs a further source."""
+        origin, copy = compared.origin, compared.copy
+        uploads = origin.catalogue.snapshots if len(work.backup_sources()) > 1 else origin.catalogue.intact
+        present = {each.snapshot for each in work.outcome.catalogue.snapshots} | self._uncopied
+        lacking = [Damage("snapshot", each.snapshot) for each in uploads if each.snapshot not in present]
+        logs = [(each.newest and each.newest.version, each.catalogue) for each in (origin, copy)]
+        if logs != self._extended:
+            lacking.insert(0, Damage("log", "end", first=copy.log_end + 1))
+        self._supply(work, lacking)
+        self._extended = logs
+        if lacking:
+            work.outcome.catalogue = self.backups.snapshots.catalogue()
+        intact = {each.snapshot: each for each in work.outcome.catalogue.intact}
+        for upload in uploads:
+            if upload.snapshot in intact:
+                self.backups.copy_pin(upload, intact[upload.snapshot])
+            elif upload.snapshot not in present and not upload.damage:
+                with suppress(
+                    SnapshotMissing
+                ):  # This records the damage, for the origin's own pass to repair.
+                    PublishedSnapshots(origin.store, self._cluster).verify(upload.snapshot)
+            elif upload.snapshot not in present:
+                self._uncopied.add(upload.snapshot)
+
+    def _repair_backups(self, work: _Work) -> None:
+        before = work.outcome.catalogue
+        due = self._retries(work, (each for each in before.damage if each.kind != "value"))
+        if not (attempted := self._supply(work, due)):
+            return
+        after, now_ms = self.backups.snapshots.catalogue(), self.store.now_ms()
+        postponed = [each.postponed(now_ms, work.settings.interval_ms) for each in attempted]
+        work.outcome.catalogue = after = self._record((*after.damage, *postponed))
+        if after.losses != before.losses or not all(each.found_ms for each in attempted):
+            found = ", ".join(before.losses)
+            log.warning("backup_damaged store=%s found=%s left=%d", self.store.url, found, len(after.losses))
 
     def remove(self, numbers: Iterable[int]) -> None:
         """Deletes these objects from the store. Blocks."""
         for number in numbers:
             self._job.step()
-            self._objects.remove_parts((number, part) for part in self.parts[number])
+            with suppress(ObjectUnreadable):  # The next listing finds it again.
+                self.objects.remove_parts((number, part) for part in self.parts[number])
             del self.parts[number]
+
+
+class _Spare(Objects):
+    """A source that may be down. After one failure it is left out, so that no other object waits for it."""
+
+    _is_down = False
+
+    def read(self, number: int, offset: int, length: int) -> bytes:
+        if not self._is_down:
+            with suppress(StoreUnavailable):
+                return super().read(number, offset, length)
+            self._is_down = True
+        raise self.lost(number, 0, "missing", "is out of reach")

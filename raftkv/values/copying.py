@@ -4,8 +4,6 @@ A state has only references, so a backup is complete only together with its obje
 objects, because each deletes its own garbage. A restore therefore copies them to the new cluster's names.
 Their numbers stay the same, and so does every record.
 
-A running node's jobs use `supply_part` too.
-
 An object's CRCs prove only that it is what somebody wrote under its number. The SHA-256 in a key's reference
 proves that it is that key's value.
 """
@@ -21,7 +19,10 @@ from itertools import chain, islice
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from raftkv.backup.buckets.bucket import ObjectErrors
+from raftkv.backup.buckets.timeouts import ObjectErrors
+from raftkv.backup.layout.catalogue import Catalogue, with_findings
+from raftkv.backup.layout.damage import NO_END, Damage
+from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.replay import Progress
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, ValueLost
 from raftkv.kv import record
@@ -44,11 +45,6 @@ def live_objects(machine: Machine) -> dict[int, int]:
     return {each.number: each.size for each in machine.objects.scan() if each.state == "live"}
 
 
-class _Place(NamedTuple):
-    number: int  # of the object
-    part: int
-
-
 class Supplied(NamedTuple):
     data: bytes
     defect: ValueLost | None  # why the part had to be copied; None if the target had it intact
@@ -63,7 +59,7 @@ def supply_part(target: Objects, sources: Sequence[Objects], number: int, part: 
         for source in sources:
             with suppress(ValueLost):
                 data = source.read_part(number, part, size)
-                target.write_part(number, part, data)
+                target.replace_part(number, part, data)
                 return Supplied(data, defect)
         raise
 
@@ -78,7 +74,7 @@ def copy_values(machine: Machine, source: Objects, target: Objects, progress: Pr
             return supply_part(target, [source], number, part, size).data
         except ValueLost:
             with suppress(SnapshotMissing, SnapshotDamaged):
-                damaged = ObjectErrors(source.bucket).read(source.part_name(number, part))
+                damaged = ObjectErrors.of(source.bucket).read(source.part_name(number, part))
                 target.bucket.write([(name, damaged)])
         return source.read_part(number, part, size)  # This raises the source's error, not the target's.
 
@@ -110,10 +106,12 @@ def _check_each_part(
     A digest needs the parts in order. So threads read a batch of parts, and the calling thread hashes them.
     """
     sizes = live_objects(machine)
-    records = _records_by_object(machine, sizes)
+    records: dict[int, list[Record]] = {}
+    for number, _, found in chain.from_iterable(referring(machine, sizes)):
+        records.setdefault(number, []).append(found)
     lost: Lost = {}
 
-    def attempt(place: _Place) -> bytes:
+    def attempt(place: tuple[int, int]) -> bytes:
         number, part = place
         try:
             return read(number, part, sizes[number])
@@ -121,7 +119,7 @@ def _check_each_part(
             lost.setdefault(number, str(error))
             return b""  # The object is lost already, so its digests no longer matter.
 
-    places = (_Place(number, part) for number, size in sizes.items() for part in range(parts_in(size)))
+    places = ((number, part) for number, size in sizes.items() for part in range(parts_in(size)))
     done, total = 0, sum(sizes.values())
     digests = Digests(())  # of the current object: `pool.map` returns the parts in order
     with ThreadPoolExecutor(threads) as pool:
@@ -137,13 +135,6 @@ def _check_each_part(
     return lost
 
 
-def _records_by_object(machine: Machine, numbers: Container[int]) -> dict[int, list[Record]]:
-    records: dict[int, list[Record]] = {}
-    for number, _, found in chain.from_iterable(referring(machine, numbers)):
-        records.setdefault(number, []).append(found)
-    return records
-
-
 def lost_keys(machine: Machine, source: Objects, lost: Lost) -> Iterator[Key]:
     """Yields the keys in the `lost` objects whose values cannot be read."""
     for _, key, found in chain.from_iterable(referring(machine, lost)):
@@ -154,6 +145,23 @@ def lost_keys(machine: Machine, source: Objects, lost: Lost) -> Iterator[Key]:
                 pass
         except ValueLost:
             yield key
+
+
+def record_lost(store: BackupStore, cluster: str, machine: Machine, lost: Lost) -> None:
+    """Enters those of the objects that keys refer to in the store's record of damage. It is unknown here for
+    how long they did, so every later state counts as affected until the leader has looked."""
+    objects = filter(None, map(machine.objects.get, lost))
+    found = [
+        Damage("value", str(each.number), each.first_index, NO_END, "can't be read", is_lost=True)
+        for each in objects
+        if each.live
+    ]
+
+    def record(known: Catalogue) -> Catalogue:
+        keys = {each.key for each in known.damage}
+        return with_findings(known, (*known.damage, *(each for each in found if each.key not in keys)))
+
+    store.record_finding(cluster, "values", record)
 
 
 def affects_keys(machine: Machine, source: Objects, lost: Lost) -> bool:

@@ -34,6 +34,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from raftkv.backup.buckets.timeouts import ObjectUnreadable
 from raftkv.backup.expiry.restorable import Restorable
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -214,8 +215,10 @@ class Collector:
         self._store.check_identity(objects)  # Deleting from a directory that is not mounted would succeed.
         if Restorable.of(BackupStore(objects.bucket).catalogue(objects.cluster)).is_pinned(garbage):
             return False
-        objects.remove(garbage.number, garbage.size)
-        return True
+        with suppress(ObjectUnreadable):  # An object that blocks must not hold up the others.
+            objects.remove(garbage.number, garbage.size)
+            return True
+        return False
 
     async def _sweep(self) -> None:
         """Deletes the parts that were written after their object had been forgotten."""
@@ -242,5 +245,6 @@ class Collector:
         numbers = [number for number in parts if number >= inherited_below]
         numbers += BackedUp(PublishedSnapshots(store, cluster)).unneeded(inherited, store.catalogue(cluster))
         orphans = [(number, part) for number in numbers for part in parts[number]]
-        objects.remove_parts(orphans)
+        with suppress(ObjectUnreadable):  # The next sweep finds it again.
+            objects.remove_parts(orphans)
         return len(orphans)

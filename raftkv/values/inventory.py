@@ -19,15 +19,17 @@ unreadable, any object may be one of them.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass, replace
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
 from typing import Final
 
 from raftkv.backup.layout.catalogue import Catalogue
+from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.uploads import Upload
 from raftkv.errors import SnapshotDamaged, StoreUnavailable
-from raftkv.values.objects import Objects, parts_in
+from raftkv.kv.objects import StoredObject
 
 FIRST_NUMBER: Final = 1  # `ObjectTable.next_number` until an object is reserved
 
@@ -47,18 +49,13 @@ class Inventory:
     def has_forgotten(self, number: int) -> bool:
         return number < self.next_number and number not in self.sizes and number not in self.optional
 
-    def absent_from(self, store: Objects) -> list[int]:
-        """Returns the objects that must exist, but have a part that the store does not list. Blocks."""
-        listed = store.list_parts()
-        return [number for number, size in self.sizes.items() if len(listed.get(number, ())) < parts_in(size)]
-
 
 @dataclass(frozen=True, slots=True)
 class _Table:
     """What matters here of one snapshot's table of objects."""
 
     in_use: frozenset[int]  # the numbers of the reserved and the live objects
-    live_sizes: dict[int, int]  # by number
+    live: dict[int, StoredObject]  # by number
     next_number: int
 
 
@@ -70,7 +67,7 @@ class BackedUp:
 
     def __init__(self, snapshots: PublishedSnapshots) -> None:
         self._snapshots = snapshots
-        self._tables: dict[str, _Table | None] = {}  # by the name of the upload; None if it is unreadable
+        self._tables: dict[tuple[str, str], _Table | None] = {}  # None if it is unreadable
 
     def unneeded(self, numbers: Collection[int], catalogue: Catalogue) -> list[int]:
         """Returns those of the forgotten objects that no restorable state refers to."""
@@ -88,18 +85,34 @@ class BackedUp:
         """Returns those of the forgotten objects that no pinned snapshot refers to."""
         return _unused(numbers, self._read(each for each in catalogue.snapshots if each.pinned))
 
-    def with_pinned(self, inventory: Inventory, catalogue: Catalogue) -> Inventory:
-        """Adds the objects of the pinned snapshots, which a copy of this store needs too."""
-        sizes: dict[int, int] = {}
-        if inventory.ever_had_objects:
-            for table in filter(None, self._read(each for each in catalogue.snapshots if each.pinned)):
-                sizes |= table.live_sizes
-        return replace(inventory, sizes=inventory.sizes | sizes)
+    def pinned(self, catalogue: Catalogue) -> Iterator[tuple[int, StoredObject]]:
+        """Yields the live objects of each pinned snapshot, with that snapshot's log index."""
+        uploads = [each for each in catalogue.snapshots if each.pinned]
+        for upload, table in zip(uploads, self._read(uploads), strict=True):
+            yield from ((upload.index, each) for each in (() if table is None else table.live.values()))
+
+    def last_use(self, number: int, states: Extent, catalogue: Catalogue) -> int:
+        """Narrows down the last of these `states` in which a key refers to the object. No key ever starts to
+        refer to an older object, so a binary search finds the first snapshot in which none does."""
+
+        def is_unused(upload: Upload) -> bool:
+            table = self._known(upload)
+            return table is not None and not (number in table.live and table.live[number].live)
+
+        uploads = [each for each in catalogue.intact if states.overlaps(each.index, each.index)]
+        first_unused = bisect_left(uploads, True, key=is_unused)
+        return uploads[first_unused].index - 1 if first_unused < len(uploads) else states.last
 
     def _read(self, uploads: Iterable[Upload]) -> list[_Table | None]:
         """Returns the uploads' tables, and drops all others from the cache."""
-        self._tables = {each.name: self._tables.get(each.name) or self._table(each) for each in uploads}
+        self._tables = {(each.name, each.damage): self._known(each) for each in uploads}
         return list(self._tables.values())
+
+    def _known(self, upload: Upload) -> _Table | None:
+        key = upload.name, upload.damage  # An unreadable table gets another try once it has been repaired.
+        if key not in self._tables or not (self._tables[key] or upload.damage):
+            self._tables[key] = self._table(upload)
+        return self._tables[key]
 
     def _table(self, upload: Upload) -> _Table | None:
         """Returns None if the snapshot is damaged. If it is intact, the store has only failed for a moment,
@@ -111,8 +124,8 @@ class BackedUp:
                 raise
             return None
         in_use = frozenset(each.number for each in objects.scan() if each.state in ("reserved", "live"))
-        live_sizes = {each.number: each.size for each in objects.scan() if each.state == "live"}
-        return _Table(in_use, live_sizes, objects.next_number)
+        live = {each.number: each for each in objects.scan() if each.state == "live"}
+        return _Table(in_use, live, objects.next_number)
 
 
 def _unused(numbers: Iterable[int], tables: list[_Table | None]) -> list[int]:

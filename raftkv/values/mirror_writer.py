@@ -15,8 +15,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from raftkv.backup.comparison import compare
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.mirror import BackupMirror
 from raftkv.backup.older.markers import identify_mirror
 from raftkv.backup.stores import Stores
 from raftkv.errors import StoreUnavailable
@@ -47,15 +47,9 @@ class MirrorWriter:
         self._background = background
         self._transfers = transfers
         self._overdue: set[asyncio.Future[None]] = set()  # running writes that no upload waits for any more
-        # These two are the leader's, and change only through this class's methods.
+        # These two are the leader's.
         self.is_failing = False  # from a failure until a round has caught up
         self.unmirrored_bytes = 0  # of the packs that skipped the mirror, until a round has copied them
-
-    def on_failure(self) -> None:
-        self.is_failing = True
-
-    def on_skipped(self, pack_bytes: int) -> None:
-        self.unmirrored_bytes += pack_bytes
 
     def on_caught_up(self, copied_bytes: int) -> None:
         """`copied_bytes` is what `unmirrored_bytes` was when the round began."""
@@ -104,7 +98,7 @@ class MirrorWriter:
                 raise StoreUnavailable("this node's --mirror is not the cluster's", reason="other_store")
             Objects(mirror.bucket, objects.cluster).write_part(number, part, data)
 
-        written = self._transfers.submit(write)
+        written = self._transfers.submit(write, size=len(data))
         written.add_done_callback(self._on_part_ended)
         return written
 
@@ -119,15 +113,15 @@ class MirrorWriter:
 
     async def write_pack(self, number: int, pack: bytes) -> None:
         """Raises StoreUnavailable, after which the mirror `is_failing`."""
-        await self._call(lambda _, mirror, cluster: Objects(mirror.bucket, cluster).write(number, pack))
+        await self._call(
+            lambda _, mirror, cluster: Objects(mirror.bucket, cluster).write(number, pack), len(pack)
+        )
 
     async def check(self, applied_index: Callable[[], int]) -> None:
         """Raises like `write_pack`, also if the mirror has another history than this leader."""
-        await self._call(
-            lambda store, mirror, cluster: BackupMirror(store, mirror, cluster).read(applied_index)
-        )
+        await self._call(lambda store, mirror, cluster: compare(store, mirror, cluster, applied_index))
 
-    async def _call(self, job: Callable[[BackupStore, BackupStore, str], object]) -> None:
+    async def _call(self, job: Callable[[BackupStore, BackupStore, str], object], size: int = 0) -> None:
         """Calls `job` with the store, the mirror and the cluster's id, after verifying both identities."""
 
         def checked(objects: Objects) -> None:
@@ -139,7 +133,7 @@ class MirrorWriter:
             job(store, mirror, objects.cluster)
 
         try:
-            await self._background.submit(checked)
+            await self._background.submit(checked, size=size)
         except StoreUnavailable:
-            self.on_failure()
+            self.is_failing = True
             raise

@@ -28,12 +28,16 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, NoReturn, TypeVar
 
-from raftkv.backup.buckets.bucket import Bucket, ObjectErrors, ObjectUnreadable
+from raftkv.backup.buckets.bucket import Bucket
+from raftkv.backup.buckets.timeouts import BLOCKED, ObjectErrors, ObjectUnreadable
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable, ValueLost
 from raftkv.model import Reference
 
 BLOCK_BYTES: Final = 64 << 10
 PART_BYTES: Final = 4 << 20
+# Two of the problems that a part can have.
+OTHER_BYTES: Final = "has other bytes than its keys' SHA-256 says"
+UNANSWERED: Final = "gets no response, while other objects do"
 
 # The header also keeps a value from looking like an encrypted object.
 _HEADER: Final = b"rkv-val\x01"
@@ -66,7 +70,7 @@ class Objects:
     def __init__(self, bucket: Bucket, cluster: str) -> None:
         self.bucket = bucket
         self.cluster = cluster
-        self._reader = ObjectErrors(bucket)
+        self._reader = ObjectErrors.of(bucket)
         self.prefix = f"values.{cluster}."  # of the names of all parts
 
     def part_name(self, number: int, part: int) -> str:
@@ -89,19 +93,34 @@ class Objects:
         assert len(data) <= PART_BYTES
         self.bucket.write([(self.part_name(number, part), _encode(number, part, memoryview(data)))])
 
+    def replace_part(self, number: int, part: int, data: bytes) -> None:
+        """Like `write_part`, for one that could not be read. Raises ValueLost if it blocks writes too."""
+        try:
+            self._reader.rewrite(self.part_name(number, part), _encode(number, part, memoryview(data)))
+        except ObjectUnreadable as error:
+            raise self._unreadable(number, part, error) from error
+
+    def has_part(self, number: int, part: int) -> bool:
+        return self._reader.has(self.part_name(number, part))
+
     def remove(self, number: int, size: int) -> None:
-        """Removes every part that an object of up to `size` bytes can have. Missing parts are ignored."""
-        self.bucket.remove(self.part_names(number, size))
+        """Removes every part that an object of up to `size` bytes can have. Missing parts are ignored.
+        Raises ObjectUnreadable if one blocks."""
+        self._reader.remove(self.part_names(number, size))
 
     def remove_parts(self, parts: Iterable[tuple[int, int]]) -> None:
         """Removes each `(object number, part number)`."""
-        self.bucket.remove(self.part_name(number, part) for number, part in parts)
+        self._reader.remove(self.part_name(number, part) for number, part in parts)
 
     def list_parts(self) -> dict[int, set[int]]:
         """Returns the part numbers of each object in the store. The listing may be incomplete."""
+        return self.parts_among(self.bucket.names(self.prefix))
+
+    def parts_among(self, names: Iterable[str]) -> dict[int, set[int]]:
         parts: dict[int, set[int]] = {}
-        for _, number, part in filter(None, map(parse_part_name, self.bucket.names(self.prefix))):
-            parts.setdefault(number, set()).add(part)
+        for cluster, number, part in filter(None, map(parse_part_name, names)):
+            if cluster == self.cluster:
+                parts.setdefault(number, set()).add(part)
         return parts
 
     def read(self, number: int, offset: int, length: int) -> bytes:
@@ -126,7 +145,7 @@ class Objects:
         values = [data[each.offset - start : each.offset - start + each.length] for each in references]
         for each, value in zip(references, values, strict=True):
             if hashlib.sha256(value).digest() != each.digest:
-                raise self._lost(number, each.offset // PART_BYTES, "damaged", "has a damaged value")
+                raise self.lost(number, each.offset // PART_BYTES, "damaged", "has a damaged value")
         return values
 
     def _verified(self, number: int, span: _Span) -> Iterator[memoryview]:
@@ -138,9 +157,9 @@ class Objects:
             block = stored[index * _STORED_BLOCK_BYTES :][:_STORED_BLOCK_BYTES]
             data, crc = block[: -_CRC.size], block[-_CRC.size :]
             if len(data) < min(BLOCK_BYTES, end - at):
-                raise self._lost(number, part, "damaged", "is truncated")
+                raise self.lost(number, part, "damaged", "is truncated")
             if crc != _checksum(number, part * PART_BYTES + at, data):
-                raise self._lost(number, part, "damaged", f"has a wrong checksum at offset {at}")
+                raise self.lost(number, part, "damaged", f"has a wrong checksum at offset {at}")
             yield data[max(0, start - at) : end - at]
 
     def _unverified(self, number: int, span: _Span) -> Iterator[memoryview]:
@@ -157,23 +176,27 @@ class Objects:
         try:
             return memoryview(self._reader.read(self.part_name(number, part), offset, size))
         except SnapshotMissing as error:
-            raise self._lost(number, part, "missing", "is missing") from error
+            raise self.lost(number, part, "missing", "is missing") from error
         except SnapshotDamaged as error:
-            lacks_key = isinstance(error, ObjectUnreadable) and error.reason == "other_key"
-            reason = "other_key" if lacks_key else "damaged"
-            raise self._lost(number, part, reason, f"is unreadable ({error})") from error
+            raise self._unreadable(number, part, error) from error
+
+    def _unreadable(self, number: int, part: int, error: SnapshotDamaged) -> ValueLost:
+        cause = error.reason if isinstance(error, ObjectUnreadable) else ""
+        if cause == BLOCKED:
+            return self.lost(number, part, BLOCKED, UNANSWERED)
+        reason = "other_key" if cause == "other_key" else "damaged"
+        return self.lost(number, part, reason, f"is unreadable ({error})")
 
     def mismatch(self, number: int) -> ValueLost:
         """Returns the error for an object whose checksums are right, but that is not its keys' value."""
-        return self._lost(number, 0, "damaged", "has other bytes than its keys' SHA-256 says")
+        return self.lost(number, 0, "damaged", OTHER_BYTES)
 
-    def _lost(self, number: int, part: int, reason: str, problem: str) -> ValueLost:
-        return ValueLost(
-            f"the object {self.part_name(number, part)} in {self.bucket.url} {problem}: restore it from a "
-            "mirror of the store, or write the key again",
-            reason=reason,
-            number=number,
-        )
+    def lost(self, number: int, part: int, reason: str, problem: str) -> ValueLost:
+        advice = "restore it from a mirror of the store, or write the key again"
+        if problem == UNANSWERED:
+            advice = "it may come back, so check the store's health before you write the key again"
+        text = f"the object {self.part_name(number, part)} in {self.bucket.url} {problem}: {advice}"
+        return ValueLost(text, reason=reason, number=number, part=part, problem=problem)
 
 
 def parts_in(size: int) -> int:

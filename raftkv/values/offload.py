@@ -38,6 +38,7 @@ from itertools import accumulate
 from typing import Final
 
 from raftkv.backup.buckets.bucket import is_full
+from raftkv.backup.buckets.timeouts import slowest_transfer_s
 from raftkv.errors import StoreUnavailable, ValueLost
 from raftkv.kv import record
 from raftkv.kv.history.history import History
@@ -57,7 +58,7 @@ from raftkv.kv.record import Key, Record
 from raftkv.model import Reference
 from raftkv.values.cache import read_by_digest
 from raftkv.values.garbage import Propose, scan_objects
-from raftkv.values.objects import Objects
+from raftkv.values.objects import PART_BYTES, Objects
 from raftkv.values.resolver import filled
 from raftkv.values.store import ValueStore, reserving
 
@@ -129,7 +130,8 @@ class Mover:
         self._found_nothing = False  # whether the last round found no value that could move, now or later
         self._rest = _Rest()
         self._sparse: frozenset[int] = frozenset()  # the packs that this round rewrites
-        self._lost: set[int] = set()  # objects that could not be read, and are left to the scrub
+        self._lost: set[int] = set()  # packs whose remaining values can't be read, and are left to the scrub
+        self._failed: set[int] = set()  # They join those once this round has taken their other values.
 
     def adopt_lowest_marks(self) -> None:
         """Call this now and then, since members announce their marks through the log."""
@@ -174,12 +176,15 @@ class Mover:
         return (self.is_pressed or bool(self._sparse)) and not self._waits_for_mirror
 
     async def find_sparse_packs(self) -> None:
-        """Call this now and then. It also gives lost objects another try."""
-        sparse: set[int] = set()
+        """Call this now and then. A damaged pack counts as sparse once, so that its readable values move out,
+        and only the keys that have lost theirs still refer to it. A repaired one gets another try."""
+        sparse = set(self._store.lost)
         if self._machine().objects.garbage_bytes:
             async for found in scan_objects(self._machine):
                 sparse.update(each.number for each in found if 0 < each.live < each.size / 2)
-        self._sparse, self._lost = frozenset(sparse), set()
+        self._lost &= self._store.lost
+        objects = map(self._machine().objects.get, sparse - self._lost)
+        self._sparse = frozenset(each.number for each in objects if each and each.live and not each.large)
 
     async def step(self) -> None:
         """Moves one batch. Call this while `is_due`. Raises the errors of the store and of the log."""
@@ -191,7 +196,7 @@ class Mover:
         if not self._cursor.has_ended:
             return
         ended, self._cursor = self._cursor, Cursor(self._machine)
-        self._sparse = frozenset()
+        self._sparse, self._lost, self._failed = frozenset(), self._lost | self._failed, set()
         end_round = self._end_draining if mode == "draining" else self._end_packing
         has_more_work = await end_round(ended)
         if not has_more_work:
@@ -243,16 +248,18 @@ class Mover:
         if is_mirrored:
             await self._store.mirror.check(lambda: self._machine().applied_index)
         size = sum(record.value_length(found) for _, found in pairs)
-        reserved = await self._propose(reserving(size, RESERVATION_MS, self._store.level))
+        # The pack is written, read back, and written to the mirror.
+        ttl_ms = RESERVATION_MS + 1000 * int(slowest_transfer_s(3 * size))
+        reserved = await self._propose(reserving(size, ttl_ms, self._store.level))
         if not isinstance(reserved, ObjectReserved):  # The mode has changed.
             return
         await write_and_commit(
             self._store, self._propose, reserved.object, size, pairs, is_mirrored=is_mirrored
         )
-        self._cursor.on_moved(size)
+        self._cursor.moved_bytes += size
         self._found_nothing = False
         if skips_mirror:
-            self._store.mirror.on_skipped(size)
+            self._store.mirror.unmirrored_bytes += size
 
     async def _end_packing(self, ended: Cursor) -> bool:
         """Returns whether the next round should start at once."""
@@ -281,12 +288,30 @@ class Mover:
         values: dict[bytes, bytes] = {}
         for number, references in packs.items():
             try:
-                values |= await self._store.background.submit(partial(read_by_digest, references))
+                values |= await self._read(references)
             except ValueLost as error:
-                self._lost.add(number)
+                self._failed.add(number)
                 log.error("values_not_moved object=%d %s", number, error)
+                values |= await self._salvage(references)
         resolved = ((key, filled(found, values)) for key, found in pairs)
         return [(key, found) for key, found in resolved if not record.is_reference(found)]
+
+    async def _read(self, references: list[Reference]) -> dict[bytes, bytes]:
+        size = max(each.offset + each.length for each in references) - min(each.offset for each in references)
+        return await self._store.background.submit(partial(read_by_digest, references), size=size)
+
+    async def _salvage(self, references: list[Reference]) -> dict[bytes, bytes]:
+        """Reads the values of a damaged pack one by one, but not those in a part that is missing."""
+        values: dict[bytes, bytes] = {}
+        missing: set[int] = set()
+        for each in references:
+            if each.offset // PART_BYTES not in missing:
+                try:
+                    values |= await self._read([each])
+                except ValueLost as error:
+                    if error.reason == "missing":
+                        missing.add(error.part)
+        return values
 
     async def _recall(self, batch: ValueBatch) -> None:
         """Moves cold values back into memory. They travel through the log, as the state machine reads no
@@ -295,7 +320,7 @@ class Mover:
         if pairs:
             values = tuple((key, record.mod_revision(found), record.value(found)) for key, found in pairs)
             await self._propose(RecallValues(values))
-            self._cursor.on_moved(batch.value_bytes)
+            self._cursor.moved_bytes += batch.value_bytes
 
     async def _end_draining(self, ended: Cursor) -> bool:
         """Turns the mode off once neither a key nor the history refers to the store. Returns whether the next
@@ -362,9 +387,6 @@ class Cursor:
         """Goes back, so that the next batch begins where the latest one did."""
         self._next_key = self._batch_start
 
-    def on_moved(self, value_bytes: int) -> None:
-        self.moved_bytes += value_bytes
-
     async def gather(self, wanted: Callable[[Record], bool], bytes_max: int) -> ValueBatch:
         """Advances the cursor until the batch is full or the round ends.
 
@@ -397,7 +419,7 @@ async def write_and_commit(
     result = None
     abandon = AbandonObject(number, size)
     try:
-        pack, moves = await store.background.submit(partial(_write, number, pairs))
+        pack, moves = await store.background.submit(partial(_write, number, pairs), size=2 * size)
         if is_mirrored:
             await store.mirror.write_pack(number, pack)
         result = await propose(MoveValues(number, size, moves))

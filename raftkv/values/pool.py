@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raftkv.backup.buckets.timeouts import slowest_transfer_s
 from raftkv.errors import StoreUnavailable
 from raftkv.system.futures import callback_for
 from raftkv.values.objects import Copies
@@ -38,9 +39,13 @@ class Pool:
         self._run = run
         self._bind = bind
 
-    def submit(self, job: Callable[[Copies], T], *, timeout_s: float = CALL_S) -> asyncio.Future[T]:
-        """Returns the future result of `job`, which fails with StoreUnavailable after `timeout_s`. A job that
-        times out or is cancelled never starts, but if it has started, it runs to its end."""
+    def submit(
+        self, job: Callable[[Copies], T], *, timeout_s: float = CALL_S, size: int = 0
+    ) -> asyncio.Future[T]:
+        """Returns the future result of `job`, which fails with StoreUnavailable after `timeout_s`, plus the
+        time that a slow link takes for `size` bytes. A job that times out or is cancelled never starts, but
+        if it has started, it runs to its end."""
+        timeout_s += int(slowest_transfer_s(size))
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()
         timer = loop.call_later(timeout_s, _time_out, future, timeout_s)

@@ -25,6 +25,9 @@ class CacheStatus:
     """The values that were not cached."""
 
 
+_NO_CACHE = CacheStatus(bytes=0, bytes_max=0, hits=0, misses=0)
+
+
 @dataclass(frozen=True, slots=True)
 class ValuesStatus:
     """Where the cluster's data is."""
@@ -56,14 +59,8 @@ def values_status(machine: Machine, cache: Cache | None) -> ValuesStatus | None:
         store_bytes=objects.live_bytes,
         garbage_bytes=objects.garbage_bytes,
         objects=objects.count,
-        cache=_cache_status(cache),
+        cache=CacheStatus(cache.bytes, cache.bytes_max, cache.hits, cache.misses) if cache else _NO_CACHE,
     )
-
-
-def _cache_status(cache: Cache | None) -> CacheStatus:
-    if cache is None:
-        return CacheStatus(bytes=0, bytes_max=0, hits=0, misses=0)
-    return CacheStatus(bytes=cache.bytes, bytes_max=cache.bytes_max, hits=cache.hits, misses=cache.misses)
 
 
 def values_samples(machine: Machine, values: Cache | None) -> Iterator[Sample]:

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raftkv.backup.buckets.bucket import Bucket
+from raftkv.backup.buckets.timeouts import BLOCKED
 from raftkv.backup.expiry.agreed_retention import AgreedRetention
 from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Retention
 from raftkv.backup.layout.store import BackupStore
@@ -77,6 +78,7 @@ class ValueStore:
         # The scrub's inbox: the numbers of objects that were found missing or damaged. Any thread may add
         # one. Only the scrub removes them.
         self.suspects: Final[set[int]] = set()
+        self.lost: frozenset[int] = frozenset()  # On the leader, those in the store's record of damage.
 
         self.reads = Pool("values-read", READ_THREADS, run, self._bind)
         self.transfers = Pool("values-transfer", TRANSFER_THREADS, run, self._bind)
@@ -172,7 +174,7 @@ class ValueStore:
                 self.stores.check_recorded(membership)
             self.suspects.add(error.number)
 
-        bucket = self.stores.of(membership.store).bucket
+        bucket = self.stores.of(membership.store).guarded
         return Copies(bucket, membership.cluster, partial(self._other_buckets, membership), on_lost)
 
     def _other_buckets(self, membership: Membership) -> Iterator[Bucket]:
@@ -181,7 +183,7 @@ class ValueStore:
         current = stores.of(membership.store)
         for store in (stores.own, stores.mirror):
             if store is not None and store is not current:
-                yield store.bucket
+                yield store.guarded
         leaving = list(membership.leaving)
         if membership.store is not None and not stores.has_found(membership.store):
             leaving.append(membership.store)  # It may be on another route, or unencrypted.
@@ -190,7 +192,7 @@ class ValueStore:
         for identity in dict.fromkeys(leaving):
             with suppress(StoreUnavailable):
                 if (source := stores.source(cluster, identity)) is not current:
-                    yield source.bucket
+                    yield source.guarded
 
     def _known_membership(self) -> Membership:
         if self._known is None:
@@ -209,6 +211,8 @@ class ValueStore:
         except ValueLost as error:
             if error.reason == "other_key":  # While the key is being changed, another node can read it.
                 raise StoreUnavailable(str(error.__cause__), reason=error.reason) from error
+            if error.reason == BLOCKED:  # Waiting may help.
+                raise StoreUnavailable(str(error.__cause__), reason="timed_out") from error
             raise
 
 

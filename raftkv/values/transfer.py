@@ -13,13 +13,14 @@ import asyncio
 import hashlib
 import logging
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable
 from contextlib import aclosing
 from itertools import pairwise
+from operator import methodcaller
 from typing import Any, Final
 
 from raftkv.model import Reference
-from raftkv.values.objects import PART_BYTES, Objects
+from raftkv.values.objects import PART_BYTES
 from raftkv.values.pool import Pool
 from raftkv.values.store import ValueStore
 
@@ -87,7 +88,11 @@ async def write_object(pool: Pool, number: int, parts: AsyncIterable[bytearray],
             if len(writes) == WRITES_IN_FLIGHT:
                 await writes.popleft()
                 await copy.wait()
-            writes.append(pool.submit(_write_job(number, index, part)))
+            writes.append(
+                pool.submit(
+                    methodcaller("write_part", number, index, part), size=WRITES_IN_FLIGHT * len(part)
+                )
+            )
             copy.write(index, part)
             index += 1
         while writes:
@@ -130,21 +135,14 @@ async def _read_pieces(pool: Pool, reference: Reference, offsets: range) -> Asyn
     reads: deque[asyncio.Future[bytes]] = deque()
     try:
         for low, high in pairwise(borders):
-            reads.append(pool.submit(_read_job(reference.object, low, high - low)))
+            job = methodcaller("read", reference.object, low, high - low)
+            reads.append(pool.submit(job, size=READS_IN_FLIGHT * (high - low)))
             if len(reads) == READS_IN_FLIGHT:
                 yield await reads.popleft()
         while reads:
             yield await reads.popleft()
     finally:
         _discard(reads)
-
-
-def _write_job(number: int, index: int, part: bytearray) -> Callable[[Objects], None]:
-    return lambda objects: objects.write_part(number, index, part)
-
-
-def _read_job(number: int, offset: int, length: int) -> Callable[[Objects], bytes]:
-    return lambda objects: objects.read(number, offset, length)
 
 
 def _discard(jobs: Iterable[asyncio.Future[Any]]) -> None:

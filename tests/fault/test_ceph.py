@@ -48,9 +48,9 @@ def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
         **rados.OPTIONS,
         "client_mount_timeout": "3",
         "rados_mon_op_timeout": "3",
-        "rados_osd_op_timeout": str(OSD_TIMEOUT_S),
     }
     monkeypatch.setattr(rados, "OPTIONS", options)
+    monkeypatch.setattr(rados, "OPERATION_S", OSD_TIMEOUT_S)
     monkeypatch.setattr(rados, "CONNECT_S", 8.0)
 
 
@@ -231,7 +231,6 @@ def test_with_the_monitor_down_an_open_handle_works_and_a_new_one_is_refused_in_
 
 
 def test_a_failure_among_concurrent_writes_is_not_missed(location: Location) -> None:
-    """Only the result of its own completion reports the failure."""
     bucket = RadosBucket(location)
     objects = [("a", b"1"), ("x" * 3_000, b"2"), ("b", b"3")]  # no OSD accepts this name
     with pytest.raises(StoreUnavailable, match=f"errno {errno.ENAMETOOLONG}"):
@@ -239,6 +238,18 @@ def test_a_failure_among_concurrent_writes_is_not_missed(location: Location) -> 
     with pytest.raises(StoreUnavailable, match=f"errno {errno.ENAMETOOLONG}"):
         bucket.remove(name for name, _ in objects)
     bucket.write(objects[::2])
+    bucket.close()
+
+
+def test_a_listing_that_times_out_fails_instead_of_ending_early(ceph: Ceph, location: Location) -> None:
+    bucket = RadosBucket(location)
+    bucket.write([("name", b"data")])
+    assert bucket.names("") == ["name"]
+    ceph.run("pause-osd")
+    with pytest.raises(StoreUnavailable, match="the listing is incomplete") as caught:
+        bucket.names("")
+    assert caught.value.reason == "timed_out"
+    ceph.resume_osd()
     bucket.close()
 
 
@@ -471,7 +482,7 @@ def test_a_killed_publisher_leaves_no_partial_snapshot(
 def test_index_of_format_1_is_read_beyond_one_page(location):
     entries = {f"s/{number:05}": b"x" for number in range(2500)}
     bucket = RadosBucket(location)
-    with bucket._io() as io, bucket._write_op(io) as operation:
+    with bucket._io() as io, bucket._rados.WriteOpCtx() as operation:
         io.set_omap(operation, tuple(entries), tuple(entries.values()))
         io.operate_write_op(operation, INDEX_OBJECT_OF_FORMAT_1)
     assert bucket.index_of_format_1() == entries

@@ -9,7 +9,7 @@ import pytest
 
 from tests.sim.mutants import planted
 from tests.sim.program.store_mutants import MUTANTS
-from tests.sim.program.store_operator import BACKUP_EPISODES, EPISODES
+from tests.sim.program.store_operator import BACKUP_EPISODES, DAMAGE_EPISODES, EPISODES
 from tests.sim.program.store_world import Story
 from tests.sim.test_simulation import simulate
 
@@ -28,6 +28,10 @@ EXPECTED_VIOLATIONS = {
     "leader-applies-its-own-window": "recoverability",
     "url-identifies-a-store": "no progress: waiting for the move",
     "quiet-log-never-expires": "no progress: waiting for the log to expire",
+    "status-ignores-lost-values": "no progress: waiting for the damage to be recorded",
+    "blocked-object-is-an-outage": "no progress: waiting for (a restore around|the damage|a backup)",
+    "listing-proves-a-loss": "false alarm",
+    "timeouts-are-fixed": "no progress: waiting for (an upload|its copy|a backup|a copy of the backup)",
 }
 REGRESSION_SEEDS = {
     "a snapshot is published after its values have expired in a full store": 301564,
@@ -46,7 +50,7 @@ def test_a_seed_that_found_a_bug_passes(seed: int) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("episode", [*EPISODES, *BACKUP_EPISODES])
+@pytest.mark.parametrize("episode", [*EPISODES, *BACKUP_EPISODES, *DAMAGE_EPISODES])
 def test_an_episode_loses_nothing(episode: str) -> None:
     seed = next(seed for seed in itertools.count() if Story.of(seed).episodes == (episode,))
 

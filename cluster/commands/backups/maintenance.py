@@ -1,8 +1,8 @@
 """The commands of `raftkv backup` that look after the store: its pins, keys, identity and clusters.
 
 None of them needs a running node. `rekey` and `remove-cluster` must not miss an object, but a degraded Ceph
-silently omits some from its listings. So both add the names in a cluster's catalogue, and `rekey` also those
-of the values in its newest state.
+silently omits some from its listings. So both add the names in a cluster's catalogue, and those of the values
+in its newest state.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import secrets
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import click
 from msgspec.structs import replace
@@ -28,7 +28,7 @@ from raftkv.backup.buckets.bucket import RECORD
 from raftkv.backup.buckets.encrypted import EncryptedBucket
 from raftkv.backup.layout.ranges import object_name
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.older.markers import load_move, save_move
+from raftkv.backup.older.markers import MARKERS, has_scrubbed_values, load_move, save_move
 from raftkv.backup.restore.moments import NotRestorable, text_of
 from raftkv.backup.restore.recovery import History, Target, choose_cluster, clusters_in
 from raftkv.client.encoding import key_text
@@ -156,7 +156,9 @@ def _rekey_all(store: BackupStore, on_damage: Callable[[str], None]) -> int:
     clusters, names = clusters_in(store), _listed_and_catalogued_names(store)
     for cluster in clusters:
         try:
-            names |= _value_object_names(store, cluster, names)
+            # Loading the state is expensive, so it takes a sign that the cluster has values.
+            if has_scrubbed_values(store, cluster) or _listed_values(store, cluster, names):
+                names |= _value_object_names(History(store, cluster))
         except (NotRestorable, SnapshotDamaged, SnapshotMissing) as error:
             on_damage(f"only the listed values of cluster {cluster} are rekeyed: {error}")
     changed = 0
@@ -199,14 +201,19 @@ def remove_cluster(id_prefix: str, delete_values: bool, url: str, yes: bool) -> 
         newest_ms = max((history.as_of_ms, *(snapshot.time_ms for snapshot in snapshots)))
         _refuse_if_in_use(history, newest_ms, store.now_ms(), yes=yes)
         names = store.bucket.names("")
-        values = [name for name in names if name.startswith(Objects(store.bucket, cluster).prefix)]
-        if values and not delete_values:
+        values = _listed_values(store, cluster, names)
+        try:
+            values |= _value_object_names(history)
+            has_values = bool(values)
+        except (NotRestorable, SnapshotDamaged, SnapshotMissing):
+            has_values = bool(values) or has_scrubbed_values(store, cluster)
+        if has_values and not delete_values:
             raise BadRequest(
                 f"cluster {cluster} keeps values in this store, and a stopped cluster still needs them. If "
                 "it will never start again, add --delete-values"
             )
         newest = text_of(newest_ms) if newest_ms else "an unknown time"
-        contents = "values and backups" if values else "backups"
+        contents = "values and backups" if has_values else "backups"
         confirm(f"Delete all {contents} of cluster {cluster}, the newest from {newest}?", yes=yes)
         listed = {name for name in names if name.startswith(f"{cluster}.")}
         store.remove_cluster(cluster, [*values, *(listed | _backup_object_names(history))])
@@ -244,14 +251,14 @@ def _listed_and_catalogued_names(store: BackupStore) -> set[str]:
     return {RECORD}.union(store.bucket.names(""), *known)
 
 
-def _value_object_names(store: BackupStore, cluster: str, listed: set[str]) -> set[str]:
-    """Returns the names of the values' parts according to the newest state, if the cluster has any."""
-    objects = Objects(store.bucket, cluster)
-    # Loading the state is expensive. The record of a scrub reveals values even if the listing omits them all.
-    scrubbed = store.bucket.load(f"{cluster}.scrub") is not None
-    if not scrubbed and not any(name.startswith(objects.prefix) for name in listed):
-        return set()
-    table = History(store, cluster).state(Target()).machine.objects
+def _listed_values(store: BackupStore, cluster: str, listed: Iterable[str]) -> set[str]:
+    prefix = Objects(store.bucket, cluster).prefix
+    return {name for name in listed if name.startswith(prefix)}
+
+
+def _value_object_names(history: History) -> set[str]:
+    """Returns the names of the values' parts according to the newest state."""
+    objects, table = Objects(history.store.bucket, history.cluster), history.state(Target()).machine.objects
     return {name for stored in table.scan() for name in objects.part_names(stored.number, stored.size)}
 
 
@@ -259,7 +266,7 @@ def _backup_object_names(history: History) -> set[str]:
     """Returns the names of the objects in the cluster's catalogue."""
     cluster = history.cluster
     # A register is an object that is replaced in place. These have fixed names, and may not all exist.
-    registers = ("catalogue", "log", "copied", "mirror", "scrub", "move", "superseded", "download")
+    registers = ("catalogue", "log", "download", *MARKERS)
     names = {f"{cluster}.{register}" for register in registers}
     for upload in history.catalogue.snapshots:
         names.update(upload.objects())

@@ -30,7 +30,7 @@ from raftkv.rest.schemas.snapshots import describe_snapshot, inspect_snapshot
 from raftkv.snapshot.codec import Manifest, cluster_of, time_of
 from raftkv.snapshot.loader import verify as verify_everything
 from raftkv.snapshot.store import Reader
-from raftkv.values.copying import describe_lost, lost_keys, verify_values
+from raftkv.values.copying import describe_lost, lost_keys, record_lost, verify_values
 from raftkv.values.objects import Objects
 
 
@@ -185,6 +185,8 @@ class _StoreSnapshots:
         with ProgressBar(click.echo) as bar:
             lost = verify_values(machine, objects, bar.show)
         if lost:
+            with suppress(StoreUnavailable):  # This user may only be allowed to read.
+                record_lost(self._store, manifest.cluster, machine, lost)
             for key in lost_keys(machine, objects, lost):
                 click.echo(f"lost: {escaped(key_text(key))}")
             raise SnapshotDamaged(describe_lost(machine, objects, lost))

@@ -16,6 +16,7 @@ from cluster.commands.backups.store_options import opened_store, store_option
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.failures import exit_on_error
 from cluster.commands.output import output_option, print_json, print_table
+from raftkv.backup.layout.damage import NO_END
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import load_move, successor_of
 from raftkv.backup.restore.moments import Moment, text_of
@@ -79,8 +80,14 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
         "snapshot_bytes": sum(snapshot.sent_bytes for snapshot in snapshots),
         "bytes_of": {snapshot.snapshot: snapshot.sent_bytes for snapshot in snapshots},
         "log_bytes": sum(block.raw_bytes for block in blocks),
-        "damaged": {snapshot.snapshot: snapshot.damage for snapshot in snapshots if snapshot.damage},
+        "damaged": {
+            each.snapshot: problem for each in snapshots if (problem := history.catalogue.problem_of(each))
+        },
         "lost_entries": [{"from": first, "to": last} for first, last in history.catalogue.lost],
+        "lost_values": [
+            {"from": first, "to": None if last == NO_END else last}
+            for first, last in history.catalogue.with_lost_values
+        ],
         "pinned": {snapshot.snapshot: snapshot.pinned for snapshot in snapshots if snapshot.pinned},
         "moved_to": successor_of(store, cluster),
         "moved_from": [each.url for each in move.previous] if move.inherited_below else [],
@@ -113,6 +120,10 @@ def _print_summary(document: dict[str, Any], url: str) -> None:
     print_table(("from", "to", "revision", "to revision"), map(_span_row, document["restorable"]))
     for lost in document["lost_entries"]:
         click.echo(f"LOST: log entries {lost['from']} to {lost['to']}")
+    for lost in document["lost_values"]:
+        click.echo(
+            f"LOST: values of the states from log entry {lost['from']} to {lost['to'] or 'the newest'}"
+        )
     if document["bytes_of"]:
         _print_snapshots(document)
 

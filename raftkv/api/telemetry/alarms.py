@@ -44,7 +44,7 @@ ALARMS = {
     "retention_mismatch": "The members differ in their `--backup-window`, so the longest one applies.",
     "drill_failing": "A restore drill failed, so the backup may not be restorable.",
     "values_lost": "An object of values is missing or damaged, and could not be repaired.",
-    "scrub_failing": "The values in the store can't be checked.",
+    "scrub_failing": "The backups or the values in the store can't be checked.",
     "mirror_failing": "The mirror can't be updated, or this node lacks the other members' `--mirror`.",
     "values_at_risk": "Values had to leave memory while the mirror was down, so only the store has them.",
     "store_mismatch": "This node's `--snapshots` is not the cluster's store, or not yet.",

@@ -1,6 +1,7 @@
 """The places that can hold a store, behind one blocking interface of names and bytes.
 
-bucket.py      the interface, and the wrappers that tell a failure of one object from one of the store
+bucket.py      the interface, and wrappers that add one behaviour each
+timeouts.py    how long a request may take, and whether its failure concerns one object or the store
 urls.py        opens the bucket that a URL names
 directory.py   file://, a directory that all members can write
 rados.py       rados://, a pool of Ceph

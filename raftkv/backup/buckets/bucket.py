@@ -12,23 +12,26 @@ from __future__ import annotations
 
 import hashlib
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
-from raftkv.errors import ConfigError, SnapshotDamaged, StoreUnavailable
+from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
+from raftkv.system.threads import DaemonExecutor
 
 RECORD: Final = "store"  # the register that every store has (`backup/layout/store.py`)
 # Each retry means that another process changed the same register within milliseconds, which is rare.
 CHANGES_MAX: Final = 20
+CONCURRENCY: Final = 4  # requests in flight per `write`, which thus holds about 5 objects of 8 MiB
+_CHECKSUM_BYTES: Final = 32
+
+T = TypeVar("T")
 
 # Long work calls this before each transfer. Its owner thus sees progress, and can abort it by raising.
 Step = Callable[[], None]
-
-# These failures can concern a single object: a bad sector, its permissions, or a flipped bit in its header.
-# A timeout is not among them, because it says nothing about the object.
-_OBJECT_FAILURES: Final = frozenset({"io", "refused", "no_key", "other_key", "newer_format"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +116,18 @@ def unless_full() -> Iterator[None]:
             raise
 
 
+def run_concurrently(jobs: Iterable[Callable[[], T]]) -> list[T]:
+    """Runs the jobs with bounded concurrency. After a failure, waits for those that have started."""
+    results: list[T] = []
+    in_flight: deque[Future[T]] = deque()
+    with DaemonExecutor(CONCURRENCY, "raftkv-store") as pool:
+        for job in jobs:
+            if len(in_flight) == CONCURRENCY:
+                results.append(in_flight.popleft().result())
+            in_flight.append(pool.submit(job))
+        return results + [future.result() for future in in_flight]
+
+
 class WrappedBucket:
     """Passes every call on to another bucket."""
 
@@ -161,33 +176,31 @@ class WrappedBucket:
         self._bucket.close()
 
 
-class ObjectUnreadable(SnapshotDamaged):
-    """A working store can't deliver one object. `reason` is that of the store's own error."""
+class KnownCatalogues(WrappedBucket):
+    """Remembers each catalogue, so that an idle cluster does not fetch it again in every pass.
 
-    def __init__(self, message: str, *, reason: str) -> None:
-        super().__init__(message)
-        self.reason = reason
-
-
-class ObjectErrors(WrappedBucket):
-    """Raises ObjectUnreadable, not StoreUnavailable, for an object that a working store can't deliver.
-
-    The reader can then go on with another copy, or with the other objects. Don't use this to decide what to
-    delete: the object may be intact, and only this process may lack its key.
+    Encrypted or not, a register ends with a checksum of its content. So if the stored one still ends like
+    the remembered one, nobody has changed it. Threads share this; each step is one operation on a dict.
     """
 
-    def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
-        try:
-            return self._bucket.read(name, offset, size)
-        except StoreUnavailable as error:
-            if error.reason not in _OBJECT_FAILURES or self._bucket.load(RECORD) is None:
-                raise
-        try:  # The store works now, but it may have failed as a whole a moment ago.
-            return self._bucket.read(name, offset, size)
-        except StoreUnavailable as error:
-            if error.reason not in _OBJECT_FAILURES:
-                raise
-            raise ObjectUnreadable(f"{name} can't be read: {error}", reason=error.reason) from error
+    def __init__(self, bucket: Bucket) -> None:
+        super().__init__(bucket)
+        self._known: dict[str, Register] = {}
+
+    def load(self, name: str) -> Register | None:
+        if (known := self._known.get(name)) is not None:
+            end = known.data[-_CHECKSUM_BYTES:]
+            with suppress(SnapshotMissing):  # One more byte shows whether the register has grown.
+                if self._bucket.read(name, len(known.data) - len(end), len(end) + 1) == end:
+                    return known
+        register = self._bucket.load(name)
+        if register is not None and name.endswith(".catalogue"):
+            self._known[name] = register
+        return register
+
+    def swap(self, name: str, data: bytes, version: str | None) -> str | None:
+        self._known.pop(name, None)  # If it has rotted, the swap fails, and the next load must see why.
+        return self._bucket.swap(name, data, version)
 
 
 class LazyBucket(WrappedBucket):

@@ -6,8 +6,10 @@
 
 The binding is Debian's `python3-rados`, tested with 16.2 and 18.2. Its pitfalls, and the workarounds:
 
-- `list_objects` hides errors and returns nothing. So `Bucket.names` does not promise a complete list.
-- `aio_flush` doesn't report failed writes. The result of each completion is checked.
+- `list_objects` ends early after any error, and says nothing. So `Bucket.names` does not promise a complete
+  list.
+- A timeout applies to a whole operation, however well it progresses, and belongs to the handle. So large
+  transfers use handles of their own, which also keeps small requests from queueing behind them.
 - `read` returns 8192 bytes unless it gets a length.
 - An omap read returns at most `osd_max_omap_entries_per_request` entries, and does not say that there are
   more. Only an empty page marks the end.
@@ -31,15 +33,16 @@ import os
 import re
 import secrets
 import threading
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import time
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 from urllib.parse import parse_qs, unquote, urlsplit
 
-from raftkv.backup.buckets.bucket import Register, version_of
+from raftkv.backup.buckets.bucket import Register, run_concurrently, version_of
+from raftkv.backup.buckets.timeouts import FACTORS, Pace
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 
 PACKAGE: Final = "python3-rados"
@@ -48,10 +51,7 @@ LOADS_MAX: Final = 5  # attempts to read a register whose version and data chang
 INDEX_OBJECT_OF_FORMAT_1: Final = "raftkv.index"
 OMAP_PAGE_ENTRIES: Final = 1024
 
-# Limits for operations in flight. Four saturate the link to one OSD. 32 MiB bounds the memory; the library
-# itself blocks only at 100 MB.
-IN_FLIGHT_MAX: Final = 6
-IN_FLIGHT_BYTES_MAX: Final = 32 << 20
+FIRST_READ_BYTES: Final = 16 << 10  # of an object whose size is unknown. Most registers are smaller.
 READ_BYTES: Final = (8 << 20) + 1  # so that one read gets an object of 8 MiB, and shows that it ends there
 
 DEFAULT_CONF: Final = "/etc/ceph/ceph.conf"
@@ -61,19 +61,19 @@ _KEY: Final = re.compile(rb"^\s*key\s*=\s*(\S+)", re.MULTILINE)
 _BARE_KEY: Final = re.compile(rb"([A-Za-z0-9+/]{20,}=*)\s*")
 _AES256K: Final = b"\x02\x00"
 
-# Ceph's defaults for the first three are 300 s, infinite and infinite. With objecter_timeout at its default
+# Ceph's defaults for the first two are 300 s and infinite. With objecter_timeout at its default
 # of 10 s, a handle never recovered after an OSD was killed and came back; with these values it took 1.1 to
 # 1.5 s.
 OPTIONS: Final = {
     "client_mount_timeout": "5",
     "rados_mon_op_timeout": "5",
-    "rados_osd_op_timeout": "15",
     "objecter_timeout": "1",
     "objecter_tick_interval": "0.5",
     # Errors are returned to the caller. The library's own log lines would mix with the node's.
     "log_to_stderr": "false",
     "err_to_stderr": "false",
 }
+OPERATION_S: Final = 15.0  # the timeout of a small request to an OSD; Ceph's default is infinite
 CONNECT_S: Final = 12.0  # the sum of the first two timeouts above, plus a margin
 
 
@@ -112,14 +112,6 @@ class Location:
         return f"rados://{self.pool}/{self.namespace}".rstrip("/")
 
 
-class _Job(NamedTuple):
-    """An asynchronous operation on one object. `submit` starts it, and returns the binding's completion."""
-
-    name: str
-    size: int  # the bytes that it holds while it is in flight
-    submit: Callable[[], Any]
-
-
 def load_binding() -> Any:
     """Imports `rados`, or raises a ConfigError that names the package to install."""
     try:
@@ -134,12 +126,13 @@ def load_binding() -> Any:
 
 
 class RadosBucket:
-    """Maps each operation of a bucket to RADOS. Its only state is the connection, which threads may share."""
+    """Maps each operation of a bucket to RADOS. Threads may share it."""
 
     def __init__(self, location: Location) -> None:
         self._rados = load_binding()
         self._location = location
-        self._connection = Connection(self._rados, location)
+        self._pace = Pace(OPERATION_S)
+        self._connections = {each: Connection(self._rados, location, each * OPERATION_S) for each in FACTORS}
 
     @property
     def url(self) -> str:
@@ -153,16 +146,18 @@ class RadosBucket:
         self.remove([name])
 
     def close(self) -> None:
-        self._connection.close()
+        for connection in self._connections.values():
+            connection.close()
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
-        with self._io() as io:
-            _pipelined(
-                _Job(name, len(data), partial(io.aio_write_full, name, data)) for name, data in objects
-            )
+        def write_one(name: str, data: bytes) -> None:
+            with self._io(len(data)) as io:
+                io.write_full(name, data)
+
+        run_concurrently(partial(write_one, name, data) for name, data in objects)
 
     def create(self, name: str, data: bytes) -> None:
-        with self._io() as io, self._write_op(io) as operation:
+        with self._io(len(data)) as io, self._rados.WriteOpCtx() as operation:
             operation.new(self._rados.LIBRADOS_CREATE_EXCLUSIVE)
             operation.write_full(data)
             try:
@@ -171,28 +166,47 @@ class RadosBucket:
                 raise FileExistsError(f"there is an object {name} in {self.url}") from error
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
-        with self._io() as io:
+        if size is not None:
+            with self._reading(name, size) as io:
+                return bytes(io.read(name, size, offset)) if size else b""
+        with self._reading(name, FIRST_READ_BYTES) as io:
+            if len(start := bytes(io.read(name, FIRST_READ_BYTES, offset))) < FIRST_READ_BYTES:
+                return start
+            stored_bytes, _ = io.stat(name)
+        with self._reading(name, stored_bytes - offset) as io:  # from the start, since it may have changed
+            parts = [bytes(io.read(name, READ_BYTES, offset))]
+            while len(parts[-1]) == READ_BYTES:  # a shorter part is the last one
+                offset += READ_BYTES
+                parts.append(bytes(io.read(name, READ_BYTES, offset)))
+            return b"".join(parts)
+
+    @contextlib.contextmanager
+    def _reading(self, name: str, size: int) -> Iterator[Any]:
+        with self._io(size) as io:
             try:
-                if size is not None:
-                    return bytes(io.read(name, size, offset)) if size else b""
-                parts = [bytes(io.read(name, READ_BYTES, offset))]
-                while len(parts[-1]) == READ_BYTES:  # a shorter part is the last one
-                    offset += READ_BYTES
-                    parts.append(bytes(io.read(name, READ_BYTES, offset)))
-                return b"".join(parts)
+                yield io
             except self._rados.ObjectNotFound as error:
-                self._check_pool(io)
+                io.get_pool_name()  # This fails if the pool has been deleted.
                 raise SnapshotMissing(f"there is no {name!r} in {self.url}") from error
 
     def remove(self, names: Iterable[str]) -> None:
-        with self._io() as io:
-            jobs = (_Job(name, size=0, submit=partial(io.aio_remove, name)) for name in names)
-            _pipelined(jobs, ignored=(errno.ENOENT,))
+        def remove_one(name: str) -> None:
+            with self._io() as io, contextlib.suppress(self._rados.ObjectNotFound):
+                io.remove_object(name)
+
+        run_concurrently(partial(remove_one, name) for name in names)
 
     def names(self, prefix: str) -> list[str]:
-        """If an OSD has trouble, the binding silently returns a shorter listing."""
+        """The binding hides a timeout, but the time that the listing's last step took reveals it."""
+        names, heard_at = [], time.monotonic()
         with self._io() as io:
-            return sorted(entry.key for entry in io.list_objects() if entry.key.startswith(prefix))
+            for entry in io.list_objects():
+                heard_at = time.monotonic()
+                if entry.key.startswith(prefix):
+                    names.append(entry.key)
+            if time.monotonic() - heard_at >= OPERATION_S:
+                raise self._rados.TimedOut("the listing is incomplete", errno.ETIMEDOUT)
+        return sorted(names)
 
     def load(self, name: str) -> Register | None:
         """The version and the data take two reads, between which a writer may replace both. The version is a
@@ -211,7 +225,7 @@ class RadosBucket:
 
     def swap(self, name: str, data: bytes, version: str | None) -> str | None:
         new = version_of(data)
-        with self._io() as io, self._write_op(io) as operation:
+        with self._io(len(data)) as io, self._rados.WriteOpCtx() as operation:
             if version is None:
                 operation.new(self._rados.LIBRADOS_CREATE_EXCLUSIVE)
             else:
@@ -223,21 +237,17 @@ class RadosBucket:
             except self._rados.Error as error:
                 # The register has another version, exists although it should not, or is gone.
                 if error.errno in (errno.ECANCELED, errno.EEXIST, errno.ENOENT):
-                    self._check_pool(io)
+                    io.get_pool_name()  # This fails if the pool has been deleted.
                     return None
                 raise
         return new
 
     def _omap_page(self, io: Any, name: str, after: str = "") -> dict[str, bytes]:
-        operation = io.create_read_op()
-        try:
+        with self._rados.ReadOpCtx() as operation, contextlib.suppress(self._rados.ObjectNotFound):
             pairs, _ = io.get_omap_vals(operation, after, "", OMAP_PAGE_ENTRIES)
             io.operate_read_op(operation, name)
             return {key: bytes(value) for key, value in pairs}
-        except self._rados.ObjectNotFound:
-            return {}
-        finally:
-            io.release_read_op(operation)
+        return {}
 
     def index_of_format_1(self) -> Mapping[str, bytes]:
         _, index = self._read_format_1()
@@ -264,7 +274,7 @@ class RadosBucket:
         generation, old_index = self._read_format_1()
         if old_index != expected:
             return False
-        with self._io() as io, self._write_op(io) as operation:
+        with self._io() as io, self._rados.WriteOpCtx() as operation:
             if generation:
                 operation.omap_cmp("generation", str(generation), self._rados.LIBRADOS_CMPXATTR_OP_EQ)
             else:
@@ -281,51 +291,11 @@ class RadosBucket:
                 raise
         return True
 
-    def _io(self) -> contextlib.AbstractContextManager[Any]:
-        return self._connection.io()
-
-    def _check_pool(self, io: Any) -> None:
-        """Raises ObjectNotFound if the client's copy of the OSD map no longer has the pool."""
-        io.get_pool_name()
-
     @contextlib.contextmanager
-    def _write_op(self, io: Any) -> Iterator[Any]:
-        operation = io.create_write_op()
-        try:
-            yield operation
-        finally:
-            io.release_write_op(operation)
-
-
-def _pipelined(jobs: Iterable[_Job], *, ignored: tuple[int, ...] = ()) -> None:
-    """Submits the jobs, a few in flight at a time, and checks the result of each."""
-    pending: deque[tuple[str, int, Any]] = deque()  # name, size and completion, the oldest first
-    pending_bytes = 0
-
-    def has_room(size: int) -> bool:
-        return len(pending) < IN_FLIGHT_MAX and pending_bytes + size <= IN_FLIGHT_BYTES_MAX
-
-    def finish_oldest() -> None:
-        nonlocal pending_bytes
-        name, size, completion = pending.popleft()
-        completion.wait_for_complete()
-        pending_bytes -= size
-        code = completion.get_return_value()
-        if code < 0 and -code not in ignored:
-            raise OperationFailed(-code, name)
-
-    try:
-        for name, size, submit in jobs:
-            while pending and not has_room(size):
-                finish_oldest()
-            pending.append((name, size, submit()))
-            pending_bytes += size
-        while pending:
-            finish_oldest()
-    finally:
-        # Wait even after a failure: shutting a handle down drops its operations in flight.
-        for _, _, completion in pending:
-            completion.wait_for_complete()
+    def _io(self, size: int = 0) -> Iterator[Any]:
+        """Yields an ioctx whose timeout suffices for a transfer of `size` bytes."""
+        with self._pace.transfer(size) as factor, self._connections[factor].io() as io:
+            yield io
 
 
 def is_bare_key(keyring: str) -> bool:
@@ -351,8 +321,9 @@ class Connection:
     users, and once it has been replaced, the last of them closes it.
     """
 
-    def __init__(self, rados: Any, location: Location) -> None:
+    def __init__(self, rados: Any, location: Location, timeout_s: float) -> None:
         self._rados = rados
+        self._timeout_s = timeout_s
         self._location = location
         self._lock = threading.Lock()  # guards `_handle`, `_connecting`, and each handle's `users`
         self._pid = os.getpid()
@@ -366,7 +337,7 @@ class Connection:
         handle = self._acquire()
         try:
             yield handle.io
-        except (self._rados.Error, OperationFailed) as error:
+        except self._rados.Error as error:
             if explain(error, self._location, connecting=False).reconnects:
                 self._drop(handle)
             self._raise_unavailable(error, connecting=False)
@@ -409,7 +380,7 @@ class Connection:
 
         def work() -> None:
             try:
-                handle = _Handle(self._rados, self._location)
+                handle = _Handle(self._rados, self._location, self._timeout_s)
             except BaseException as error:  # noqa: BLE001 (the waiting thread raises it)
                 result.append(error)
                 return
@@ -445,22 +416,14 @@ class Connection:
         raise StoreUnavailable(f"{self._location.url}: {action}{advice} [{error}]", reason=reason) from error
 
 
-class OperationFailed(Exception):
-    """An asynchronous operation has failed, which the binding reports only as a return value."""
-
-    def __init__(self, code: int, name: str) -> None:
-        super().__init__(f"errno {code}, object {name}")
-        self.errno = code
-
-
 class _Handle:
     """A connection and its ioctx. `users` counts the operations in progress. The constructor may block for
     seconds, and raises rados.Error or StoreUnavailable.
     """
 
-    def __init__(self, rados: Any, location: Location) -> None:
+    def __init__(self, rados: Any, location: Location, timeout_s: float) -> None:
         self.users = 0
-        options = dict(OPTIONS)
+        options = {**OPTIONS, "rados_osd_op_timeout": str(round(timeout_s))}
         _check_readable("conf", location.conf)
         if location.keyring is not None:
             # If the keyring is missing, the library disables authentication, and Ceph's rejection hides the

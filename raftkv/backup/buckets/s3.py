@@ -25,9 +25,7 @@ import re
 import secrets
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future
 from enum import Enum, auto
 from functools import partial
 from http import HTTPStatus
@@ -37,30 +35,23 @@ import boto3
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from raftkv.backup.buckets.bucket import Register
+from raftkv.backup.buckets.bucket import CONCURRENCY, Register, run_concurrently
+from raftkv.backup.buckets.timeouts import Pace
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
-from raftkv.system.threads import DaemonExecutor
 
 T = TypeVar("T")
 
-CONCURRENCY: Final = 4  # concurrent requests per `write`, which thus holds about 5 objects of 8 MiB
 
-# These add up to less than 30 s, after which the status reports the store as hung.
+# These add up to less than 30 s, after which the status reports the store as hung. The first two limit each
+# wait on the socket. A large upload multiplies them, because the kernel takes megabytes of it at once.
 CONNECT_S: Final = 3.0
 RESPONSE_S: Final = 10.0
 RETRY_S: Final = 15.0  # no new attempt after this time
 PAUSE_S: Final = 0.1  # before the second attempt; doubles each time
+# A server that restarts refuses connections for a moment. Reads wait only this long for it, counted from its
+# first refusal, because they may turn to the mirror.
+RESTART_S: Final = 3.0
 
-_CONFIG: Final = Config(
-    connect_timeout=CONNECT_S,
-    read_timeout=RESPONSE_S,
-    retries={"total_max_attempts": 1},
-    # Objects have hashes of their own. boto3 would report a damaged one as an error of the connection.
-    response_checksum_validation="when_required",
-    # Over TLS, boto3 sends its checksum in a trailer, which older servers reject or store as part of the
-    # object. Every server understands Content-MD5.
-    request_checksum_calculation="when_required",
-)
 
 _URL = re.compile(r"s3://(?P<bucket>[a-z0-9][a-z0-9.-]{1,61}[a-z0-9])(?P<prefix>(/[\w.-]+)*)/?", re.ASCII)
 # NoSuchKey is the response to If-Match on a missing object.
@@ -86,6 +77,7 @@ class S3Bucket:
         self._bucket = bucket
         self._prefix = f"{prefix}/" if prefix else ""
         self._connection = _Connection(self.url, bucket)
+        self._pace = Pace(RESPONSE_S)
         self._bare_etags = False  # whether If-Match needs ETags without quotes
 
     @classmethod
@@ -125,7 +117,7 @@ class S3Bucket:
             if put(b"", wrong_etag) is not None:  # No ETag may match an object that doesn't exist.
                 raise self._unsafe_conditions()
             # Of several writers that create the object at once, exactly one may succeed.
-            created = _run_concurrently(partial(put, b"%d" % number, None) for number in range(CONCURRENCY))
+            created = run_concurrently(partial(put, b"%d" % number, None) for number in range(CONCURRENCY))
             winners = [version for version in created if version is not None]
             current = self.load(name)
             if current is None or len(winners) != 1:
@@ -145,7 +137,7 @@ class S3Bucket:
         )
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
-        _run_concurrently(partial(self._put, name, data) for name, data in objects)
+        run_concurrently(partial(self._put, name, data) for name, data in objects)
 
     def create(self, name: str, data: bytes) -> None:
         if self.swap(name, data, None) is None:
@@ -173,7 +165,7 @@ class S3Bucket:
                 lambda s3: s3.delete_object(Bucket=self._bucket, Key=self._prefix + name)
             )
 
-        _run_concurrently(partial(delete, name) for name in names)
+        run_concurrently(partial(delete, name) for name in names)
 
     def names(self, prefix: str) -> list[str]:
         """The delimiter leaves out other stores whose prefix begins with this one's."""
@@ -266,7 +258,8 @@ class S3Bucket:
                     return None
                 raise
 
-        return self._connection.request(put, is_idempotent=not condition)
+        with self._pace.transfer(len(data)) as factor:
+            return self._connection.request(put, is_idempotent=not condition, is_upload=True, factor=factor)
 
 
 class _Connection:
@@ -275,58 +268,73 @@ class _Connection:
     def __init__(self, url: str, bucket: str) -> None:
         self._url = url
         self._bucket = bucket
-        self._lock = threading.Lock()  # guards `_client`
-        self._client: Any = None  # boto3's, or None until the next request connects
+        self._lock = threading.Lock()  # guards `_clients`
+        self._clients: dict[int, Any] = {}  # boto3's, by the factor of their timeouts
+        self._refused_at: float | None = None  # the first of the latest refusals in a row
 
     def close(self) -> None:
         with self._lock:
-            client, self._client = self._client, None
-        if client is not None:
+            clients, self._clients = self._clients, {}
+        for client in clients.values():
             client.close()
 
-    def request(self, work: Callable[[Any], T], *, is_idempotent: bool = True) -> T:
+    def request(
+        self,
+        work: Callable[[Any], T],
+        *,
+        is_idempotent: bool = True,
+        is_upload: bool = False,
+        factor: int = 1,
+    ) -> T:
         """Retries a failed request if that can help, and if it is idempotent or certainly had no effect."""
         until = time.monotonic() + RETRY_S
         pause_s = PAUSE_S
         while True:
             try:
-                return work(self._connected())
+                result = work(self._connected(factor))
             except (BotoCoreError, ClientError) as error:
                 reason, remedy, advice = handling_of(error, _code(error), _status(error))
                 if remedy is Remedy.RECONNECT:
                     with self._lock:
-                        self._client = None
+                        self._clients = {}
+                if reason == "unreachable" and not is_upload:
+                    self._refused_at = refused_at = self._refused_at or time.monotonic()
+                    until = refused_at + RESTART_S
                 may_retry = remedy is Remedy.RETRY or (remedy is Remedy.RETRY_IF_HARMLESS and is_idempotent)
                 if not may_retry or time.monotonic() + pause_s > until:
                     advice = advice.format(status=_status(error), bucket=self._bucket)
                     raise StoreUnavailable(
                         f"{self._url}: {advice} [{_code(error)}]", reason=reason
                     ) from error
+            else:
+                self._refused_at = None
+                return result
             time.sleep(pause_s)
             pause_s *= 2
 
-    def _connected(self) -> Any:
+    def _connected(self, factor: int = 1) -> Any:
         with self._lock:
-            if self._client is None:
+            if factor not in self._clients:
                 try:
-                    self._client = boto3.session.Session().client("s3", config=_CONFIG)
+                    self._clients[factor] = boto3.session.Session().client("s3", config=_config(factor))
                 except ValueError as error:
                     raise StoreUnavailable(
                         f"{self._url}: AWS_ENDPOINT_URL or endpoint_url is not a URL", reason="no_endpoint"
                     ) from error
-            return self._client
+            return self._clients[factor]
 
 
-def _run_concurrently(jobs: Iterable[Callable[[], T]]) -> list[T]:
-    """Runs the jobs with bounded concurrency. After a failure, waits for those that have started."""
-    results: list[T] = []
-    in_flight: deque[Future[T]] = deque()
-    with DaemonExecutor(CONCURRENCY, "raftkv-s3") as pool:
-        for job in jobs:
-            if len(in_flight) == CONCURRENCY:
-                results.append(in_flight.popleft().result())
-            in_flight.append(pool.submit(job))
-        return results + [future.result() for future in in_flight]
+def _config(factor: int) -> Config:
+    return Config(
+        connect_timeout=CONNECT_S * factor,
+        read_timeout=RESPONSE_S * factor,
+        retries={"total_max_attempts": 1},
+        # Objects have hashes of their own. boto3 would report a damaged one as an error of the connection.
+        response_checksum_validation="when_required",
+        # Over TLS, boto3 sends its checksum in a trailer, which older servers reject or store as part of the
+        # object. Every server understands Content-MD5.
+        request_checksum_calculation="when_required",
+    )
 
 
 def _is_internal_server_error(error: StoreUnavailable) -> bool:
@@ -379,7 +387,7 @@ _TABLE: Final = {
     "ConnectTimeoutError": Handling("timed_out", Remedy.NONE, "the server did not respond in time"),
     "ConnectionError": Handling(
         "unreachable",
-        Remedy.NONE,
+        Remedy.RETRY,
         "there is no connection to the server: are AWS_ENDPOINT_URL and any proxy right?",
     ),
     "QuotaExceeded InsufficientStorage XMinioStorageFull XMinioAdminBucketQuotaExceeded 507": Handling(

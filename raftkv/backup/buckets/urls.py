@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from raftkv.backup.buckets.bucket import Bucket
+from raftkv.backup.buckets.bucket import Bucket, KnownCatalogues
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.buckets.encrypted import EncryptedBucket, UnencryptedBucket
 from raftkv.backup.buckets.rados import Location, RadosBucket
@@ -15,7 +15,7 @@ def open_bucket(url: str, environment: Mapping[str, str], keys: Sequence[bytes] 
     """Opens `file:///PATH`, `s3://BUCKET/PREFIX` or `rados://…` (see `rados.Location`), without any I/O. With
     `keys`, the store is encrypted. Raises ConfigError.
     """
-    bucket = _bucket(url, environment)
+    bucket = KnownCatalogues(_bucket(url, environment))
     return EncryptedBucket(bucket, keys) if keys else UnencryptedBucket(bucket)
 
 

@@ -10,15 +10,18 @@ If that is interrupted, the catalogue lists ranges that are gone, and the next c
 from __future__ import annotations
 
 from collections.abc import Container, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from raftkv.backup.buckets.bucket import Step, unless_full
+from raftkv.backup.buckets.timeouts import ObjectUnreadable
 from raftkv.backup.expiry.restorable import Restorable, raise_floor
 from raftkv.backup.expiry.retention import Prunable, Retention, prunable
 from raftkv.backup.layout import publishing
-from raftkv.backup.layout.catalogue import Catalogue, Extent, Section, drop_log, summarized
+from raftkv.backup.layout.catalogue import Catalogue, Section, drop_log, summarized
+from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.ranges import object_name
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -50,7 +53,7 @@ def prune(
         publishing.check_leads(snapshots.catalogue(), term, "this node")
     unfinished: tuple[str, ...] = ()
     with unless_full():  # Deleting snapshots makes room, and the next prune finishes this.
-        unfinished = tuple(snapshots.sweeper.remove_unfinished(term))
+        unfinished = tuple(snapshots.remove_unfinished(term))
     if keep is None:
         return Pruned(snapshots=(), unfinished=unfinished)
 
@@ -59,9 +62,10 @@ def prune(
     # A full store may have no room to record the removal of the snapshots until the log is gone too. So that
     # is tried before and after.
     with unless_full():
-        snapshots.sweeper.delete(expired)
+        snapshots.delete_all(expired)
     prune_log(snapshots.store, snapshots.cluster, log_index)
-    snapshots.sweeper.delete([upload for upload in snapshots.catalogue().snapshots if upload in expired])
+    snapshots.delete_all([upload for upload in snapshots.catalogue().snapshots if upload in expired])
+    snapshots.store.flush(snapshots.cluster)
     return Pruned(tuple(upload.snapshot for upload in expired), unfinished, log_index)
 
 
@@ -98,7 +102,8 @@ def prune_log(store: BackupStore, cluster: str, index: int) -> None:
     """Removes the ranges that end at or before `index`, and forgets the losses among those entries."""
     expired = list(expired_ranges(store, cluster, index))
     for extent, _ in reversed(expired):  # so that an interrupted removal finds the rest without a listing
-        store.bucket.remove([object_name(cluster, extent.first)])
+        with suppress(ObjectUnreadable):  # It is left behind, rather than the whole log after it.
+            store.guarded.remove([object_name(cluster, extent.first)])
     catalogue = store.catalogue(cluster)
     gone = [each.extent for each in expired] + [lost for lost in catalogue.lost if lost.last <= index]
     if not gone:

@@ -22,7 +22,8 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from raftkv.backup.layout.catalogue import NO_END, Catalogue
+from raftkv.backup.layout.catalogue import Catalogue
+from raftkv.backup.layout.damage import NO_END
 from raftkv.kv.objects import StoredObject
 
 

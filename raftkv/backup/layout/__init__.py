@@ -2,6 +2,7 @@
 
 store.py        the store's identity, and access to each cluster's catalogue
 catalogue.py    lists a cluster's snapshots and log; `rebuild.py` restores a lost one from the objects
+damage.py       the catalogue's record of what is suspect or lost
 uploads.py      what the catalogue records about one snapshot, and which objects hold it
 publishing.py   decides how snapshots enter and leave the catalogue, and which chunks they share
 snapshots.py    reads, uploads, pins and removes snapshots

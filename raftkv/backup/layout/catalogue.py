@@ -13,20 +13,22 @@ sent without a gap, and only the last one grows. A *section* summarizes consecut
     sections    [--------)[--------)            [--------)[--------)
     ranges      [-)[--)[-)[--)[-)[-)[-)         [-)[--)[-)[-)[-)[--)[-)[--)[->
 
-**Damage.** Whoever finds a snapshot or a part of the log unreadable records that here. From then on it is not
-offered, not shared, and replaces nothing. `replicas/repair.py` restores it from another copy, and the leader
-sends a snapshot from after it (`Catalogue.damaged_index`).
+**Damage.** Whoever finds something unreadable records that here (`damage.py`). From then on it is not
+offered, not shared, and replaces nothing. The leader repairs it from another copy, or else sends a snapshot
+from after it (`Catalogue.damaged_index`).
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from functools import cached_property
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from raftkv.backup.layout.damage import NO_END, Damage, Extent, merged
 from raftkv.backup.layout.documents import checked
 from raftkv.backup.layout.ranges import Head, TimeBounds
 from raftkv.backup.layout.uploads import ChunkLocation, Upload
@@ -35,17 +37,6 @@ from raftkv.snapshot.codec import is_snapshot_id, time_of
 
 # How earlier releases describe a snapshot whose format they don't know. See `_without_false_damage`.
 _TOO_NEW: Final = re.compile(r"the manifest (has|is of) format 6, this release reads")
-NO_END: Final = 1 << 62  # above every log index, for a part of the log whose end is not known
-
-
-class Extent(NamedTuple):
-    """The log entries from `first` to `last`."""
-
-    first: int
-    last: int
-
-    def overlaps(self, first: int, last: int) -> bool:
-        return self.first <= last and first <= self.last
 
 
 class Section(msgspec.Struct, frozen=True, array_like=True):
@@ -89,7 +80,7 @@ class Chain(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.sections[-1].last + 1 if self.sections else self.first
 
 
-class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, dict=True):
     """Everything that a store has of one cluster, except for its values and the end of its log.
 
     `term` and `publisher` identify the latest leader that tried to publish. Uploads are sorted by snapshot
@@ -107,6 +98,9 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         0  # before this log index, only snapshots still have their values (`backup/expiry/restorable.py`)
     )
     lost: tuple[Extent, ...] = ()  # the entries that are known to be unreadable or missing; sorted, disjoint
+    # What `damage` needs beyond `lost` and each upload's own field. An older release drops this, and the next
+    # pass finds it again.
+    findings: tuple[Damage, ...] = ()
     damaged_ms: int = 0  # the Unix time at which new damage was last found, or 0 if none was
     scrubbed_ms: int = 0  # the scrub has read everything that was due by this Unix time
 
@@ -124,16 +118,66 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     def newest_intact(self) -> Upload | None:
         return next(reversed(self.intact), None)
 
+    @cached_property
+    def damage(self) -> tuple[Damage, ...]:
+        """The record of damage. It includes what an older release or a command has found."""
+        known = {each.key: each for each in self.findings}
+        backups = [
+            Damage("snapshot", each.snapshot, each.index, each.index, each.damage, is_lost=True)
+            for each in self.snapshots
+            if each.damage
+        ]
+        backups += map(Damage.of_log, self.lost)
+        return (*self.damaged_values, *(known.get(each.key, each) for each in backups))
+
+    @property
+    def damaged_values(self) -> list[Damage]:
+        return [each for each in self.findings if each.kind == "value"]
+
+    @cached_property
+    def without_values(self) -> tuple[Extent, ...]:
+        """The states that need an object of values which could not be read, and so can't be restored."""
+        return merged(self.damaged_values)
+
+    @cached_property
+    def with_lost_values(self) -> tuple[Extent, ...]:
+        """Those of them whose object is lost, and not only a suspect."""
+        return merged(each for each in self.damaged_values if each.is_lost and self.has_state(each.extent))
+
+    def has_state(self, states: Extent) -> bool:
+        """Whether any of these states has not expired yet."""
+        if any(states.overlaps(each.index, each.index) for each in self.snapshots):
+            return True
+        return states.last >= max(self.values_floor, self.log[0].first if self.log else NO_END)
+
+    def problem_of(self, snapshot: Upload) -> str:
+        """Says why the snapshot can't be restored, or returns ""."""
+        if snapshot.damage or not _has_index(self.without_values, snapshot.index):
+            return snapshot.damage
+        return "some of its values can't be read; `raftkv backup verify` lists their keys"
+
+    @cached_property
+    def lost_snapshots(self) -> list[Upload]:
+        """The snapshots that have lost a chunk, their manifest or a value."""
+        values = self.with_lost_values
+        return [each for each in self.snapshots if each.damage or _has_index(values, each.index)]
+
     @property
     def damaged_index(self) -> int:
-        """The index of the latest known damage, or 0. An intact snapshot from there on is unaffected."""
+        """The index from which a new snapshot makes up for all damage, or 0 if there is none. A value that a
+        key still refers to does not count, because a new snapshot would need it too."""
         snapshots = (snapshot.index for snapshot in self.snapshots if snapshot.damage)
-        return max((*snapshots, *(extent.last for extent in self.lost)), default=0)
+        values = (extent.last + 1 for extent in self.with_lost_values if extent.last != NO_END)
+        return max((*snapshots, *values, *(extent.last for extent in self.lost)), default=0)
 
     @property
     def losses(self) -> tuple[str, ...]:
         """Names everything that is known to be unreadable."""
-        return names_of((each for each in self.snapshots if each.damage), self.lost)
+        values = (
+            f"values of the states from log entry {first} {'on' if last == NO_END else f'to {last}'}"
+            for first, last in self.with_lost_values
+        )
+        return (*names_of(self.lost_snapshots, self.lost), *values)
 
     def has_lost(self, first: int, last: int) -> bool:
         return any(extent.overlaps(first, last) for extent in self.lost)
@@ -153,6 +197,10 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         )
 
 
+def _has_index(extents: Iterable[Extent], index: int) -> bool:
+    return any(extent.overlaps(index, index) for extent in extents)
+
+
 def names_of(snapshots: Iterable[Upload], log: Iterable[Extent]) -> tuple[str, ...]:
     """Describes these backups for an operator."""
     names = (f"{'pinned ' if each.pinned else ''}snapshot {each.snapshot}" for each in snapshots)
@@ -166,7 +214,8 @@ def restorable_since_s(catalogue: Catalogue) -> float | None:
     if not catalogue.log:
         return None
     lost_until = catalogue.lost[-1].last if catalogue.lost else 0
-    first_index = max(catalogue.log[-1].first - 1, catalogue.values_floor, lost_until)
+    with_values_from = catalogue.without_values[-1].last + 1 if catalogue.without_values else 0
+    first_index = max(catalogue.log[-1].first - 1, catalogue.values_floor, lost_until, with_values_from)
     for snapshot in catalogue.intact:
         if snapshot.index >= first_index:
             return time_of(snapshot.snapshot) / 1000
@@ -181,6 +230,12 @@ def with_damage(catalogue: Catalogue, upload: Upload, damage: str, chunks: set[C
         if snapshot.name == upload.name or (not snapshot.damage and chunks.intersection(snapshot.locations()))
     )
     return catalogue.with_uploads(*(replace(snapshot, damage=damage) for snapshot in affected))
+
+
+def with_findings(catalogue: Catalogue, findings: tuple[Damage, ...]) -> Catalogue:
+    """Replaces the record of damage. Whether a snapshot or a log entry is in it depends only on whether it
+    was read back, so for those this sets just the details."""
+    return replace(catalogue, findings=replace(catalogue, findings=findings).damage)
 
 
 def decode(data: bytes) -> Catalogue:

@@ -133,6 +133,12 @@ def delete(catalogue: Catalogue, names: Sequence[str], now_ms: int) -> Catalogue
     )
 
 
+def with_gone(catalogue: Catalogue, gone: Sequence[Upload]) -> Catalogue:
+    """Records that the objects of these uploads were removed, unless the catalogue knows that by now."""
+    listed = {upload.name for upload in catalogue.uploads if upload.state != "gone"}
+    return catalogue.with_uploads(*(upload for upload in gone if upload.name in listed))
+
+
 def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
     """Returns the uploads that have objects to remove: those that were never swept, those whose late writes
     have all arrived, and those that lend fewer chunks than at their last sweep."""

@@ -12,20 +12,23 @@ import hashlib
 import re
 from collections import Counter
 from collections.abc import Iterator
+from itertools import pairwise
 
 from msgspec.structs import replace
 
 from raftkv.backup.buckets.bucket import Bucket
 from raftkv.backup.layout import ranges
-from raftkv.backup.layout.catalogue import Catalogue, Chain, Extent
+from raftkv.backup.layout.catalogue import Catalogue, Chain
+from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.uploads import Upload, decode_with_locations, parts_of, with_locations
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.codec import SNAPSHOT_ID
 
-# An upload is named [<cluster>.]<snapshot>.<attempt>. Its objects add ".manifest" or ".<chunk>.<part>".
+# An upload is named [<cluster>.]<snapshot>.<attempt>. Its objects add ".manifest", ".pin" or
+# ".<chunk>.<part>".
 _UPLOAD_OBJECT = re.compile(
     rf"(?P<upload>(?:(?P<cluster>[0-9a-f]{{32}})\.)?(?P<snapshot>{SNAPSHOT_ID.pattern})\.[0-9a-f]{{8}})"
-    r"\.(?:manifest|(?P<chunk>[0-9]{5,})\.[0-9]+)",
+    r"\.(?:manifest|pin|(?P<chunk>[0-9]{5,})\.[0-9]+)",
     re.ASCII,
 )
 
@@ -33,10 +36,12 @@ _UPLOAD_OBJECT = re.compile(
 def rebuild_catalogue(bucket: Bucket, cluster: str, now_ms: int) -> Catalogue:
     names = bucket.names("")
     uploads = list(_uploads(bucket, cluster, names, now_ms))
+    log = tuple(_chains(bucket, cluster, names))
     return Catalogue(
         cluster=cluster,
         term=max((upload.term for upload in uploads), default=0),
-        log=tuple(_chains(bucket, cluster, names)),
+        log=log,
+        lost=tuple(Extent(before.last + 1, after.first - 1) for before, after in pairwise(log)),
         rebuilt=True,
     ).with_uploads(*uploads)
 
@@ -84,8 +89,10 @@ def _upload(
     )
     try:
         data = bucket.read(rebuilt.manifest_object)
-    except SnapshotMissing:  # cut short, or being removed
-        return replace(rebuilt, state="gone", since_ms=now_ms)
+    except SnapshotMissing:
+        if any(match[0] == rebuilt.pin_object for match in objects):  # A pinned snapshot is never removed.
+            return replace(rebuilt, state="whole", damage="its manifest is gone")
+        return replace(rebuilt, state="gone", since_ms=now_ms)  # It was cut short, or is being removed.
     except SnapshotDamaged as error:
         return replace(rebuilt, state="whole", damage=str(error))
     with contextlib.suppress(SnapshotDamaged):

@@ -17,7 +17,7 @@ Removing an upload takes three steps, so that the next sweep can finish one that
     3  record   how many chunks are left; the catalogue may then forget the upload (`publishing.swept`)
 
 A full store has no room for step 1, so there step 2 comes first. Another process may then be about to share
-the chunks. The sweeper therefore deletes the manifest, and then checks which chunks are shared. A publisher
+the chunks. A sweep therefore deletes the manifest, and then checks which chunks are shared. A publisher
 does the opposite: it records the chunks that it shares, and then checks that the manifest exists. So at least
 one of the two notices the other.
 """
@@ -35,7 +35,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raftkv.backup.buckets.bucket import Bucket, ObjectErrors, Step, is_full
+from raftkv.backup.buckets.bucket import Bucket, Step, is_full, unless_full
+from raftkv.backup.buckets.timeouts import ObjectUnreadable
 from raftkv.backup.layout import publishing
 from raftkv.backup.layout.catalogue import Catalogue, with_damage
 from raftkv.backup.layout.store import BackupStore, Decision
@@ -141,7 +142,7 @@ class SnapshotReader:
         bad: set[ChunkLocation] = set()
         try:
             locations = upload.locations()
-            for number, chunk in enumerate(self._manifest(upload, ObjectErrors(self._bucket)).chunks):
+            for number, chunk in enumerate(self._manifest(upload, self.store.guarded).chunks):
                 step()
                 if self.sound_chunk(upload, number, chunk) is None:
                     bad.add(locations[number])
@@ -155,7 +156,7 @@ class SnapshotReader:
     def sound_chunk(self, upload: Upload, number: int, chunk: Chunk) -> bytes | None:
         """Returns a chunk of the upload as it is stored, or None unless it can be read and equals `chunk`."""
         with contextlib.suppress(SnapshotMissing, SnapshotDamaged):
-            data = b"".join(map(ObjectErrors(self._bucket).read, upload.chunk_objects(number)))
+            data = b"".join(map(self.store.guarded.read, upload.chunk_objects(number)))
             codec.check_chunk(chunk, data)
             return data
         return None
@@ -222,10 +223,6 @@ class _Overlap(NamedTuple):
 class PublishedSnapshots(SnapshotReader):
     """Adds and removes snapshots. Its methods block. Several threads and processes may call them at once."""
 
-    def __init__(self, store: BackupStore, cluster: str) -> None:
-        super().__init__(store, cluster)
-        self.sweeper = Sweeper(store, cluster, self.change)
-
     def change(self, decide: Decision) -> Catalogue:
         """Changes the catalogue like `BackupStore.change`, and stops serving the snapshots that are gone."""
         after = self.store.change(self.cluster, decide)
@@ -260,7 +257,7 @@ class PublishedSnapshots(SnapshotReader):
             self._create(upload.manifest_object, encode_with_locations(manifest, upload.shared))
             whole = self.change(lambda known: publishing.commit(known, upload)).snapshot(snapshot)
         except (StoreFenced, SnapshotDamaged, SnapshotMissing, StoreUnavailable) as error:
-            self.sweeper.abort(upload, error)
+            self._abort(upload, error)
             raise
         if whole.pinned:  # It replaces a damaged upload of the same snapshot.
             self._bucket.write([(whole.pin_object, whole.pinned.encode())])
@@ -309,7 +306,7 @@ class PublishedSnapshots(SnapshotReader):
         return with_locations(upload, manifest, shared)
 
     def _check_not_being_swept(self, earlier: Upload) -> None:
-        """Raises SnapshotMissing if a `Sweeper` has begun to delete the snapshot. In a full store it does so
+        """Raises SnapshotMissing if a sweep has begun to delete the snapshot. In a full store it does so
         before the catalogue says it, beginning with the manifest."""
         self._bucket.read(earlier.manifest_object)
 
@@ -327,7 +324,7 @@ class PublishedSnapshots(SnapshotReader):
         if earlier is None:
             return None
         try:
-            earlier_chunks = self._manifest(earlier, ObjectErrors(self._bucket)).chunks
+            earlier_chunks = self._manifest(earlier, self.store.guarded).chunks
         except SnapshotDamaged:
             self.verify(earlier.snapshot)  # records the damage, so that the next upload picks another
             return None
@@ -357,8 +354,10 @@ class PublishedSnapshots(SnapshotReader):
                 raise SnapshotDamaged(f"{self.location(name)} is not what was written") from error
 
     def delete(self, snapshot: str) -> None:
-        """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned."""
-        self.sweeper.delete([self.catalogue().snapshot(snapshot)])
+        """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned. If the store
+        is still full afterwards, the catalogue follows with `BackupStore.flush`."""
+        with unless_full():
+            self.delete_all([self.catalogue().snapshot(snapshot)])
 
     def pin(self, snapshot: str, reason: str, pin: Pin = Pin.OWN) -> None:
         """Keeps the snapshot whatever its age. The pin is also stored as an object, so that it survives the
@@ -373,6 +372,67 @@ class PublishedSnapshots(SnapshotReader):
         upload = self.catalogue().snapshot(snapshot)
         self.change(lambda known: known.with_uploads(known.snapshot(snapshot).with_pin(Pin.REMOVED, "")))
         self._bucket.remove([upload.pin_object])
+
+    def delete_all(self, snapshots: Sequence[Upload]) -> None:
+        """Raises SnapshotMissing or StoreUnavailable, or BadRequest if a snapshot is pinned."""
+        ids = [upload.snapshot for upload in snapshots]
+        if ids:
+            self._mark_gone(lambda known: publishing.delete(known, ids, self.store.now_ms()))
+            self._sweep([upload for upload in self.catalogue().uploads if upload.snapshot in ids])
+
+    def _abort(self, upload: Upload, cause: RaftkvError) -> None:
+        """Removes as much of a failed upload as possible. `remove_unfinished` does the rest later."""
+        # Unless the store has refused it, a commit may still arrive. No object may then go before the mark.
+        mark: Callable[[Decision], object] = self._mark_gone if is_full(cause) else self.change
+        with suppress(StoreUnavailable, StoreFenced, SnapshotDamaged):
+            mark(lambda known: publishing.give_up(known, upload, self.store.now_ms()))
+            self._sweep([other for other in self.catalogue().uploads if other.name == upload.name])
+
+    def remove_unfinished(self, term: int | None) -> list[str]:
+        """Aborts abandoned uploads, and finishes earlier sweeps. Returns the names of all uploads that were
+        marked as gone. `term` is the caller's, if it is the leader."""
+        now_ms = self.store.now_ms()
+        self._mark_gone(lambda known: publishing.give_up_abandoned(known, term, now_ms))
+        gone = [upload.name for upload in self.catalogue().uploads if upload.state == "gone"]
+        self._sweep(publishing.to_sweep(self.catalogue(), now_ms))
+        return gone
+
+    def _mark_gone(self, decide: Decision) -> None:
+        """Stores a decision that marks uploads as gone. If the store is full, their objects make room. That
+        may take several deletions, so the mark counts in this process even before it can be stored."""
+        try:
+            self.change(decide)
+            return
+        except StoreUnavailable as error:
+            if not is_full(error):
+                raise
+        gone = [upload for upload in decide(self.catalogue()).uploads if upload.state == "gone"]
+        with suppress(ObjectUnreadable):
+            self.store.guarded.remove([upload.manifest_object for upload in gone])
+        self._remove_objects(decide(self.catalogue()), gone)  # It is read again, for new claims.
+        self.store.record_finding(self.cluster, "gone", partial(publishing.with_gone, gone=gone))
+        self.store.flush(self.cluster)
+
+    def _sweep(self, uploads: Sequence[Upload]) -> None:
+        """Removes the objects of those uploads that are gone, and records that."""
+        gone = [upload for upload in uploads if upload.state == "gone"]
+        if gone:
+            lent = self._remove_objects(self.catalogue(), gone)
+            self.change(lambda known: publishing.swept(known, lent, self.store.now_ms()))
+
+    def _remove_objects(self, catalogue: Catalogue, gone: Sequence[Upload]) -> dict[str, int]:
+        """Returns how many chunks of each upload stay, because others in `catalogue` share them. An upload
+        with an object that blocks is left out, so a later sweep tries it again."""
+        needed = publishing.referenced_chunks(catalogue)
+        lent = {}
+        for upload in gone:
+            kept = needed.get(upload.name, set())
+            chunks = (number for number in upload.own_chunks() if number not in kept)
+            with suppress(ObjectUnreadable):
+                self.store.guarded.remove([upload.manifest_object, upload.pin_object])
+                self.store.guarded.remove(name for number in chunks for name in upload.chunk_objects(number))
+                lent[upload.name] = len(kept)
+        return lent
 
 
 def _objects(source: Reader, manifest: Manifest, upload: Upload, step: Step) -> Iterator[tuple[str, bytes]]:
@@ -393,73 +453,3 @@ def _objects(source: Reader, manifest: Manifest, upload: Upload, step: Step) -> 
             if part == len(names) - 1 and (size, digest.hexdigest()) != (chunk.bytes, chunk.sha256):
                 raise damaged(source, chunk.name, "it doesn't match its manifest")
             yield name, data
-
-
-class Sweeper:
-    """Removes uploads of one cluster. `change` stores a decision in its catalogue. The methods block."""
-
-    def __init__(self, store: BackupStore, cluster: str, change: Callable[[Decision], Catalogue]) -> None:
-        self._store = store
-        self._bucket = store.bucket
-        self._catalogue = partial(store.catalogue, cluster)
-        self._change = change
-
-    def delete(self, snapshots: Sequence[Upload]) -> None:
-        """Raises SnapshotMissing or StoreUnavailable, or BadRequest if a snapshot is pinned."""
-        ids = [upload.snapshot for upload in snapshots]
-        if ids:
-            self._mark_gone(lambda known: publishing.delete(known, ids, self._store.now_ms()))
-            self._sweep([upload for upload in self._catalogue().uploads if upload.snapshot in ids])
-
-    def abort(self, upload: Upload, cause: RaftkvError) -> None:
-        """Removes as much of a failed upload as possible. `remove_unfinished` does the rest later."""
-        # Unless the store has refused it, a commit may still arrive. No object may then go before the mark.
-        mark = self._mark_gone if is_full(cause) else self._change
-        with suppress(StoreUnavailable, StoreFenced, SnapshotDamaged):
-            mark(lambda known: publishing.give_up(known, upload, self._store.now_ms()))
-            self._sweep([other for other in self._catalogue().uploads if other.name == upload.name])
-
-    def remove_unfinished(self, term: int | None) -> list[str]:
-        """Aborts abandoned uploads, and finishes earlier sweeps. Returns the names of all uploads that were
-        marked as gone. `term` is the caller's, if it is the leader."""
-        now_ms = self._store.now_ms()
-        self._mark_gone(lambda known: publishing.give_up_abandoned(known, term, now_ms))
-        gone = [upload.name for upload in self._catalogue().uploads if upload.state == "gone"]
-        self._sweep(publishing.to_sweep(self._catalogue(), now_ms))
-        return gone
-
-    def _mark_gone(self, decide: Decision) -> Catalogue:
-        """Stores a decision that marks uploads as gone. If the store is full, their objects make room."""
-        try:
-            return self._change(decide)
-        except StoreUnavailable as error:
-            if not is_full(error):
-                raise
-        decided = decide(self._catalogue())
-        gone = [upload for upload in decided.uploads if upload.state == "gone"]
-        self._bucket.remove([upload.manifest_object for upload in gone])
-        self._remove_objects(decide(self._catalogue()), gone)  # It is read again, for new claims.
-        return self._change(decide)
-
-    def _sweep(self, uploads: Sequence[Upload]) -> None:
-        """Removes the objects of those uploads that are gone, and records that."""
-        gone = [upload for upload in uploads if upload.state == "gone"]
-        if gone:
-            lent = self._remove_objects(self._catalogue(), gone)
-            self._change(lambda known: publishing.swept(known, lent, self._store.now_ms()))
-
-    def _remove_objects(self, catalogue: Catalogue, gone: Sequence[Upload]) -> dict[str, int]:
-        """Returns how many chunks of each upload stay, because others in `catalogue` share them."""
-        needed = publishing.referenced_chunks(catalogue)
-        lent = {}
-        for upload in gone:
-            kept = needed.get(upload.name, set())
-            self._bucket.remove([upload.manifest_object, upload.pin_object])
-            self._bucket.remove(
-                name
-                for number in upload.own_chunks()
-                if number not in kept
-                for name in upload.chunk_objects(number)
-            )
-            lent[upload.name] = len(kept)
-        return lent

@@ -22,14 +22,16 @@ from __future__ import annotations
 import re
 import secrets
 import time
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable
 from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from raftkv.backup.buckets.bucket import CHANGES_MAX, RECORD, Bucket, ObjectErrors, is_full
+from raftkv.backup.buckets.bucket import CHANGES_MAX, RECORD, Bucket, is_full
 from raftkv.backup.buckets.encrypted import EncryptedBucket
+from raftkv.backup.buckets.timeouts import BlockedRegisters, ObjectErrors
 from raftkv.backup.layout.catalogue import Catalogue, decode
 from raftkv.backup.layout.documents import Loaded, checked, encode
 from raftkv.backup.layout.rebuild import rebuild_catalogue
@@ -40,6 +42,9 @@ from raftkv.model import StoreIdentity
 
 T = TypeVar("T")
 Decision = Callable[[Catalogue], Catalogue]
+# By cluster and subject, the findings that a full store had no room to record. Threads share them without a
+# lock: each step is a single operation on a dict, and readers take a copy.
+_Findings = defaultdict[str, dict[Hashable, Decision]]
 
 FORMAT: Final = 3
 FORMAT_WITHOUT_SHARING: Final = 2
@@ -57,34 +62,12 @@ class StoreRecord(msgspec.Struct, frozen=True):
     awaits_leader: bool = False
 
 
-class _Findings:
-    """The findings that a full store had no room to record. Several threads may use this at once.
-
-    A *finding* says whether its subject, a snapshot or a part of the log, could be read back.
-
-    Each step is a single operation on a dict, and readers get a copy, so there is no lock.
-    """
-
-    def __init__(self) -> None:
-        self._by_cluster: dict[str, dict[Hashable, Decision]] = {}
-
-    def of(self, cluster: str) -> dict[Hashable, Decision]:
-        """Returns a copy of the cluster's findings, by subject."""
-        return self._by_cluster.get(cluster, {}).copy()
-
-    def add(self, cluster: str, subject: Hashable, finding: Decision) -> None:
-        self._by_cluster.setdefault(cluster, {})[subject] = finding
-
-    def discard(self, cluster: str, subjects: Iterable[Hashable]) -> None:
-        for subject in subjects:
-            self._by_cluster.get(cluster, {}).pop(subject, None)
-
-
 class BackupStore:
     """Reads and changes the registers of the store in `bucket`.
 
     No register is cached, because other nodes and commands write them too. The methods block, so call them
-    on an executor thread. `clock` returns Unix time in seconds.
+    on an executor thread. `clock` returns Unix time in seconds. `guarded` is the same bucket for callers that
+    go on without an unreadable object.
     """
 
     def __init__(
@@ -92,8 +75,9 @@ class BackupStore:
     ) -> None:
         self.bucket = bucket
         self._clock = clock
+        self.guarded = bucket if isinstance(bucket, ObjectErrors) else ObjectErrors(bucket, clock)
         self._has_record = False  # whether a record was seen, after which the store never has format 1 again
-        self._unrecorded = unrecorded or _Findings()  # shared with the views that `with_object_errors` makes
+        self._unrecorded = _Findings(dict) if unrecorded is None else unrecorded  # shared with the views
 
     @property
     def url(self) -> str:
@@ -109,7 +93,12 @@ class BackupStore:
 
     def with_object_errors(self) -> BackupStore:
         """Returns this store for a reader that goes on without an unreadable object. See `ObjectErrors`."""
-        return BackupStore(ObjectErrors(self.bucket), self._clock, self._unrecorded)
+        return BackupStore(self.guarded, self._clock, self._unrecorded)
+
+    def for_restore(self) -> BackupStore:
+        """Like `with_object_errors`, but a register that blocks counts as damaged too. Use it only to
+        read."""
+        return BackupStore(BlockedRegisters(self.bucket, self._clock), self._clock, self._unrecorded)
 
     def load(self, name: str, kind: type[T]) -> Loaded[T | None]:
         """Returns a register's document and its version. The document is None if it is missing or damaged."""
@@ -246,7 +235,7 @@ class BackupStore:
 
     def catalogue(self, cluster: str) -> Catalogue:
         """If the catalogue is lost or damaged, returns one rebuilt from the objects, without storing it."""
-        return _apply_all(self._unrecorded.of(cluster).values(), self._load_catalogue(cluster).document)
+        return _apply_all(list(self._unrecorded[cluster].values()), self._load_catalogue(cluster).document)
 
     def _load_catalogue(self, cluster: str) -> Loaded[Catalogue]:
         """Reads the register, or else the index of format 1. If neither has a catalogue, it is rebuilt."""
@@ -262,7 +251,7 @@ class BackupStore:
     def rebuilt(self, cluster: str) -> Catalogue:
         return rebuild_catalogue(self.bucket, cluster, self.now_ms())
 
-    def change(self, cluster: str, decide: Decision) -> Catalogue:
+    def change(self, cluster: str, decide: Decision, *, flushes: bool = False) -> Catalogue:
         """Applies `decide` to the catalogue, and returns the result once it is stored. If another writer
         comes first, `decide` is called again, so it must have no side effects."""
         for _ in range(CHANGES_MAX):
@@ -271,15 +260,16 @@ class BackupStore:
                 if (changed := format_1.change_catalogue(self.bucket, cluster, decide)) is not None:
                     return changed
                 continue  # Another process has just converted the store.
-            findings = self._unrecorded.of(cluster)
+            findings = self._unrecorded[cluster].copy()
             before = _apply_all(findings.values(), before)
             after = decide(before)
             if version is None:
                 self._register_cluster(cluster)
-            elif after == before:
+            elif after == before and not (flushes and findings):
                 return after
             if self.save(f"{cluster}.catalogue", after, version):
-                self._unrecorded.discard(cluster, findings)
+                for subject in findings:
+                    self._unrecorded[cluster].pop(subject, None)
                 return after
         raise StoreUnavailable(
             f"the catalogue of {self.url} changed {CHANGES_MAX} times during an update",
@@ -287,21 +277,30 @@ class BackupStore:
         )
 
     def record_finding(self, cluster: str, subject: Hashable, finding: Decision) -> None:
-        """Records whether `subject` could be read back. If the store is full, the finding counts in this
-        process anyway, and is stored with the next change."""
+        """Records a fact about `subject`, such as a snapshot, in place of an earlier one. If the store is
+        full, the finding counts in this process anyway, and is stored with the next change or `flush`."""
         now_ms = self.now_ms()
 
         def dated(before: Catalogue) -> Catalogue:
             after = finding(before)
-            return replace(after, damaged_ms=now_ms) if set(after.losses) - set(before.losses) else after
+            return replace(after, damaged_ms=now_ms) if _lost_in(after) - _lost_in(before) else after
 
-        self._unrecorded.discard(cluster, [subject])
+        self._unrecorded[cluster].pop(subject, None)
         try:
             self.change(cluster, dated)
         except StoreUnavailable as error:
             if not is_full(error):
                 raise
-            self._unrecorded.add(cluster, subject, dated)
+            self._unrecorded[cluster][subject] = dated
+
+    def has_unrecorded(self, cluster: str) -> bool:
+        """Whether findings wait for room. It does no I/O."""
+        return bool(self._unrecorded[cluster])
+
+    def flush(self, cluster: str) -> None:
+        """Stores the findings that had to wait for room, if there are any."""
+        if self.has_unrecorded(cluster):
+            self.change(cluster, lambda known: known, flushes=True)
 
     def _register_cluster(self, cluster: str) -> None:
         """Adds the cluster to the record before its catalogue exists, so that a lost catalogue is noticed."""
@@ -341,6 +340,10 @@ class BackupStore:
     def is_new(self) -> bool:
         """Whether nothing is here yet, in any format."""
         return not self.has_format_1() and not self._has_record and not self.clusters()
+
+
+def _lost_in(catalogue: Catalogue) -> set[tuple[str, str]]:
+    return {each.key for each in catalogue.damage if each.is_lost}
 
 
 def _apply_all(decisions: Iterable[Decision], catalogue: Catalogue) -> Catalogue:

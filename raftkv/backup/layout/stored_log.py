@@ -33,18 +33,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftkv.backup.buckets.bucket import ObjectErrors
 from raftkv.backup.layout import ranges
-from raftkv.backup.layout.catalogue import (
-    NO_END,
-    Catalogue,
-    Chain,
-    Extent,
-    Section,
-    add_section,
-    begin_chain,
-    summarized,
-)
+from raftkv.backup.layout.catalogue import Catalogue, Chain, Section, add_section, begin_chain, summarized
+from raftkv.backup.layout.damage import NO_END, Extent
 from raftkv.backup.layout.ranges import (
     Clock,
     Entry,
@@ -61,6 +52,8 @@ from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUn
 from raftkv.kv.command import log_time_of
 
 SEAL_BYTES: Final = 512 << 10  # bytes of entries; bounds what one interval rewrites
+# An idle cluster seals a smaller range too, so that it does not rewrite and reread the same entries for ever.
+IDLE_SEAL_BYTES: Final = 16 << 10
 SECTION_RANGES: Final = 64  # sealed ranges in one section of the catalogue
 OTHER_HISTORY: Final = "other_history"  # the reason of `other_history`'s errors
 
@@ -127,7 +120,7 @@ class LogReader:
         self.cluster = cluster
         self._store = store
         self._bucket = store.bucket
-        self._reader = ObjectErrors(store.bucket)  # for reads that go on without an unreadable range
+        self._reader = store.guarded  # for reads that go on without an unreadable range
         self._register = ranges.register_name(cluster)
 
     @property
@@ -342,6 +335,10 @@ class StoredLog(LogReader):
     Only one thread may write at a time.
     """
 
+    _too_few: Extent | None = (
+        None  # the sealed entries that were last found to have too few ranges for a section
+    )
+
     def begin(self, newest: NewestRange | None, index: int, term: int, log_time_ms: int = 0) -> NewestRange:
         """Starts the log after (index, term), for the first time or after a gap. Seals the newest range
         first.
@@ -357,13 +354,9 @@ class StoredLog(LogReader):
         self._store.change(self.cluster, lambda catalogue: begin_chain(catalogue, index + 1, ended))
         head = Head.of_new_chain(self.cluster, index, term, log_time_ms)
         if newest is None:
-            return self._write(head, (), self._damaged_version())
+            readable, version = self._load_register()
+            return self._write(head, (), version if readable is None else None)  # A damaged one is replaced.
         return self._write(replace(head, leaders=newest.range.head.leaders), (), newest.version)
-
-    def _damaged_version(self) -> str | None:
-        """Returns the version of the register if it is damaged, so that it can be replaced."""
-        readable, version = self._load_register()
-        return version if readable is None else None
 
     def add(self, newest: NewestRange, addition: Addition) -> NewestRange:
         """Appends to the log. Raises StoreFenced if another writer got there first. After StoreFenced or
@@ -380,7 +373,7 @@ class StoredLog(LogReader):
             as_of_ms=addition.as_of_ms,
         )
         entries = (*newest.range.entries, *addition.entries)
-        sealed = self._seal_if_due(head, entries, addition.snapshot)
+        sealed = self._seal_if_due(head, entries, addition.snapshot, is_idle=not addition.entries)
         if sealed is None:
             return self._write(head, entries, newest.version)
         head, entries = head_after(sealed, head), entries[len(sealed.entries) :]
@@ -388,12 +381,14 @@ class StoredLog(LogReader):
             head = replace(head, clocks=())
         return self._write(head, entries, newest.version, sealed.bytes)
 
-    def _seal_if_due(self, head: Head, entries: Sequence[Entry], snapshot: Upload | None) -> Range | None:
+    def _seal_if_due(
+        self, head: Head, entries: Sequence[Entry], snapshot: Upload | None, *, is_idle: bool
+    ) -> Range | None:
         """Seals the entries up to the snapshot's last one, or all of them if they fill a range."""
         if snapshot is not None and head.first <= snapshot.index < head.first + len(entries):
             covered = entries[: snapshot.index + 1 - head.first]
             return self._seal(replace(head, revision=snapshot.revision), covered)
-        if sum(len(payload) for _, payload in entries) >= SEAL_BYTES:
+        if sum(len(payload) for _, payload in entries) >= (IDLE_SEAL_BYTES if is_idle else SEAL_BYTES):
             return self._seal(head, entries)
         return None
 
@@ -454,8 +449,11 @@ class StoredLog(LogReader):
             return None
         chain = catalogue.log[-1]
         unsectioned = Extent(chain.unsectioned, self._sealed_end())
+        if unsectioned == self._too_few:
+            return None
         heads = list(islice(self.sealed_heads(unsectioned), SECTION_RANGES))
         if len(heads) < SECTION_RANGES:
+            self._too_few = unsectioned
             return None
         before_ms = chain.sections[-1].latest_ms if chain.sections else 0
         section = Section(

@@ -1,28 +1,35 @@
-"""The registers that say how a cluster has come to a store, or has left it. The functions block.
+"""The registers with which releases up to 0.4.0 describe a cluster's stores. Only this module reads and
+writes them. Its functions block.
 
     <cluster>.move         the stores that the cluster has come from, and how far that move is
     <cluster>.mirror       which store is the mirror, so that an unmounted one is not taken for a new one
     <cluster>.copied       a restore has copied the values that the cluster starts with
     <cluster>.superseded   the cluster has moved to another store, so the backups here end early
+    <cluster>.scrub        the objects of values that are suspect or lost, by their numbers alone
 
-They are in the store, and not in the log, so that commands can read them without a node, and so that a move
-also works while an older release is a member.
+A running cluster has its list of stores (`StoreList`) and its record of damage (`layout/damage.py`). The
+registers are kept in step with those, because an older member knows nothing else, and because commands read
+them without a node. Followers of every release also report their suspects in `<cluster>.scrub`.
 """
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from raftkv.backup.buckets.bucket import unless_full
+from raftkv.backup.layout.catalogue import Catalogue
 from raftkv.backup.layout.documents import Loaded
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.mirror import BackupMirror
 from raftkv.errors import StoreUnavailable
 from raftkv.model import Membership, StoreIdentity, StoreList
+
+MARKERS: Final = ("copied", "mirror", "scrub", "move", "superseded")
 
 
 class Loss(msgspec.Struct, frozen=True):
@@ -107,15 +114,50 @@ def record_start(
     return record
 
 
-def record_switch(target: BackupStore, cluster: str, next_number: int, origin: BackupStore | None) -> None:
-    """Records what `target` has got, just before it becomes the cluster's store. `origin` is the store whose
-    backups were copied, if any. `next_number` is that of the next object of values."""
+def record_switch(
+    target: BackupStore, cluster: str, next_number: int, unreadable: tuple[str, ...] | None
+) -> None:
+    """Records what `target` has got, just before it becomes the cluster's store. `unreadable` names the
+    backups that could not be copied, or is None if none were. `next_number` is that of the next object of
+    values."""
     record, version = load_move(target, cluster)
-    unreadable = () if origin is None else BackupMirror(origin, target, cluster).left_out()
-    took_backups = origin is not None and not unreadable
-    record = replace(record, took_backups=took_backups, unreadable=unreadable, inherited_below=next_number)
+    record = replace(
+        record, took_backups=unreadable == (), unreadable=unreadable or (), inherited_below=next_number
+    )
     save_move(target, cluster, record, version)
     clear_superseded(target, cluster)  # The cluster may have left this store before.
+
+
+def rewrite_move(
+    store: BackupStore, cluster: str, leaving: tuple[StoreIdentity, ...], next_number: int
+) -> bool:
+    """Writes the record again, unless it names the stores that the cluster is `leaving`. Returns True if the
+    store had lost it."""
+    record, version = load_move(store, cluster)
+    if record.previous == leaving:
+        return False
+    save_move(store, cluster, MoveRecord(previous=leaving, inherited_below=next_number), version)
+    return True
+
+
+def record_loss(target: BackupStore, cluster: str, loss: Loss) -> None:
+    """Records what the move waits for, so that `raftkv backup accept-loss` can list it."""
+    record, version = load_move(target, cluster)
+    if record.loss != loss:
+        save_move(target, cluster, replace(record, loss=loss), version)
+
+
+def record_finish(
+    store: BackupStore, cluster: str, superseded: Sequence[BackupStore], others: Collection[str]
+) -> None:
+    """Marks these old stores as superseded, and then the move as finished. `others` are the clusters that
+    stay behind in the old stores."""
+    record, version = load_move(store, cluster)
+    for old in superseded if record.continues_history else ():
+        with suppress(StoreUnavailable):  # It may be full, which is a good reason to leave it.
+            mark_superseded(old, cluster, store.url)
+    record = replace(record, left_behind=tuple(sorted(others)), finished_ms=store.now_ms())
+    save_move(store, cluster, replace(record, is_finished=True, loss=Loss(), accepted=()), version)
 
 
 class _Superseded(msgspec.Struct, frozen=True):
@@ -202,3 +244,47 @@ def copy_mirror_identity(old: BackupStore, new: BackupStore, cluster: str) -> No
     known, version = new.load(name, _MirrorRecord)
     if record is not None and record != known:
         new.save(name, record, version)
+
+
+class _ScrubRecord(msgspec.Struct, frozen=True):
+    """Everything that was due by the Unix time `until_ms` has been read."""
+
+    until_ms: int = 0
+    damaged: tuple[int, ...] = ()
+
+
+def has_scrubbed_values(store: BackupStore, cluster: str) -> bool:
+    """Whether a leader has ever looked after values here. Unlike a listing, this can't miss them."""
+    return store.bucket.load(f"{cluster}.scrub") is not None
+
+
+def report_suspects(store: BackupStore, cluster: str, numbers: Collection[int]) -> bool:
+    """Has the leader read these objects of values. Returns False after a conflict."""
+    name = f"{cluster}.scrub"
+    record, version = store.load(name, _ScrubRecord)
+    record = record or _ScrubRecord()
+    new = sorted(set(numbers) - set(record.damaged))
+    return not new or store.save(name, replace(record, damaged=(*new, *record.damaged)), version)
+
+
+class ReportedSuspects:
+    """The leader's side of `<cluster>.scrub`. Call `take` before a pass, and `replace` after it."""
+
+    def __init__(self, store: BackupStore, cluster: str) -> None:
+        self._store = store
+        self._name = f"{cluster}.scrub"
+        self._loaded = Loaded[_ScrubRecord | None](None, None)
+        self._done: str | None = None  # the version whose objects a pass has dealt with
+
+    def take(self) -> tuple[int, ...]:
+        record, version = self._loaded = self._store.load(self._name, _ScrubRecord)
+        return () if record is None or version == self._done else record.damaged
+
+    def replace(self, catalogue: Catalogue) -> None:
+        """Writes what an older leader needs to go on. A report that has arrived since `take` makes this fail,
+        and so stays for the next pass."""
+        before, self._done = self._loaded
+        record = _ScrubRecord(catalogue.scrubbed_ms, tuple(each.number for each in catalogue.damaged_values))
+        if record != before:
+            with unless_full():
+                self._store.save(self._name, record, self._done)

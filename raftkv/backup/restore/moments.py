@@ -9,9 +9,10 @@ several.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
+from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.ranges import TimeBounds
 from raftkv.errors import BadRequest
 
@@ -85,6 +86,24 @@ def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int, fl
     return sorted(
         (*result, *(Span(moment, moment) for moment in uncovered)), key=lambda span: span.begin.index
     )
+
+
+def without(
+    offered: Iterable[Span], hole: Extent, snapshots: Sequence[Moment], blocks: Sequence[Block]
+) -> Iterator[Span]:
+    """Cuts the states of `hole` out of the spans. What is left begins and ends where the time is known: a
+    span ends with a block or a snapshot, and the next one begins at a snapshot."""
+    ends = [*snapshots, *(Moment(block.last, block.revision, block.latest_ms) for block in blocks)]
+    for span in offered:
+        begin, end = span.begin, span.end
+        if not hole.overlaps(begin.index, end.index):
+            yield span
+            continue
+        if begin.index < hole.first:
+            before = (moment for moment in ends if begin.index < moment.index < hole.first)
+            yield Span(begin, max(before, key=lambda moment: moment.index, default=begin))
+        if after := [moment for moment in snapshots if hole.last < moment.index <= end.index]:
+            yield Span(after[0], replace(end, time_ms=max(end.time_ms, after[0].time_ms)))
 
 
 def _contiguous(blocks: Sequence[Block]) -> Iterator[list[Block]]:

@@ -12,7 +12,8 @@ from contextlib import suppress
 from itertools import pairwise, product
 
 from raftkv.backup.layout import ranges
-from raftkv.backup.layout.catalogue import Chain, Extent, Section
+from raftkv.backup.layout.catalogue import Chain, Section
+from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.ranges import TimeBounds
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -25,6 +26,7 @@ from raftkv.backup.restore.moments import (
     index_at,
     spans,
     text_of,
+    without,
 )
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.levels import FIRST_LEVEL
@@ -37,7 +39,7 @@ class Timeline:
 
     def __init__(self, store: BackupStore, cluster: str) -> None:
         self.cluster = cluster
-        self.store = store.with_object_errors()
+        self.store = store.for_restore()
         self.snapshots = PublishedSnapshots(self.store, cluster)
         self.log = LogReader(self.store, cluster)
         # Read the register before the catalogue: ranges sealed in between are then found after the newest
@@ -131,7 +133,11 @@ class Timeline:
 
     def spans(self, blocks: Sequence[Block]) -> list[Span]:
         """Returns the restorable spans, considering only damage that the catalogue has recorded."""
-        return spans(blocks, self.snapshot_moments(), FOUNDED_INDEX, self.catalogue.values_floor)
+        snapshots = self.snapshot_moments()
+        offered = spans(blocks, snapshots, FOUNDED_INDEX, self.catalogue.values_floor)
+        for hole in self.catalogue.without_values:
+            offered = list(without(offered, hole, snapshots, blocks))
+        return offered
 
     def index_at(self, time_ms: int) -> int:
         """Returns the last log index of the state at `time_ms`. Raises NotRestorable."""

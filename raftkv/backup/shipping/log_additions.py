@@ -23,7 +23,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from raftkv.backup.layout.ranges import Clock, Entry, clocks_from
+from raftkv.backup.layout.ranges import Clock, Entry, TimeBounds, clocks_from
 from raftkv.backup.layout.stored_log import Addition, NewestRange
 from raftkv.backup.layout.uploads import Upload
 from raftkv.backup.shipping.position import Position
@@ -137,11 +137,6 @@ class Additions:
         return entries[: last - after]
 
 
-class _Bounds(NamedTuple):
-    earliest_ms: int
-    latest_ms: int
-
-
 class LeaderClocks:
     """The offsets of this node while it leads, and of the leaders before it. Call `begin_term` first."""
 
@@ -151,7 +146,7 @@ class LeaderClocks:
         # The offsets in that term, ordered by index. The last one is exact, and is the current offset.
         self._clocks: list[Clock] = []
         # For each term whose leader is known to the store, the offset of the entries that it did not send.
-        self._bounds_by_term: dict[int, _Bounds] = {}
+        self._bounds_by_term: dict[int, TimeBounds] = {}
 
     def begin_term(self, term: int, offset_ms: int) -> None:
         self._term = term
@@ -179,12 +174,12 @@ class LeaderClocks:
         for term, offset_ms in leaders:
             offsets_by_term.setdefault(term, []).append(offset_ms)
         for term, offsets_ms in offsets_by_term.items():
-            self._bounds_by_term.setdefault(term, _Bounds(min(offsets_ms), max(offsets_ms)))
+            self._bounds_by_term.setdefault(term, TimeBounds(min(offsets_ms), max(offsets_ms)))
 
     def record_unsent(self, first_unsent: int) -> tuple[tuple[int, int], ...]:
         """Notes the offset of this leader's entries from `first_unsent` on, and returns `Head.leaders`."""
         clocks = clocks_from(self._clocks, first_unsent)
-        self._bounds_by_term[self._term] = _Bounds(
+        self._bounds_by_term[self._term] = TimeBounds(
             min(clock.earliest_ms for clock in clocks), max(clock.latest_ms for clock in clocks)
         )
         latest = sorted(self._bounds_by_term.items())[-LEADERS_MAX:]
@@ -202,13 +197,13 @@ class LeaderClocks:
             clocks += [clock for clock in clocks_from(self._clocks, first + inherited) if clock.index < end]
         return tuple(clocks)
 
-    def _bounds_of(self, term: int) -> _Bounds:
+    def _bounds_of(self, term: int) -> TimeBounds:
         """Returns the offset of an earlier term. If its leader never wrote to the store, the offset is
         assumed to lie between those of the leaders before and after it."""
         first_own_ms = self._clocks[0].latest_ms
-        known = {self._term: _Bounds(first_own_ms, first_own_ms), **self._bounds_by_term}
+        known = {self._term: TimeBounds(first_own_ms, first_own_ms), **self._bounds_by_term}
         before = max((other for other in known if other <= term), default=None)
         after = min(other for other in known if other >= term)
         offsets_ms = [UNKNOWN_MS] if before is None else list(known[before])
         offsets_ms += known[after]
-        return _Bounds(min(offsets_ms), max(offsets_ms))
+        return TimeBounds(min(offsets_ms), max(offsets_ms))

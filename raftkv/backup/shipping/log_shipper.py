@@ -91,11 +91,6 @@ class _Leader:
     newest: NewestRange | None = None  # the end of the stored log when it was last seen, if there was one
 
 
-class _StoredEnd(NamedTuple):
-    newest: NewestRange | None  # None if the store has no log
-    contiguous_from: int  # the index from which the log has no gap
-
-
 @dataclass(slots=True)
 class _Totals:
     """What this shipper has sent, and how many gaps it had to leave."""
@@ -251,7 +246,11 @@ class LogShipper:
         if self._clock() < self._due_at and not self._is_urgent(leader, now):
             return
         if leader.stage is _Stage.UNREAD:
-            self._worker.start(self._read_end, partial(self._on_read, leader), self._on_error)
+            self._worker.start(
+                lambda: (self._stored_log.newest(), self._stored_log.contiguous_from()),
+                lambda end: self._on_read(leader, *end),
+                self._on_error,
+            )
         elif leader.newest is None or leader.newest.last < now.first_index:
             self._begin_chain(leader, now)
         elif self._additions.is_needed(leader.newest, now, snapshot):
@@ -263,18 +262,14 @@ class LogShipper:
         is_sending = leader.stage is _Stage.MATCHED and leader.newest is not None
         return is_sending and self.archived < min(now.urgent_index, now.applied)
 
-    def _read_end(self) -> _StoredEnd:
-        """Runs on the worker's thread."""
-        return _StoredEnd(self._stored_log.newest(), self._stored_log.contiguous_from())
-
-    def _on_read(self, leader: _Leader, end: _StoredEnd) -> None:
+    def _on_read(self, leader: _Leader, newest: NewestRange | None, contiguous_from: int) -> None:
         if leader is not self._role:
             return  # Another leader may have written since.
-        is_complete = end.contiguous_from <= FOUNDED_INDEX + 1  # The founding entry is never stored.
-        self.gap = 0 if is_complete else end.contiguous_from - 1
-        leader.stage, leader.newest = _Stage.READ, end.newest
-        if end.newest is not None:
-            self._additions.on_read(end.newest)
+        is_complete = contiguous_from <= FOUNDED_INDEX + 1  # The founding entry is never stored.
+        self.gap = 0 if is_complete else contiguous_from - 1
+        leader.stage, leader.newest = _Stage.READ, newest
+        if newest is not None:
+            self._additions.on_read(newest)
 
     def _on_matched(self, leader: _Leader) -> None:
         """The stored log is this cluster's. It may still have lost its end, like an older copy of itself."""
@@ -294,7 +289,7 @@ class LogShipper:
                 self._report_gap(archived, index)
             log.info("log_archive_begins node=%s after_index=%d", self._node, index)
             self.failures.clear()
-            self._on_read(leader, _StoredEnd(first_range, contiguous_from=index + 1))
+            self._on_read(leader, first_range, contiguous_from=index + 1)
 
         term, log_time_ms = now.entry(index).term, now.log_time_at_start()
         begin = partial(self._stored_log.begin, leader.newest, index, term, log_time_ms)
@@ -317,7 +312,8 @@ class LogShipper:
         has_backlog = newest.last + len(addition.entries) < self._applied
         self._due_at = cut_at if has_backlog else cut_at + self._interval_s
         add = partial(self._stored_log.add, newest, addition)
-        self._worker.start(add, partial(self._on_sent, leader, cut_at), self._on_error)
+        size = newest.range.bytes + sum(len(payload) for _, payload in addition.entries)
+        self._worker.start(add, partial(self._on_sent, leader, cut_at), self._on_error, size)
 
     def _on_sent(self, leader: _Leader, cut_at: float, sent: NewestRange) -> None:
         self.failures.clear()

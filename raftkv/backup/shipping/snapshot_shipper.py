@@ -81,10 +81,6 @@ class ShipperInput:
     released_index: int = 0  # The moments before it have lost values that expired while the store was full.
 
 
-class _NotReady:
-    """The result of a job that did not begin, because `prepare` returned False. It is no failure."""
-
-
 class _Request(NamedTuple):
     """A caller who waits for the store to have this snapshot, or a newer one."""
 
@@ -130,9 +126,8 @@ class SnapshotShipper:
         self._node = node
         self.worker = Worker(run, clock, stall_timeout_s=STALL_TIMEOUT_S)
         self._prepare = prepare
-        self._keep = keep or (lambda: policy.keep)
         self._clock = clock
-        self.schedule = SnapshotSchedule(snapshots.cluster, policy, self._keep, clock)
+        self.schedule = SnapshotSchedule(snapshots.cluster, policy, keep or (lambda: policy.keep), clock)
         self.restorable = Restorable()  # as the last successful job left it
         self._waiting: list[_Request] = []
         self._stopped = False
@@ -153,12 +148,9 @@ class SnapshotShipper:
 
     def hand_over(self, successor: SnapshotShipper) -> None:
         """Stops, and leaves the open requests and the counters to the next store's shipper."""
-        waiting, self._waiting = self._waiting, []
-        successor.take_over(waiting, replace(self._totals, earlier_failures=self._total_failures))
+        successor._waiting, self._waiting = self._waiting, []
+        successor._totals = replace(self._totals, earlier_failures=self._total_failures)
         self.stop()
-
-    def take_over(self, waiting: list[_Request], totals: _Totals) -> None:
-        self._waiting, self._totals = waiting, totals
 
     @property
     def _total_failures(self) -> int:
@@ -207,26 +199,16 @@ class SnapshotShipper:
             target=max(candidates, key=_recency, default=None),
             is_requested=bool(self._waiting),
             restorable=self.restorable,
-            expiry=self._expiry,
+            schedule=self.schedule,
             on_chunk=self.worker.note_progress,
             is_interrupted=partial(self._is_interrupted, term),
-            clock=self._clock,
         )
         self._check_due = False
         self.worker.start(
-            partial(self._run_if_ready, job),
-            on_done=partial(self._on_done, term),
+            lambda: job.run() if self._prepare() else None,
+            on_done=partial(self._on_outcome, term),
             on_error=partial(self._on_error, term),
         )
-
-    def _run_if_ready(self, job: SnapshotJob) -> Outcome | _NotReady:
-        """Runs on the job's thread."""
-        return job.run() if self._prepare() else _NotReady()
-
-    def _expiry(self) -> Expiry:
-        """Runs on the job's thread."""
-        now = self.schedule.now
-        return Expiry(self._keep(), now.log_time_ms, now.retired_index, now.released_index)
 
     def _is_interrupted(self, term: int) -> bool:
         return self.schedule.now.term != term or self._stopped
@@ -245,23 +227,20 @@ class SnapshotShipper:
                 assert self.failures.error is not None
                 self._fail_waiters(self.failures.error)
 
-    def _on_done(self, term: int, result: Outcome | _NotReady) -> None:
-        if isinstance(result, _NotReady):
-            self._check_due = True
-            self._pause(NOT_READY_S)
-        else:
-            self._on_outcome(term, result)
-
-    def _on_outcome(self, term: int, outcome: Outcome) -> None:
+    def _on_outcome(self, term: int, outcome: Outcome | None) -> None:
         """Takes the outcome of a job that ran to its end, although either half of it may have failed.
 
         Both failures are retried. Those who wait for a snapshot get only the error of publishing, since a
         failure to prune doesn't affect what they asked for.
         """
+        if outcome is None:  # The job did not begin, because the store was not ready. That is no failure.
+            self._check_due = True
+            self._pause(NOT_READY_S)
+            return
         self.schedule.on_checked(term, outcome)
         self.restorable = outcome.restorable
         if outcome.uploaded is not None:
-            self._record_upload(outcome.uploaded, outcome.sent_bytes)
+            self._record_upload(outcome.uploaded, outcome.upload_s)
         if outcome.pruned is not None:
             self._log_pruned(outcome.pruned)
         if outcome.publish_error is not None:
@@ -276,17 +255,17 @@ class SnapshotShipper:
     def _pause(self, seconds: float) -> None:
         self._not_before = self._clock() + seconds
 
-    def _record_upload(self, uploaded: Uploaded, sent_bytes: int) -> None:
+    def _record_upload(self, uploaded: Upload, seconds: float) -> None:
         self._totals.uploads += 1
-        self._totals.bytes += sent_bytes
-        self._upload_seconds_last = uploaded.seconds
+        self._totals.bytes += uploaded.sent_bytes
+        self._upload_seconds_last = seconds
         log.info(
             "snapshot_published node=%s snapshot=%s bytes=%d sent_bytes=%d seconds=%.3f store=%s",
             self._node,
-            uploaded.manifest.id,
-            uploaded.manifest.bytes,
-            sent_bytes,
-            uploaded.seconds,
+            uploaded.snapshot,
+            uploaded.bytes,
+            uploaded.sent_bytes,
+            seconds,
             self._snapshots.url,
         )
 
@@ -364,8 +343,8 @@ class SnapshotSchedule:
         self, cluster: str, policy: ArchivePolicy, keep: Callable[[], Retention], clock: Callable[[], float]
     ) -> None:
         self._policy = policy
-        self._keep = keep
-        self._clock = clock
+        self.keep = keep
+        self.clock = clock
         # The node as of the last tick. It is replaced as a whole, so a job may read it from its thread.
         self.now = ShipperInput(term=None, newest=None, revision=0, log_time_ms=0)
 
@@ -389,11 +368,11 @@ class SnapshotSchedule:
     def on_checked(self, term: int, outcome: Outcome) -> None:
         """Takes the outcome of a job that began in `term`."""
         if self._checked_term != term:
-            self._first_checked_at = self._clock()
-        self._checked_term, self._checked_at = term, self._clock()
+            self._first_checked_at = self.clock()
+        self._checked_term, self._checked_at = term, self.clock()
         self.published, self.catalogue = outcome.published, outcome.catalogue
         if outcome.decided:
-            self._decided_at = self._clock()
+            self._decided_at = self.clock()
 
     @property
     def age_s(self) -> float | None:
@@ -427,12 +406,12 @@ class SnapshotSchedule:
         if snapshot.index < now.released_index:
             return True
         # What an earlier leader has released is not known, so for its snapshots the age decides.
-        has_expired = snapshot.log_time_ms < horizon_ms(self._keep(), now.log_time_ms)
+        has_expired = snapshot.log_time_ms < horizon_ms(self.keep(), now.log_time_ms)
         return has_expired and snapshot.term < now.term and snapshot.index < now.retired_index
 
     def is_job_due(self, newest: Manifest | None) -> bool:
         """`newest` is the local snapshot that the job could publish."""
-        if self._checked_term != self.now.term or self._clock() - self._checked_at >= self._housekeeping_s:
+        if self._checked_term != self.now.term or self.clock() - self._checked_at >= self._housekeeping_s:
             return True
         if newest is None or (self.published is not None and self.published.index >= newest.index):
             return False
@@ -441,14 +420,14 @@ class SnapshotSchedule:
         pause_s = self._policy.spacing_s
         if self._policy.interval_s:
             pause_s = min(pause_s, self._policy.interval_s)
-        return self._clock() - self._decided_at >= pause_s
+        return self.clock() - self._decided_at >= pause_s
 
     @property
     def _housekeeping_s(self) -> float:
         """The longest pause between jobs. It is shorter if values or backups may expire sooner than that."""
         if self.now.retired_index and self._policy.interval_s:
             return min(HOUSEKEEPING_S, self._policy.interval_s)
-        keep = self._keep()
+        keep = self.keep()
         return min(HOUSEKEEPING_S, max(keep.seconds, 1.0)) if isinstance(keep, Window) else HOUSEKEEPING_S
 
     def wants_snapshot(self) -> bool:
@@ -467,8 +446,8 @@ class SnapshotSchedule:
         if not self._policy.interval_s:
             return False
         age_s = self.age_s
-        since = self._first_checked_at if age_s is None else self._clock() - age_s
-        return self._clock() - max(since, self._decided_at) >= self._policy.interval_s
+        since = self._first_checked_at if age_s is None else self.clock() - age_s
+        return self.clock() - max(since, self._decided_at) >= self._policy.interval_s
 
     @property
     def _has_unpublished_changes(self) -> bool:
@@ -481,33 +460,14 @@ class SnapshotSchedule:
         """Returns the text of the alarm about damage that no later snapshot makes up for, or ""."""
         if self._needed_index > self.now.gap:  # A gap has an alarm of its own.
             return f"{url} has lost {', '.join(self.catalogue.losses)}, and has no later snapshot yet"
-        for snapshot in self.catalogue.snapshots:
-            if snapshot.damage and snapshot.pinned:
+        for snapshot in self.catalogue.lost_snapshots:
+            if snapshot.pinned:
+                problem = "is damaged" if snapshot.damage else "has lost values"
                 return (
-                    f"the pinned snapshot {snapshot.snapshot} is damaged. If no copy of it is left, give it "
+                    f"the pinned snapshot {snapshot.snapshot} {problem}. If no copy of it is left, give it "
                     f"up: raftkv backup unpin {snapshot.snapshot} --from {url}"
                 )
         return ""
-
-
-@dataclass(frozen=True, slots=True)
-class Expiry:
-    """What decides which backups and values have expired. The indexes are as in `ShipperInput`."""
-
-    keep: Retention
-    log_time_ms: int
-    retired_index: int
-    released_index: int
-
-    @property
-    def horizon_ms(self) -> int:
-        return horizon_ms(self.keep, self.log_time_ms)
-
-
-@dataclass(frozen=True, slots=True)
-class Uploaded:
-    manifest: Manifest
-    seconds: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -518,15 +478,12 @@ class Outcome:
     catalogue: Catalogue
     restorable: Restorable
     result: Manifest | None = None  # for those who requested a snapshot
-    uploaded: Uploaded | None = None
+    uploaded: Upload | None = None
+    upload_s: float = 0.0
     decided: bool = False  # a new snapshot was uploaded or deliberately skipped
     publish_error: StoreUnavailable | None = None  # the store is full
     pruned: Pruned | None = None  # None if pruning has failed
     prune_error: RaftkvError | None = None
-
-    @property
-    def sent_bytes(self) -> int:
-        return 0 if self.published is None else self.published.sent_bytes
 
     @property
     def error(self) -> RaftkvError | None:
@@ -546,10 +503,9 @@ class SnapshotJob:
     target: Manifest | None  # the local snapshot to publish; with None, the job only prunes
     is_requested: bool  # Somebody waits for `target`, so it is sent even if the log would do.
     restorable: Restorable  # as the previous job left it
-    expiry: Callable[[], Expiry]  # asked at each decision, because an upload may take long
+    schedule: SnapshotSchedule  # It is asked at each decision, because an upload may take long.
     on_chunk: Step  # reports progress
     is_interrupted: Callable[[], bool]  # whether the node has been deposed, or is stopping
-    clock: Callable[[], float]
 
     def run(self) -> Outcome:
         """Raises like `PublishedSnapshots.publish`, unless the store is only full."""
@@ -571,7 +527,7 @@ class SnapshotJob:
 
     def _publish(self, outcome: Outcome, target: Manifest) -> Outcome:
         """Uploads `target`, unless the store has a snapshot that is as new, or its log serves as well."""
-        stored, started_at = outcome.published, self.clock()
+        stored, started_at = outcome.published, self.schedule.clock()
         if stored is not None and stored.index >= target.index:
             result = self.snapshots.manifest(stored.snapshot) if self.is_requested else None
             return replace(outcome, result=result)
@@ -583,11 +539,13 @@ class SnapshotJob:
                 target.id,
                 term=self.term,
                 publisher=self.node,
-                sent_log_ms=self.expiry().log_time_ms,
+                sent_log_ms=self.schedule.now.log_time_ms,
                 step=partial(self._upload_step, target),
             )
-        uploaded = Uploaded(target, self.clock() - started_at)
-        return replace(outcome, published=stored, result=target, uploaded=uploaded, decided=True)
+        seconds = self.schedule.clock() - started_at
+        return replace(
+            outcome, published=stored, result=target, uploaded=stored, upload_s=seconds, decided=True
+        )
 
     def _upload_step(self, target: Manifest) -> None:
         self.on_chunk()
@@ -599,9 +557,9 @@ class SnapshotJob:
         snapshot is in the store, so age counts even if the cluster has become idle."""
         if stored is None:
             return False
-        expiry = self.expiry()
-        due_ms = max(expiry.horizon_ms, expiry.log_time_ms - OLD_MS)
-        return stored.index < expiry.released_index or stored.log_time_ms < due_ms
+        now = self.schedule.now
+        due_ms = max(horizon_ms(self.schedule.keep(), now.log_time_ms), now.log_time_ms - OLD_MS)
+        return stored.index < now.released_index or stored.log_time_ms < due_ms
 
     def _is_worth_sending(self, target: Manifest) -> bool:
         newest = self.log.newest()
@@ -611,11 +569,9 @@ class SnapshotJob:
 
     def _prune(self, outcome: Outcome) -> Outcome:
         """Applies retention. If a step fails, the outcome still has the results of those before it."""
-        expiry = self.expiry()
+        keep, now_log_ms = self.schedule.keep(), self.schedule.now.log_time_ms
         try:
-            pruned = prune(
-                self.snapshots, expiry.keep, term=self.term, now_log_ms=expiry.log_time_ms, step=self.on_chunk
-            )
+            pruned = prune(self.snapshots, keep, term=self.term, now_log_ms=now_log_ms, step=self.on_chunk)
             outcome = replace(outcome, pruned=pruned)
             outcome = replace(outcome, restorable=self._release_values(pruned))
             catalogue = self.log.enter_sections()
@@ -624,13 +580,12 @@ class SnapshotJob:
             outcome = replace(outcome, prune_error=error)
         if is_full(outcome.error):  # Values then expire by their age too (`backup/expiry/restorable.py`).
             catalogue = raise_floor(self.snapshots.catalogue(), outcome.restorable.floor)
-            return replace(outcome, restorable=Restorable.of(catalogue, expiry.horizon_ms))
+            return replace(outcome, restorable=Restorable.of(catalogue, horizon_ms(keep, now_log_ms)))
         return outcome
 
     def _release_values(self, pruned: Pruned) -> Restorable:
-        """Gives up the moments that retention doesn't need, but only if an object of values waits
-        for that."""
-        expiry = self.expiry()
-        if not expiry.retired_index:
+        """Gives up the moments that retention doesn't need, but only if an object waits for that."""
+        now = self.schedule.now
+        if not now.retired_index:
             return self.restorable
-        return release_values(self.snapshots, max(pruned.log_index, expiry.released_index))
+        return release_values(self.snapshots, max(pruned.log_index, now.released_index))

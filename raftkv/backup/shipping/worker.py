@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+from raftkv.backup.buckets.timeouts import slowest_transfer_s
 from raftkv.errors import RaftkvError, StoreUnavailable
 
 T = TypeVar("T")
@@ -30,14 +31,21 @@ class Worker:
         self._clock = clock
         self._stall_timeout_s = stall_timeout_s
         self._progress_at = LONG_AGO  # when a job last started or made progress
+        self._transfer_s = 0.0
         self.is_busy = False
         self.steps = 0  # how often the latest job has made progress
 
     def start(
-        self, job: Callable[[], T], on_done: Callable[[T], None], on_error: Callable[[BaseException], None]
+        self,
+        job: Callable[[], T],
+        on_done: Callable[[T], None],
+        on_error: Callable[[BaseException], None],
+        size: int = 0,
     ) -> None:
+        """A job that sends `size` bytes without reporting progress counts as stalled that much later."""
         assert not self.is_busy
         self.is_busy, self.steps, self._progress_at = True, 0, self._clock()
+        self._transfer_s = slowest_transfer_s(size)
 
         def ended(result: T | BaseException) -> None:
             self.is_busy = False
@@ -55,7 +63,7 @@ class Worker:
     def describe_stall(self, url: str) -> str | None:
         """Returns the error for the status, if the running job has made no progress for too long."""
         silent_s = self._clock() - self._progress_at
-        if self.is_busy and silent_s > self._stall_timeout_s:
+        if self.is_busy and silent_s > self._stall_timeout_s + self._transfer_s:
             return f"{url} has not responded for {silent_s:.0f} s"
         return None
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Final
 
-from raftkv.backup.buckets.bucket import Bucket, WrappedBucket
+from raftkv.backup.buckets.bucket import Bucket, KnownCatalogues, WrappedBucket
 from raftkv.backup.buckets.encrypted import EncryptedBucket, UnencryptedBucket
+from raftkv.backup.buckets.timeouts import Pace
 from raftkv.errors import StoreUnavailable
 from tests.sim.bucket import MemoryBucket
+
+TIMEOUT_S: Final = 15.0
 
 
 class Place(WrappedBucket):
@@ -20,6 +24,14 @@ class Place(WrappedBucket):
         self.is_down = False
         self.is_full = False
         self.unreadable: set[str] = set()  # These objects have a bad sector until they are written again.
+        self.blocked: set[str] = set()  # Every request for these times out, as for Ceph's unfound objects.
+        self.listed_share = 1.0  # A listing silently ends after this share of the names.
+        # How long a byte takes on a thin link. Simulated jobs take no time, so transfers have their own
+        # clock.
+        self.seconds_per_byte = 0.0
+        self.timeouts = 0
+        self._link_s = 0.0
+        self._pace = Pace(TIMEOUT_S, lambda: self._link_s)
 
     @property
     def _bucket(self) -> Bucket:
@@ -34,6 +46,7 @@ class Place(WrappedBucket):
     def destroy(self) -> None:
         self.intact.objects.clear()
         self.unreadable.clear()
+        self.blocked.clear()
         self.exists = False
 
     def prepare(self) -> None:
@@ -44,23 +57,43 @@ class Place(WrappedBucket):
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
         data = self._bucket.read(name, offset, size)
+        self._transfer(name, data)
         if name in self.unreadable:
             raise StoreUnavailable(f"{self.url}: Input/output error", reason="io")
         return data
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
         for name, data in objects:
-            self._writable().write([(name, data)])
+            self._writable(name, data).write([(name, data)])
             self.unreadable.discard(name)
 
     def create(self, name: str, data: bytes) -> None:
-        self._writable().create(name, data)
+        self._writable(name, data).create(name, data)
 
     def swap(self, name: str, data: bytes, version: str | None) -> str | None:
-        return self._writable().swap(name, data, version)
+        return self._writable(name, data).swap(name, data, version)
 
-    def _writable(self) -> Bucket:
+    def remove(self, names: Iterable[str]) -> None:
+        for name in names:
+            self._transfer(name, b"")
+            self._bucket.remove([name])
+
+    def names(self, prefix: str) -> list[str]:
+        names = self._bucket.names(prefix)
+        return names[: round(len(names) * self.listed_share)]
+
+    def _transfer(self, name: str, data: bytes) -> None:
+        """Times out as a backend does whose timeout covers a whole request, such as Ceph."""
+        with self._pace.transfer(len(data)) as factor:
+            needed_s = len(data) * self.seconds_per_byte
+            self._link_s += min(needed_s, factor * TIMEOUT_S)
+            if name in self.blocked or needed_s > factor * TIMEOUT_S:
+                self.timeouts += 1
+                raise StoreUnavailable(f"{self.url} did not respond in time", reason="timed_out")
+
+    def _writable(self, name: str, data: bytes) -> Bucket:
         bucket = self._bucket
+        self._transfer(name, data)
         if not self.exists:
             raise StoreUnavailable(f"{self.url}: No such file or directory", reason="io")
         if self.is_full:
@@ -69,4 +102,5 @@ class Place(WrappedBucket):
 
 
 def with_keys(bucket: Bucket, keys: Sequence[bytes]) -> Bucket:
+    bucket = KnownCatalogues(bucket)
     return EncryptedBucket(bucket, keys) if keys else UnencryptedBucket(bucket)

@@ -4,6 +4,7 @@ It notes moments that a store offers to restore, and later restores them from th
 exceptions are those of `docs/values-in-store.md`:
 
 - A moment expires with the backup window, unless it is a pinned snapshot.
+- With a value that both stores have lost, the moments that need it are lost, and are no longer offered.
 - With a store, the moments are lost that only it had.
 - With the cluster's store, the large values are lost that the mirror had not copied yet. No other value is.
 """
@@ -11,12 +12,15 @@ exceptions are those of `docs/values-in-store.md`:
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from raftkv.backup.buckets.bucket import WrappedBucket
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.moments import Span
 from raftkv.backup.restore.recovery import History, Target
-from raftkv.errors import RaftkvError, ValueLost
+from raftkv.errors import RaftkvError, StoreUnavailable, ValueLost
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.model import Reference
@@ -47,6 +51,17 @@ class Promise:
         return Violation("recoverability", f"{self.place.url} offered entry {self.index}: {problem}")
 
 
+class _Blocking(WrappedBucket):
+    def __init__(self, place: Place) -> None:
+        super().__init__(place.intact)
+        self._blocked = place.blocked
+
+    def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
+        if name in self._blocked:
+            raise StoreUnavailable(f"{self.url} did not respond in time", reason="timed_out")
+        return super().read(name, offset, size)
+
+
 class Recoverability:
     """Takes the place of `values.StoredValues`, which assumes one store that never loses anything."""
 
@@ -56,6 +71,7 @@ class Recoverability:
         self._states: dict[int, tuple[bytes, float]] = {}  # the hash and the time of each log index
         self.promises: list[Promise] = []
         self.given_up: set[int] = set()  # objects that were lost as the docs allow
+        self._lost: dict[int, int] = {}  # the log index that wrote each object which both stores have lost
 
     def applied(self) -> None:
         self._states[self._machine.applied_index] = self._machine.state_hash, self._world.scheduler.now
@@ -65,8 +81,9 @@ class Recoverability:
             raise Violation("write", f"no client has sent the value of {reference}")
         return self._world.uploads[reference.digest]
 
-    def store_at(self, place: Place) -> BackupStore:
-        return BackupStore(with_keys(place.intact, self._world.keys))
+    def store_at(self, place: Place, *, blocks: bool = False) -> BackupStore:
+        """Bypasses the place's faults, but with `blocks`, not its objects that block."""
+        return BackupStore(with_keys(_Blocking(place) if blocks else place.intact, self._world.keys))
 
     def objects_at(self, place: Place) -> Objects:
         return Objects(self.store_at(place).bucket, self._world.cluster)
@@ -82,16 +99,43 @@ class Recoverability:
                     self.promises.append(Promise(place, index))
 
     def claims_only_what_it_has(self, place: Place) -> bool:
-        """Whether every snapshot and every part of the log that `raftkv backup status` counts on is sound."""
-        history = History(self.store_at(place), self._world.cluster)
+        """Whether everything that `raftkv backup status` counts on is sound: each snapshot and both ends of
+        each span with their values, and each part of the log."""
+        history = History(self.store_at(place, blocks=True), self._world.cluster)
+        catalogue = history.catalogue
         try:
-            for upload in history.catalogue.intact:
-                history.state(Target(snapshot=upload.snapshot))
+            blocks = list(history.blocks())
+            for upload in catalogue.intact:
+                machine = history.state(Target(snapshot=upload.snapshot)).machine
+                if not catalogue.problem_of(upload):
+                    self.read_values(machine, place)
+            ends = {moment.index for span in history.spans(blocks) for moment in (span.begin, span.end)}
+            for index in ends.union(self._offered_with_lost_values(history.spans(blocks))):
+                self.read_values(history.state(Target(to_index=index)).machine, place)
+            heads = [each.head for each in history.log.ranges_after(catalogue, 0, history.newest)]
         except RaftkvError:
             return False
-        heads = (each.head for each in history.log.ranges_after(history.catalogue, 0, history.newest))
         readable = {index for head in heads for index in range(head.first, head.last + 1)}
-        return all(readable.issuperset(range(block.first, block.last + 1)) for block in history.blocks())
+        return all(readable.issuperset(range(block.first, block.last + 1)) for block in blocks)
+
+    def _offered_with_lost_values(self, spans: list[Span]) -> Iterator[int]:
+        """Yields the moments at which the lost values were written, if they are in these spans."""
+        return (
+            index
+            for index in self._lost.values()
+            for span in spans
+            if span.begin.index <= index <= span.end.index
+        )
+
+    def value_is_lost(self, number: int) -> None:
+        """Call this when no store has an object any more. Promises from its write on may be broken."""
+        stored = self._machine.objects.get(number)
+        if stored is not None:
+            self._lost[number] = stored.first_index
+            self.promises = [each for each in self.promises if each.index < stored.first_index]
+
+    def damaged_values(self, place: Place) -> set[int]:
+        return {each.number for each in self.store_at(place).catalogue(self._world.cluster).damaged_values}
 
     def store_is_lost(self, store: Place, mirror: Place) -> None:
         """Call this right before the cluster's store is destroyed."""

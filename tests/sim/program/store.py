@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from raftkv.backup.buckets.bucket import Register
 from raftkv.errors import SnapshotMissing, StoreUnavailable
 from tests.sim.bucket import MemoryBucket
 from tests.sim.program import system
@@ -19,27 +20,46 @@ class Store:
         self.responds = True  # If False, a request takes effect, but its caller gets an error.
         self.lost: set[str] = set()  # These are missing until an operator copies them back.
         self.damaged: set[str] = set()  # These have a wrong byte in every read until then.
+        self.blocked: set[str] = set()  # Requests for these time out, while all others are served.
+        self.unlisted: set[str] = set()  # Listings omit these.
+        self.reads: list[tuple[str, int]] | None = None  # If set, it gets each read's name and size.
         self.before_write: Callable[[str], None] = lambda name: None
         self.before_removal: Callable[[str], None] = lambda name: None
 
     @property
     def is_healthy(self) -> bool:
-        return self.reachable and self.responds and not (self.lost or self.damaged)
+        return self.reachable and self.responds and not (self.lost or self.damaged or self.blocked)
 
     def heal(self) -> None:
         self.reachable = self.responds = True
         self.lost.clear()
         self.damaged.clear()
+        self.blocked.clear()
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
+        if self.reads is not None:
+            self.reads.append((name, len(self.intact.objects.get(name, b"")[offset:][:size])))
+        self._fail_unless(name not in self.blocked)
         data = self._call(self.intact.read, name, offset, size)
         if name in self.lost:
             raise SnapshotMissing(f"there is no {name!r} in {self.url}")
         return data[:-1] + bytes([data[-1] ^ 1]) if name in self.damaged and data else data
 
+    def load(self, name: str) -> Register | None:
+        if self.reads is not None:
+            self.reads.append((name, len(self.intact.objects.get(name, b""))))
+        self._fail_unless(name not in self.blocked)
+        return self._call(self.intact.load, name)
+
+    def names(self, prefix: str) -> list[str]:
+        if self.reads is not None:
+            self.reads.append(("the listing", 0))
+        return [name for name in self._call(self.intact.names, prefix) if name not in self.unlisted]
+
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
         def write() -> None:
             for name, data in objects:
+                self._fail_unless(name not in self.blocked)
                 self.before_write(name)
                 self.intact.write([(name, data)])
 
@@ -48,6 +68,7 @@ class Store:
     def remove(self, names: Iterable[str]) -> None:
         def remove() -> None:
             for name in names:
+                self._fail_unless(name not in self.blocked)
                 if name in self.intact.objects:
                     self.before_removal(name)
                     self.intact.remove([name])

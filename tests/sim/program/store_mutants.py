@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftkv.backup import mirror, stores
+from raftkv.backup import stores
+from raftkv.backup.buckets import timeouts
 from raftkv.backup.expiry import agreed_retention, restorable
 from raftkv.backup.layout import snapshots, stored_log
-from raftkv.replicas import migration, replica
+from raftkv.backup.restore import timeline
+from raftkv.replicas import backups, migration, replica
 from raftkv.service import reservations
-from raftkv.values import mirror_writer, objects, offload, store
+from raftkv.values import mirror_writer, offload, store
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.store_world import Story
@@ -28,12 +30,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "move-copies-no-values",
         "the cluster adopts a store without copying the objects that it lacks",
         (
-            Edit(
-                replica.Replica,
-                "_fill",
-                "part not in present",
-                "self._trusts_listing and part not in present",
-            ),
+            Edit(migration.Migration, "_copy", "sources=sources", "sources=()"),
+            Edit(migration.Migration, "_check_loss", "set(lost) <= set(record.accepted)", "True"),
         ),
         episode="move",
         seed=18,
@@ -43,7 +41,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "the mirror deletes the backups that the store lacks",
         (
             Edit(
-                mirror.BackupMirror,
+                backups.StoredBackups,
                 "prune",
                 "keep, now_log_ms=now_log_ms",
                 "type(keep)(0), now_log_ms=now_log_ms",
@@ -57,7 +55,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "nodes that were started from older disks write objects under numbers that are taken",
         (
             Edit(reservations.Reservation, "cover", "self._service.leadership.level", "5"),
-            Edit(offload.Mover, "_pack", "RESERVATION_MS, self._store.level", "RESERVATION_MS, 5"),
+            Edit(offload.Mover, "_pack", "ttl_ms, self._store.level", "ttl_ms, 5"),
             Edit(store.ValueStore, "check_identity", "self.check_history()", "pass"),
         ),
         episode="old_disks",
@@ -94,14 +92,14 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "one-node-moves-the-cluster",
         "a leader with outdated flags takes the cluster back to the old store",
-        (Edit(migration.Move, "_needs_vote", "not self._is_alias", "False"),),
+        (Edit(migration.Migration, "_needs_vote", "not self._is_alias", "False"),),
         episode="move_and_forget_a_node",
         seed=9,
     ),
     Mutant(
         "unreadable-part-is-an-outage",
         "a part that can't be read counts as a failure of the whole store",
-        (Edit(objects.Objects, "__init__", "ObjectErrors(bucket)", "bucket"),),
+        (Edit(timeouts.ObjectErrors, "read", "or not self._responds()", "or True"),),
         episode="bad_sectors",
         seed=206,
     ),
@@ -139,6 +137,39 @@ MUTANTS: tuple[Mutant, ...] = (
         (Edit(stored_log.StoredLog, "add", "addition.snapshot", "None"),),
         episode="expire",
         seed=29,
+    ),
+    Mutant(
+        "status-ignores-lost-values",
+        "the restorable spans include moments whose values no store has",
+        (Edit(timeline.Timeline, "spans", "self.catalogue.without_values", "()"),),
+        episode="lose_a_value",
+    ),
+    Mutant(
+        "blocked-object-is-an-outage",
+        "a request that times out always counts as a failure of the whole store",
+        (Edit(timeouts.ObjectErrors, "_concerns_object", "self._responds()", "False"),),
+        episode="block_an_object",
+    ),
+    Mutant(
+        "listing-proves-a-loss",
+        "an object that a listing omits is recorded as lost without being read",
+        (
+            Edit(
+                replica.Replica,
+                "_supply_parts",
+                "if reads or not",
+                "if settings.is_primary and part not in self.objects.list_parts().get(number, ()):\n"
+                "                raise self.objects.lost(number, part, 'missing', 'is missing')\n"
+                "            if reads or not",
+            ),
+        ),
+        episode="shorten_listings",
+    ),
+    Mutant(
+        "timeouts-are-fixed",
+        "a transfer has the same timeout whatever its size",
+        (Edit(timeouts.Pace, "transfer", "size < MEASURED_BYTES_MIN", "True"),),
+        episode="thin_a_link",
     ),
 )
 read_sources(MUTANTS)

@@ -13,7 +13,7 @@ import io
 import json
 import re
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import redirect_stderr, suppress
 from dataclasses import replace
 from functools import partial
@@ -27,7 +27,7 @@ from raftkv.client import ClientError
 from raftkv.errors import RaftkvError, ValueLost
 from raftkv.kv import record
 from tests.model.history import Violation
-from tests.sim.program.places import Place
+from tests.sim.program.places import TIMEOUT_S, Place
 from tests.sim.program.recoverability import Promise
 from tests.sim.program.store_clients import KEYS, LARGE_KEYS, SMALL_KEYS, Since, User, value_of
 
@@ -62,6 +62,7 @@ BACKUP_EPISODES = (
     "move_to_a_twin",
     "fail_over_to_a_twin",
 )
+DAMAGE_EPISODES = ("lose_a_value", "block_an_object", "shorten_listings", "thin_a_link")
 # The cluster does not continue after old disks, and the other episodes tell places apart by their URLs.
 LAST_EPISODES = ("old_disks", "move_to_a_twin", "fail_over_to_a_twin")
 PATIENCE_S = 40.0
@@ -407,7 +408,7 @@ class StoreOperator(User):
     def _restores(self, place: Place, target: Target) -> int:
         """Returns the index of the restored state, or 0."""
         with suppress(RaftkvError):
-            history = History(self.cluster.oracle.store_at(place), self.cluster.cluster)
+            history = History(self.cluster.oracle.store_at(place, blocks=True), self.cluster.cluster)
             return history.state(target).machine.applied_index
         return 0
 
@@ -453,6 +454,88 @@ class StoreOperator(User):
         kind = self.rng.choice(sorted({name.rpartition(".")[2] for name in names}))
         self._spoil(place, self.rng.choice([name for name in names if name.endswith(kind)]))
         await self._heals_by_itself(place)
+
+    async def lose_a_value(self) -> None:
+        """Both stores lose a large value, before or after its key is written again, as the runbook says."""
+        world, key = self.cluster, "contract"
+        places = (world.flags.store, world.flags.mirror)
+        number = await self._upload_for_a_while(key, places)
+        await self._back_up()
+        await self._both_have_the_offers()
+        is_overwritten_first = self.rng.random() < 0.5
+        if is_overwritten_first:
+            await self._delete_for_good(key)
+        world.oracle.value_is_lost(number)
+        for place in places:
+            place.intact.remove(place.intact.names(world.oracle.objects_at(place).part_name(number, 0)))
+        if not is_overwritten_first:
+            await self.alarm("values_lost")
+            await self._delete_for_good(key)
+        for place in places:
+            await self._heals_by_itself(place)
+
+    async def block_an_object(self) -> None:
+        """Requests for one object get no response, until the administrator of the store gives it up."""
+        world = self.cluster
+        await self._both_have_the_offers()
+        place = self.rng.choice((world.flags.store, world.flags.store, world.flags.mirror))
+        names = place.intact.names("")
+        kinds = [_CHUNK.search, re.compile(r"\.manifest$").search, re.compile(r"\.range$").search]
+        candidates = [found for kind in kinds if (found := list(filter(kind, names)))]
+        place.blocked.add(name := self.rng.choice(self.rng.choice(candidates)[-3:]))
+        world.log("blocks", name, place.url)
+        index = world.invariants.last_committed
+        await self.until(lambda: self._restores(place, Target()) >= index, "a restore around the object")
+        await self.until(partial(world.oracle.claims_only_what_it_has, place), "the damage to be recorded")
+        await self._back_up()
+        place.intact.remove(place.blocked)
+        place.blocked.clear()
+        await self._heals_by_itself(place)
+
+    async def shorten_listings(self) -> None:
+        """Listings end early while a new leader looks at the stores. Nothing is lost, so no alarm may say
+        so."""
+        world = self.cluster
+        places = (world.flags.store, world.flags.mirror)
+        await self._back_up()
+        known = [world.oracle.damaged_values(place) for place in places]
+        for place in places:
+            place.listed_share = self.rng.choice((0.0, self.rng.random()))
+        await self._restart_node(await self.until(lambda: world.leader, "a leader"), world.flags)
+        for _ in range(25):
+            await asyncio.sleep(0.2)
+            for place, before in zip(places, known, strict=True):
+                if false := world.oracle.damaged_values(place) - before - world.oracle.given_up:
+                    raise Violation("false alarm", f"{place.url} records the objects {false} as damaged")
+        for place in places:
+            place.listed_share = 1.0
+
+    async def thin_a_link(self) -> None:
+        """A part of a large value takes several timeouts to transfer. All work goes on, and nothing is
+        lost."""
+        world = self.cluster
+        place = self.rng.choice((world.flags.store, world.flags.mirror))
+        place.seconds_per_byte = TIMEOUT_S / self.rng.choice((3_000, 10_000))
+        await self._upload_for_a_while("distant", (place,))
+        await self._delete_for_good("distant")
+        await self._both_have_the_offers()
+        self._notes_offers, place.seconds_per_byte = True, 0.0
+        world.counts["timeout on a thin link"] += place.timeouts
+
+    async def _upload_for_a_while(self, key: str, places: Sequence[Place]) -> int:
+        """Writes a large value that no customer touches. Returns its object, once these stores have it."""
+        await self.until(lambda: self._succeeds("PUT", key, value_of(LARGE_KEYS[0], 0)), "an upload")
+        number = record.reference(self.cluster.committed_log.machine.lookup(key.encode())).object
+        await self.until(lambda: all(self._has(place, [number]) for place in places), "its copy")
+        return number
+
+    async def _delete_for_good(self, key: str) -> None:
+        while self.cluster.committed_log.machine.lookup(key.encode()) is not None:
+            await self._succeeds("DELETE", key)
+
+    async def _succeeds(self, method: str, key: str, body: bytes = b"") -> bool:
+        response = await self.send(method, f"/v1/kv/{key}", body)
+        return response is not None and response.status < 300
 
     async def roll_a_store_back(self) -> None:
         world = self.cluster
@@ -523,18 +606,9 @@ class StoreOperator(User):
     async def _fill(self, place: Place) -> None:
         """The store takes nothing more until a deleted value is gone."""
         world, key = self.cluster, "doomed"
-        body = value_of(LARGE_KEYS[0], 0)
-
-        async def succeeds(method: str, body: bytes = b"") -> bool:
-            response = await self.send(method, f"/v1/kv/{key}", body)
-            return response is not None and response.status < 300
-
-        await self.until(lambda: succeeds("PUT", body), "an upload")
-        number = record.reference(world.committed_log.machine.lookup(key.encode())).object
-        await self.until(lambda: self._has(place, [number]), "its copy")
+        number = await self._upload_for_a_while(key, (place,))
         place.is_full = True
-        while world.committed_log.machine.lookup(key.encode()) is not None:
-            await succeeds("DELETE")
+        await self._delete_for_good(key)
         name = world.oracle.objects_at(place).part_name(number, 0)
         await self.until(lambda: name not in place.intact.objects, f"{place.url} to free space")
         place.is_full = False

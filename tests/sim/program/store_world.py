@@ -23,6 +23,7 @@ from click import testing
 
 from cluster.backups import restore as restoring
 from cluster.commands.members.recover import recover
+from raftkv.backup.buckets import timeouts
 from raftkv.backup.buckets.bucket import Bucket
 from raftkv.backup.layout import stored_log
 from raftkv.config.load import Config
@@ -30,7 +31,7 @@ from raftkv.encryption import NOT_ENCRYPTED
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.opening import read_all
 from raftkv.node.salvage import read_salvaged
-from raftkv.replicas import maintenance, mirroring
+from raftkv.replicas import maintenance, mirroring, replica
 from raftkv.server import wiring
 from raftkv.values.offload import Marks
 from tests.model.history import Violation
@@ -41,7 +42,13 @@ from tests.sim.program.places import Place, with_keys
 from tests.sim.program.recoverability import Recoverability
 from tests.sim.program.shape import Shape
 from tests.sim.program.store_clients import Customer
-from tests.sim.program.store_operator import BACKUP_EPISODES, EPISODES, LAST_EPISODES, StoreOperator
+from tests.sim.program.store_operator import (
+    BACKUP_EPISODES,
+    DAMAGE_EPISODES,
+    EPISODES,
+    LAST_EPISODES,
+    StoreOperator,
+)
 from tests.sim.program.values import ValueShape
 from tests.sim.program.world import World, run_program
 from tests.sim.world import Result
@@ -66,6 +73,8 @@ class Story:
         episodes = rng.choices(list(EPISODES), list(EPISODES.values()), k=rng.randint(1, 3))
         if (second := random.Random(f"{seed} backups")).random() < 0.4 and seed not in RECORDED_SEEDS:
             episodes[second.randrange(len(episodes))] = second.choice(BACKUP_EPISODES)
+        if (third := random.Random(f"{seed} damage")).random() < 0.3 and seed not in RECORDED_SEEDS:
+            episodes[third.randrange(len(episodes))] = third.choice(DAMAGE_EPISODES)
         for last in LAST_EPISODES:
             if last in episodes:
                 episodes = episodes[: episodes.index(last) + 1]
@@ -177,7 +186,11 @@ class StoreWorld(World):
                 (wiring, "open_bucket", self._open_bucket),
                 (restoring, "open_bucket", self._open_bucket),
                 (stored_log, "SEAL_BYTES", 1 << 30 if "expire" in self.story.episodes else 2_000),
+                (stored_log, "IDLE_SEAL_BYTES", 1 << 30 if "expire" in self.story.episodes else 500),
                 (stored_log, "SECTION_RANGES", 2),
+                (timeouts, "MEASURED_BYTES_MIN", 2_000),
+                (timeouts, "BLOCKED_READ_S", 1.0),
+                (replica, "SUSPECT_MS", 3_000),
                 (maintenance, "POLL_S", 0.2),
                 (mirroring, "PRUNE_S", 2.0),
             ):

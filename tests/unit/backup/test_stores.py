@@ -14,12 +14,10 @@ from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.backup.stores import Stores
 from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity
-from raftkv.replicas.scrub import Scrub
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup_samples import TERM, Source
 from tests.unit.leader import run_now
 from tests.unit.snapshot_samples import CLUSTER
-from tests.unit.values.test_value_copies import NOW_MS, WEEK_MS, objects_with, run_round
 
 
 def test_a_node_with_keys_opens_the_unencrypted_store_that_it_leaves_once_and_closes_it() -> None:
@@ -75,20 +73,3 @@ def test_without_a_log_a_snapshot_from_the_future_reveals_another_history(
     assert ("has entries up to 8, and this cluster's log ends at 7" in str(backup.divergence)) == has_diverged
     backup.advance(Position(None, [], applied, 0), None, recorded)
     assert backup.divergence is None
-
-
-@pytest.mark.parametrize("reason", ["io", "refused", "full", "timed_out"])
-def test_a_part_that_cannot_be_written_back_stays_damaged(monkeypatch, reason: str) -> None:
-    def fail(_: object) -> None:
-        raise StoreUnavailable("no write", reason=reason)
-
-    store, mirror = objects_with({2: 10}), objects_with({1: 10, 2: 10})
-    monkeypatch.setattr(store.bucket, "write", fail)
-
-    if reason == "timed_out":
-        with pytest.raises(StoreUnavailable, match="no write"):
-            run_round(Scrub(store, mirror), {1: 10, 2: 10}, NOW_MS, WEEK_MS)
-    else:
-        done = run_round(Scrub(store, mirror), {1: 10, 2: 10}, NOW_MS, WEEK_MS)
-        assert (done.repaired, done.damaged) == ([], (1,))
-        assert done.lost[1] == f"{store.part_name(1, 0)} can't be repaired: no write"

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.comparison import Holdings, compare
 from raftkv.backup.expiry.pruning import prune, release_values
 from raftkv.backup.expiry.restorable import raise_floor
 from raftkv.backup.expiry.retention import Newest, Retention, Window
@@ -15,7 +16,6 @@ from raftkv.backup.layout import stored_log
 from raftkv.backup.layout.ranges import object_name
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.mirror import BackupMirror, has_expired
 from raftkv.backup.older.markers import (
     check_has_values,
     copy_mirror_identity,
@@ -26,9 +26,11 @@ from raftkv.backup.restore.recovery import History, Target, recover
 from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.kv.objects import StoredObject
 from raftkv.model import StoreList
+from raftkv.replicas.mirroring import has_expired
 from raftkv.values.inventory import BackedUp
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup_samples import TERM, TIME_MS, Source, log_time_ms, same_state
+from tests.unit.replicas.passes import copy_backups, replica_of
 from tests.unit.snapshot_samples import CLUSTER, publish
 
 LAST = 31
@@ -49,10 +51,9 @@ def target() -> BackupStore:
 
 def mirror_once(source: Source, target: BackupStore, keep: Retention = A_WEEK, applied: int = LAST) -> None:
     identify_mirror(source.store, StoreList(source.store.identify(CLUSTER, None)), target, CLUSTER)
-    mirror = BackupMirror(source.store, target, CLUSTER)
-    point = mirror.read(lambda: applied)
-    mirror.copy(point)
-    mirror.prune(point, keep, log_time_ms(LAST), has_values=True)
+    mirror, compared = replica_of(target), compare(source.store, target, CLUSTER, lambda: applied)
+    copy_backups(mirror, compared)
+    mirror.backups.prune(compared.origin.catalogue, keep, log_time_ms(LAST), has_values=True)
 
 
 def check_restores(source: Source, target: BackupStore, indexes: range) -> None:
@@ -117,18 +118,18 @@ def test_a_store_that_went_back_to_an_older_copy_leaves_no_gap_in_the_mirror(
     source: Source, target: BackupStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stored_log, "SECTION_RANGES", 100)
-    mirror = BackupMirror(source.store, target, CLUSTER)
+    mirror = replica_of(target)
     source.archive(6)
     mirror_once(source, target)
     older = source.memory.objects.copy()
     source.archive(*range(9, 22, 3), newest=source.archived.newest())
-    mirror.copy(mirror.read(lambda: LAST))
+    copy_backups(mirror, compare(source.store, target, CLUSTER, lambda: LAST))
 
     source.memory.objects = older
     source.archive(
         LAST - 1, LAST, newest=source.archived.newest()
     )  # The leader cuts the log differently now.
-    mirror.copy(mirror.read(lambda: LAST))
+    copy_backups(mirror, compare(source.store, target, CLUSTER, lambda: LAST))
 
     check_restores(source, target, range(2, LAST + 1))
 
@@ -177,12 +178,11 @@ def test_a_deposed_leader_cannot_roll_the_mirror_back(source: Source, target: Ba
     newest = source.archive(10)
     mirror_once(source, target)
     newest = source.archive(11, newest=newest)
-    deposed = BackupMirror(source.store, target, CLUSTER)
-    point = deposed.read(lambda: LAST)
+    outdated = compare(source.store, target, CLUSTER, lambda: LAST)
     source.archive(20, newest=newest)
     mirror_once(source, target)
     with pytest.raises(StoreFenced):
-        deposed.copy(point)
+        copy_backups(replica_of(target), outdated)
     assert same_state(recover(target, Target()).machine, source.machine(20))
 
 
@@ -215,9 +215,9 @@ def test_a_mirror_has_expired_once_its_newest_moment_has_left_the_window(source,
     source.archive(20)
     source.publish(10)
     mirror_once(source, target)
-    point = BackupMirror(source.store, target, CLUSTER).read(lambda: LAST)
-    assert [has_expired(point, Window(5), log_time_ms(index)) for index in (25, 26)] == [False, True]
-    assert not has_expired(point, Newest(1), log_time_ms(1_000))
+    mirrored = Holdings.read(target, CLUSTER)
+    assert [has_expired(mirrored, Window(5), log_time_ms(index)) for index in (25, 26)] == [False, True]
+    assert not has_expired(mirrored, Newest(1), log_time_ms(1_000))
 
 
 def test_nothing_is_mirrored_to_an_empty_mount_point_or_into_the_store_itself(

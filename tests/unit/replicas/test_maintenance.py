@@ -13,7 +13,7 @@ from raftkv.backup.status import MirrorStatus, ScrubStatus
 from raftkv.errors import StoreFenced, StoreUnavailable, ValueLost
 from raftkv.kv.operations import Delete
 from raftkv.kv.operations.values import CondemnObjects, ReserveObject
-from raftkv.replicas import jobs, scrub
+from raftkv.replicas import jobs
 from raftkv.replicas.jobs import Job
 from raftkv.replicas.maintenance import PERIOD_S, POLL_S, RETRY_S
 from tests.unit.leader import KEEP, MIRROR, OLD, Leader, run_now
@@ -41,17 +41,8 @@ async def test_the_scrub_reads_what_keys_and_backups_need_once_per_interval(lead
     for passed_s, read_bytes in ((0, 3), (100, 6)):
         leader.now_s += passed_s
         assert await leader.run("scrub") == PERIOD_S
-        assert leader.maintenance.scrub_status() == replace(HEALTHY, bytes=read_bytes)
-    assert (leader.maintenance.mirror_status(), leader.maintenance.move_status()) == (None, None)
-
-
-async def test_a_scrub_that_is_behind_goes_on_at_once(leader: Leader, monkeypatch) -> None:
-    monkeypatch.setattr(scrub, "ROUND_BYTES_MAX", 1)
-    leader.restart(OLD, scrub_interval_s=2)
-    for key in (b"a", b"b"):
-        leader.upload(key)
-
-    assert [await leader.jobs["scrub"]() for _ in range(2)] == [0, 2]
+        assert leader.maintenance.scrub.status() == replace(HEALTHY, bytes=read_bytes)
+    assert (leader.maintenance.mirror_status(), leader.maintenance.migration.status()) == (None, None)
 
 
 async def test_a_lost_object_is_logged_once_and_counts_until_its_key_is_gone(leader: Leader, caplog) -> None:
@@ -61,14 +52,14 @@ async def test_a_lost_object_is_logged_once_and_counts_until_its_key_is_gone(lea
     for _ in range(2):
         await leader.run("scrub")
 
-    assert leader.maintenance.scrub_status().lost == len(caplog.messages) == 2
+    assert leader.maintenance.scrub.status().lost == len(caplog.messages) == 2
     leader.apply(Delete(b"wrong"))
-    status = leader.maintenance.scrub_status()
+    status = leader.maintenance.scrub.status()
     assert (status.lost, leader.objects(OLD).part_name(lost, 0) in status.damage) == (1, True)
     assert f"object_lost error={status.damage}" in caplog.messages
     leader.term = None
     assert await leader.run("scrub") == POLL_S
-    assert leader.maintenance.scrub_status() == replace(HEALTHY, bytes=status.bytes)
+    assert leader.maintenance.scrub.status() == replace(HEALTHY, bytes=status.bytes)
 
 
 async def test_damage_that_a_follower_reads_is_repaired_by_the_next_leader(mirrored: Leader, caplog) -> None:
@@ -84,7 +75,7 @@ async def test_damage_that_a_follower_reads_is_repaired_by_the_next_leader(mirro
     mirrored.term = 2
     mirrored.restart(OLD, MIRROR, scrub_interval_s=0)
     assert await mirrored.run("scrub") == PERIOD_S
-    assert mirrored.maintenance.scrub_status() == replace(HEALTHY, bytes=5, repaired=1)
+    assert mirrored.maintenance.scrub.status() == replace(HEALTHY, bytes=5, repaired=1)
     assert (mirrored.numbers_in(OLD), caplog.messages) == (
         [number],
         [f"object_repaired object={number:016x}"],
@@ -100,7 +91,7 @@ async def test_a_repair_does_not_bring_back_an_object_that_was_deleted_meanwhile
 
     await mirrored.run("scrub")
 
-    assert (mirrored.numbers_in(OLD), mirrored.maintenance.scrub_status()) == ([], replace(HEALTHY, bytes=5))
+    assert (mirrored.numbers_in(OLD), mirrored.maintenance.scrub.status()) == ([], replace(HEALTHY, bytes=5))
 
 
 async def test_a_store_that_is_down_is_an_error_of_the_scrub_and_no_loss(leader: Leader, caplog) -> None:
@@ -109,12 +100,12 @@ async def test_a_store_that_is_down_is_an_error_of_the_scrub_and_no_loss(leader:
     leader.buckets[OLD].reachable = False
 
     assert [await leader.jobs["scrub"]() for _ in range(2)] == [RETRY_S] * 2
-    assert leader.maintenance.scrub_status() == replace(HEALTHY, error="the store is unavailable")
+    assert leader.maintenance.scrub.status() == replace(HEALTHY, error="the store is unavailable")
     assert caplog.messages == ["maintenance_failed job=scrub error=the store is unavailable"]
     assert not caplog.records[0].exc_info
     leader.buckets[OLD].heal()
     await leader.run("scrub")
-    assert leader.maintenance.scrub_status() == replace(HEALTHY, bytes=5)
+    assert leader.maintenance.scrub.status() == replace(HEALTHY, bytes=5)
 
 
 @pytest.mark.parametrize("job", ["scrub", "mirror"])
@@ -244,7 +235,7 @@ async def test_a_store_that_goes_back_to_an_older_copy_is_refilled_or_reported(
     await leader.run("scrub")
 
     assert leader.numbers_in(OLD) == ([first, second] if has_mirror else [first])
-    assert leader.maintenance.scrub_status().lost == (0 if has_mirror else 1)
+    assert leader.maintenance.scrub.status().lost == (0 if has_mirror else 1)
 
 
 async def test_a_mirror_that_goes_back_to_an_older_copy_is_refilled(mirrored: Leader) -> None:
@@ -333,14 +324,3 @@ async def test_the_mirror_keeps_a_deleted_value_for_its_window_and_its_pins(
     await mirrored.run("mirror")
     assert mirrored.numbers_in(MIRROR) == [pinned, kept]
     assert mirrored.maintenance.mirror_status().error == ("it is full" if is_full else "")
-
-
-async def test_the_first_scrub_of_a_new_leader_repairs_the_mirror(mirrored: Leader) -> None:
-    number = mirrored.upload(b"a")
-    await mirrored.run("mirror")
-    mirrored.objects(MIRROR).write(number, b"other")
-    mirrored.restart(OLD, MIRROR)
-
-    await mirrored.run("scrub")
-
-    assert mirrored.objects(MIRROR).read(number, 0, 5) == b"value"

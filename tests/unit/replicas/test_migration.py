@@ -38,7 +38,7 @@ def leader(tmp_path: Path) -> Leader:
 
 async def status_after_round(leader: Leader) -> MoveStatus | None:
     await leader.run("switch_store")
-    return leader.maintenance.move_status()
+    return leader.maintenance.migration.status()
 
 
 def record_in(leader: Leader, url: str) -> MoveRecord:
@@ -51,7 +51,7 @@ async def test_a_move_copies_values_and_backups_and_marks_the_old_store(leader: 
     number, snapshot = leader.upload(b"a", value), leader.take_snapshot()
     assert await leader.run("switch_store") == POLL_S
     leader.restart(NEW)
-    assert leader.maintenance.move_status() == WAITING
+    assert leader.maintenance.migration.status() == WAITING
 
     assert await status_after_round(leader) == FINISHING
     assert record_in(leader, NEW) == MoveRecord(
@@ -140,7 +140,7 @@ async def test_only_the_leader_moves_and_only_with_a_majority_of_the_voters(tmp_
     leader.apply(NominateStore("n4", NEW, leader.store(NEW).id()))
     assert await status_after_round(leader) == FINISHING
     leader.term = None
-    assert leader.maintenance.move_status() is None
+    assert leader.maintenance.migration.status() is None
 
 
 async def test_below_level_6_the_leader_decides_alone_but_never_goes_back(tmp_path: Path) -> None:
@@ -183,7 +183,7 @@ async def test_a_move_waits_for_an_upload_that_began_before_it(leader: Leader, u
         leader.upload(b"a", number=early, url=OLD)
         assert await leader.read(b"a") == b"value"
         await leader.run("scrub")
-        assert leader.maintenance.scrub_status().lost == 0
+        assert leader.maintenance.scrub.status().lost == 0
     else:
         leader.now_s += 60
     assert await status_after_round(leader) is None
@@ -300,7 +300,8 @@ async def test_a_missing_value_stops_the_move_until_it_is_dealt_with(
     assert await status_after_round(leader) == FINISHING
     assert record_in(leader, NEW).loss == Loss()
     assert (await status_after_round(leader), record_in(leader, NEW).accepted) == (None, ())
-    assert leader.values.suspects == (set() if remedy == "bring back" else set(lost))
+    recorded = {each.number for each in leader.store(NEW).catalogue(CLUSTER).damage}
+    assert recorded == (set() if remedy == "bring back" else set(lost))
 
 
 async def test_a_new_store_that_is_emptied_while_the_move_waits_is_filled_again(leader: Leader) -> None:
@@ -454,7 +455,7 @@ async def test_at_the_stores_own_url_only_a_copy_can_take_its_place(tmp_path: Pa
         assert (leader.membership.store.id, await leader.read(b"a")) == (leader.store(MIRROR).id(), b"value")
     else:
         assert (leader.membership.store.id, files) == (recorded, before)
-    assert leader.maintenance.move_status() is None
+    assert leader.maintenance.migration.status() is None
 
 
 async def test_a_move_that_began_below_level_7_is_finished_from_its_record(leader: Leader) -> None:

@@ -11,24 +11,26 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from raftkv.backup.comparison import compare
 from raftkv.backup.expiry import agreed_retention
 from raftkv.backup.expiry.agreed_retention import AgreedRetention
 from raftkv.backup.expiry.pruning import prune
 from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Newest, Window, longest
 from raftkv.backup.layout import stored_log
-from raftkv.backup.layout.catalogue import Catalogue, Extent, with_lost
+from raftkv.backup.layout.catalogue import Catalogue, with_lost
+from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.ranges import object_name
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.mirror import BackupMirror
 from raftkv.backup.restore.moments import NotRestorable
 from raftkv.backup.restore.recovery import History, Target
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, Put
 from raftkv.node.drill import new_losses
-from raftkv.replicas.repair import Repair
+from raftkv.replicas.backups import StoredBackups
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, same_state
 from tests.unit.leader import KEEP, MIRROR, OLD, Leader
+from tests.unit.replicas.passes import copy_backups, repair_backups, replica_of
 from tests.unit.values.test_value_copies import BadSectors
 
 
@@ -171,7 +173,7 @@ def test_a_lost_range_hinders_neither_later_restores_nor_pruning(
     spoil(source.memory.objects, names[position], how)
     assert source.archived.enter_sections().log[0].sections
     assert same_state(source.recover().machine, source.machine(31))
-    Repair(source.store, CLUSTER).verify_state(24)
+    StoredBackups(source.store, CLUSTER).verify_state(24)
     assert len(source.snapshots.catalogue().lost) == 1
 
     prune(source.snapshots, Newest(1))
@@ -187,7 +189,7 @@ def test_the_times_before_a_lost_range_can_be_restored(tmp_path: Path, lost: int
     source.archive(9, 16, 23, 30, 31)
     source.archived.enter_sections()
     spoil(source.memory.objects, object_name(CLUSTER, lost), how)
-    Repair(source.store, CLUSTER).verify_state(31)
+    StoredBackups(source.store, CLUSTER).verify_state(31)
 
     for index in range(6, lost - 1):
         assert source.recover(to_time_ms=TIME_MS + index * 1000).machine.applied_index == index
@@ -235,14 +237,14 @@ def test_a_range_that_was_not_copied_is_named_until_it_is_repaired_or_expires(
     source.archive(9, 16, 23, 31)
     source.publish(23)
     bucket.unreadable.add(object_name(CLUSTER, gap.first))
-    mirror = BackupMirror(source.store, target.store, CLUSTER)
+    mirror = replica_of(target.store)
 
-    mirror.copy(mirror.read(lambda: 31))
+    copy_backups(mirror, compare(source.store, target.store, CLUSTER, lambda: 31))
 
-    assert mirror.left_out() == (f"log entries {gap.first} to {gap.last}",)
+    assert mirror.backups.left_out(source.store) == (f"log entries {gap.first} to {gap.last}",)
     if comes_back:
         bucket.unreadable.clear()
-        Repair(target.store, CLUSTER).restore_log([source.store])
+        repair_backups(replica_of(target.store), [source.store])
         assert same_state(target.recover(to_index=20).machine, source.machine(20))
     else:
         prune(target.snapshots, Newest(1))
@@ -269,10 +271,9 @@ def test_a_range_that_is_only_inaccessible_is_not_replaced_by_less(tmp_path: Pat
     source.archive(9, 16, 31)
     mirror.archive(9, mirrored)
     bucket.unreadable.add(object_name(CLUSTER, 10))
-    repair = Repair(source.store, CLUSTER)
-    repair.verify_state(31)
+    StoredBackups(source.store, CLUSTER).verify_state(31)
 
-    repair.restore_log([mirror.store])
+    repair_backups(replica_of(source.store), [mirror.store])
 
     bucket.unreadable.clear()
     assert same_state(source.recover().machine, source.machine(31))

@@ -20,10 +20,10 @@ from raftkv.kv.operations.values import (
     SetValueMode,
     TrimHistory,
 )
-from raftkv.values import garbage, offload
+from raftkv.values import garbage, objects, offload
 from raftkv.values.garbage import GRACE_MS, Collector
 from raftkv.values.objects import PART_BYTES
-from raftkv.values.offload import VALUE_BYTES_MIN, Marks, Mover
+from raftkv.values.offload import NO_MARKS, VALUE_BYTES_MIN, Marks, Mover
 from raftkv.values.pool import CALL_S
 from tests.unit.leader import MIRROR, OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER
@@ -179,6 +179,48 @@ async def test_draining_leaves_a_lost_pack_alone_and_ends_once_it_is_back(
         await node.move()
     assert [node.machine.get(key).value for key in KEYS] == list(map(value_of, KEYS))
     assert caplog.messages[-1] == "values_in_store mode=off"
+
+
+@pytest.mark.parametrize(("harm", "stay"), [("damaged", [b"b"]), ("missing", [b"a", b"b"])])
+async def test_the_readable_values_of_a_lost_pack_move_out_and_the_rest_is_left_alone(
+    node: Node, monkeypatch, caplog, harm: str, stay: list[bytes]
+) -> None:
+    for module in (objects, offload):
+        monkeypatch.setattr(module, "PART_BYTES", 2 * SIZE)
+    node.forget_history()
+    lost, *_ = await node.move()
+    stored, name = node.buckets[OLD].intact.objects, node.objects(OLD).part_name(lost, 0)
+    data = stored.pop(name)
+    if harm == "damaged":
+        stored[name] = data[:-9] + bytes([data[-9] ^ 1]) + data[-8:]
+    await node.run("scrub")
+    node.mover.marks, node.buckets[OLD].reads = NO_MARKS, []
+
+    await node.mover.find_sparse_packs()
+    places = await node.move()
+
+    assert [key for key, place in zip(KEYS, places, strict=True) if place == lost] == stay
+    assert [each for each, _ in node.buckets[OLD].reads].count(name) == (3 if harm == "damaged" else 2)
+    assert await node.read(b"d") == value_of(b"d")
+    await node.mover.find_sparse_packs()
+    monkeypatch.setattr(node.mover, "_rest", offload._Rest())
+    assert not node.mover.is_due
+
+
+async def test_garbage_that_blocks_holds_up_no_other(node: Node) -> None:
+    blocked, other = node.upload(b"x"), node.upload(b"y")
+    for key in (b"x", b"y"):
+        node.delete(key)
+    node.buckets[OLD].blocked.add(node.objects(OLD).part_name(blocked, 0))
+    node.objects(OLD).write(forgotten := node.upload(b"z"), b"late")
+    node.delete(b"z", forget=True)
+    node.buckets[OLD].blocked.add(node.objects(OLD).part_name(forgotten, 0))
+    node.now_s += garbage.GRACE_MS // 1000 + 1
+
+    await node.collector.collect()
+
+    assert node.numbers_in(OLD) == [blocked, forgotten]
+    assert [node.machine.objects.get(each) is None for each in (blocked, other)] == [False, True]
 
 
 @pytest.mark.parametrize("cause", ["memory is low", "the quota is nearly full"])

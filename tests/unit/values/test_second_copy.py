@@ -100,8 +100,10 @@ async def test_a_new_leaders_scrub_repairs_only_a_mirror_with_its_own_history(
     else:
         leader.objects(MIRROR).write(number, b"other")
 
+    leader.now_s += 100
     leader.restart(OLD, MIRROR)
-    await leader.run("scrub")
+    for job in ("scrub", "mirror"):
+        await leader.run(job)
 
     assert leader.objects(MIRROR).read(number, 0, 5) == (b"other" if has_diverged else b"ours!")
 

@@ -35,7 +35,9 @@ def test_a_restore_copies_only_what_is_missing_or_damaged_and_reports_progress(
     target.write(large, TWO_PARTS)
     target.bucket.write([(target.part_name(large, 1), b"damaged")])
     monkeypatch.setattr(
-        target, "write_part", lambda *part, write=target.write_part: (written.append(part[:2]), write(*part))
+        target,
+        "replace_part",
+        lambda *part, write=target.replace_part: (written.append(part[:2]), write(*part)),
     )
 
     assert copy_values(leader.machine, source, target, lambda *step: steps.append(step)) == {}

@@ -50,7 +50,7 @@ class FailingClient:
         (exceptions.SSLError(endpoint_url=URL, error=""), "bad_certificate", "AWS_CA_BUNDLE", "never"),
         (exceptions.ReadTimeoutError(endpoint_url=URL), "timed_out", "[ReadTimeoutError]", "if harmless"),
         (exceptions.ConnectTimeoutError(endpoint_url=URL), "timed_out", "in time", "never"),
-        (exceptions.EndpointConnectionError(endpoint_url=URL), "unreachable", "AWS_ENDPOINT_URL", "never"),
+        (exceptions.EndpointConnectionError(endpoint_url=URL), "unreachable", "AWS_ENDPOINT_URL", "always"),
         (exceptions.NoCredentialsError(), "wrong_key", "get-caller-identity", "never"),
         (refusal(403, "ExpiredToken"), "wrong_key", "expired [ExpiredToken]", "never"),
         (refusal(403, "QuotaExceeded"), "full", "--backup-window", "never"),
@@ -69,7 +69,7 @@ class FailingClient:
             "if harmless",
         ),
         (exceptions.SSLError(endpoint_url=URL, error="EOF occurred"), "timed_out", "broke", "if harmless"),
-        (exceptions.ProxyConnectionError(proxy_url=URL), "unreachable", "proxy", "never"),
+        (exceptions.ProxyConnectionError(proxy_url=URL), "unreachable", "proxy", "always"),
         (refusal(507, "InsufficientCapacity"), "full", "--backup-window", "never"),
         (refusal(400, "XMinioAdminBucketQuotaExceeded"), "full", "--backup-window", "never"),
         (refusal(400, "BadDigest"), "error", "intact", "always"),
@@ -87,7 +87,7 @@ def test_an_s3_error_is_explained_and_is_retried_only_if_that_is_safe(
 ) -> None:
     def attempt(*, conditional: bool) -> StoreUnavailable | None:
         bucket = s3.S3Bucket.at("s3://backups/prefix")
-        bucket._connection._client = FailingClient(error)
+        bucket._connection._clients[1] = FailingClient(error)
         try:
             bucket.create("name", b"") if conditional else bucket.write([("name", b"")])
         except StoreUnavailable as failure:
@@ -98,7 +98,7 @@ def test_an_s3_error_is_explained_and_is_retried_only_if_that_is_safe(
                 "wrong_region",
                 "bad_certificate",
             )
-            assert (bucket._connection._client is None) == is_about_settings
+            assert (not bucket._connection._clients) == is_about_settings
             return failure
         return None
 
@@ -109,6 +109,60 @@ def test_an_s3_error_is_explained_and_is_retried_only_if_that_is_safe(
     failure = attempt(conditional=False)
     assert (failure.reason, advice in str(failure)) == (reason, True)
     assert str(failure).startswith("s3://backups/prefix: ")
+
+
+class RestartingServer:
+    """Stands in for boto3's client and for the clock. It refuses connections until `back_at`."""
+
+    def __init__(self, bucket: s3.S3Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now, self.back_at = 100.0, 0.0
+        bucket._connection._clients[1] = self
+        monkeypatch.setattr(s3, "time", self)
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+
+    def put_object(self, **_: object) -> dict[str, object]:
+        if self.now < self.back_at:
+            raise exceptions.EndpointConnectionError(endpoint_url=URL)
+        return {"ETag": "version", "Body": io.BytesIO(b"data")}
+
+    get_object = put_object
+
+
+def test_s3_requests_wait_for_a_restart_and_only_uploads_wait_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+    bucket = s3.S3Bucket.at("s3://backups")
+    server = RestartingServer(bucket, monkeypatch)
+    for _ in range(4):  # Each restart has its own allowance.
+        server.back_at = server.now + 1
+        assert bucket.read("name") == b"data"
+
+    began = server.now
+    server.back_at = began + 10
+    for _ in range(5):  # The later ones fail at once, so that their callers turn to the mirror.
+        with pytest.raises(StoreUnavailable, match="no connection"):
+            bucket.read("name")
+    assert server.now <= began + s3.RESTART_S
+    bucket.create("name", b"data")
+    assert server.now >= server.back_at
+
+
+def test_a_large_upload_to_s3_gets_longer_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    timeouts = []
+
+    def client(_: str, config) -> FailingClient:
+        timeouts.append((config.connect_timeout, config.read_timeout))
+        return SimpleNamespace(put_object=lambda **_: {"ETag": "version"})
+
+    monkeypatch.setattr(s3.boto3.session, "Session", lambda: SimpleNamespace(client=client))
+    bucket = s3.S3Bucket.at("s3://backups")
+    for size in (100, 200, 2 << 20):
+        bucket.create("name", bytes(size))
+
+    assert timeouts == [(s3.CONNECT_S, s3.RESPONSE_S), (9 * s3.CONNECT_S, 9 * s3.RESPONSE_S)]
 
 
 @pytest.mark.parametrize(
@@ -294,7 +348,7 @@ def test_a_register_in_s3_is_swapped_with_the_form_of_etag_that_the_server_match
             return {"ETag": f'"{versions[Key]}"'}
 
     bucket = s3.S3Bucket.at("s3://backups")
-    bucket._connection._client = SimpleNamespace(
+    bucket._connection._clients[1] = SimpleNamespace(
         put_object=put_object,
         get_object=lambda Key, **_: {"ETag": f'"{versions[Key]}"', "Body": io.BytesIO()},
         delete_object=lambda Key, **_: versions.pop(Key),

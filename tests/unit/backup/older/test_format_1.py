@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raftkv.backup.comparison import compare
 from raftkv.backup.expiry.retention import Newest
 from raftkv.backup.layout import ranges
 from raftkv.backup.layout.catalogue import Catalogue, Chain
@@ -15,7 +16,6 @@ from raftkv.backup.layout.ranges import Clock
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import Addition
-from raftkv.backup.mirror import BackupMirror
 from raftkv.backup.older import format_1
 from raftkv.backup.older.format_1_log import MARK_RANGES, CompatibleLog
 from raftkv.backup.restore.moments import NotRestorable
@@ -25,6 +25,7 @@ from raftkv.errors import BadRequest, SnapshotDamaged
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup.layout.test_catalogue import make_snapshot
 from tests.unit.backup.shipping.test_backup import Member
+from tests.unit.replicas.passes import copy_backups, replica_of
 from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 
 
@@ -146,9 +147,8 @@ def test_a_mirror_keeps_the_times_of_a_log_in_format_1(member: Member) -> None:
     member.pass_time(15)
     target = BackupStore(MemoryBucket())
     target.identify(CLUSTER, None)
-    mirror = BackupMirror(member.store, target, CLUSTER)
 
-    mirror.copy(mirror.read(lambda: 99))
+    copy_backups(replica_of(target), compare(member.store, target, CLUSTER, lambda: 99))
 
     assert [recover(target, Target(to_time_ms=ms + 100)).machine.revision for ms in times_ms] == [1, 2, 3]
 

@@ -1,0 +1,82 @@
+"""Compares the backups of one cluster in two stores, before anything is copied between them. It blocks.
+
+A store has another history if the cluster's disks were rolled back or cloned since it was written. Copying
+would then join two histories, and a restore would give a state that never existed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from raftkv.backup.layout.catalogue import Catalogue
+from raftkv.backup.layout.ranges import Range
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.stored_log import OTHER_HISTORY, LogReader, NewestRange
+from raftkv.errors import StoreUnavailable
+
+
+@dataclass(frozen=True, slots=True)
+class Holdings:
+    """The backups in one store at one moment."""
+
+    store: BackupStore
+    catalogue: Catalogue
+    newest: NewestRange | None  # the end of its log; None if it has none
+
+    @classmethod
+    def read(cls, store: BackupStore, cluster: str) -> Holdings:
+        newest = LogReader(store, cluster).newest()  # before the catalogue, as in a restore
+        return cls(store, store.catalogue(cluster), newest)
+
+    @property
+    def log_end(self) -> int:
+        return 0 if self.newest is None else self.newest.last
+
+    @property
+    def last_index(self) -> int:
+        """The last log entry that the backups cover."""
+        return max([self.log_end, *(upload.index for upload in self.catalogue.snapshots)])
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """What the `origin` has, and what its `copy` had just before."""
+
+    origin: Holdings
+    copy: Holdings
+
+
+def compare(
+    origin: BackupStore, copy: BackupStore, cluster: str, applied_index: Callable[[], int]
+) -> Comparison:
+    """Raises StoreUnavailable if `copy` has another history than the cluster, whose store is `origin`."""
+    theirs = Holdings.read(copy, cluster)
+    ours = Holdings.read(origin, cluster)
+    if theirs.last_index > applied_index():
+        detail = f"it has entries up to {theirs.last_index}, and the cluster's log ends before that"
+    elif theirs.newest is not None and not _continues(ours, theirs.newest):
+        detail = f"its entry {theirs.log_end} differs from the cluster's"
+    else:
+        return Comparison(ours, theirs)
+    raise StoreUnavailable(
+        f"{copy.url} has another history of this cluster: {detail}. Nothing is sent there. Keep it for "
+        "restores, and use another, empty location",
+        reason=OTHER_HISTORY,
+    )
+
+
+def _continues(origin: Holdings, copied: NewestRange) -> bool:
+    """Compares the copy's last entry with the same entry in the origin, if that has it."""
+    if origin.newest is None:
+        return True
+    last = copied.last
+    source: Range | None = origin.newest.range
+    if last + 1 < origin.newest.first:
+        log = LogReader(origin.store, origin.catalogue.cluster)
+        source = next(log.ranges_after(origin.catalogue, last - 1, origin.newest), None)
+    # A range also knows the term of the entry just before it, though not its payload.
+    if source is None or not source.head.first - 1 <= last <= source.head.last:
+        return True
+    payload = source.payload_at(last) if source.head.first <= last else None
+    return copied.ends_with(source.term_at(last), payload)

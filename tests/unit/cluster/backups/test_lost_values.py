@@ -1,0 +1,65 @@
+"""What the commands say and record about values that a store has lost, or that its listing omits."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from cluster.commands.backups import maintenance as backup_store
+from raftkv.backup.buckets.directory import DirectoryBucket
+from tests.unit.cluster.commands.test_cli import run
+from tests.unit.leader import OLD, Leader
+from tests.unit.snapshot_samples import CLUSTER
+
+
+def copy_of_store(leader: Leader, directory: Path) -> DirectoryBucket:
+    bucket = DirectoryBucket(directory / "store")
+    bucket.prepare()
+    bucket.write(leader.buckets[OLD].intact.objects.items())
+    return bucket
+
+
+def test_status_stops_offering_what_verify_has_found_to_lack_a_value(tmp_path: Path) -> None:
+    leader = Leader(tmp_path)
+    sound, number, needy = leader.take_snapshot(), leader.upload(b"a"), leader.take_snapshot()
+    leader.objects(OLD).remove(number, 5)
+    source, index = ("--from", copy_of_store(leader, tmp_path).url), leader.machine.applied_index
+    assert json.loads(run("backup", "status", *source, "-o", "json").stdout)["lost_values"] == []
+
+    assert run("backup", "verify", needy, *source).exit_code == 1
+
+    status = json.loads(run("backup", "status", *source, "-o", "json").stdout)
+    assert (list(status["bytes_of"]), list(status["damaged"])) == ([sound, needy], [needy])
+    assert status["lost_values"] == [{"from": index, "to": None}]
+    assert max(span["to"]["index"] for span in status["restorable"]) < index
+    assert (
+        f"LOST: values of the states from log entry {index} to the newest"
+        in run("backup", "status", *source).stdout
+    )
+
+
+@pytest.mark.parametrize("backups", ["sound", "unreadable"])
+@pytest.mark.parametrize("has_values", [True, False])
+async def test_removing_a_cluster_needs_consent_for_values_that_no_listing_shows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, backups: str, has_values: bool
+) -> None:
+    monkeypatch.setattr(backup_store, "ENDED_MS", 0)
+    leader = Leader(tmp_path)
+    if has_values:
+        leader.upload(b"a")
+        await leader.run("scrub")
+    bucket = copy_of_store(leader, tmp_path)
+    if backups == "unreadable":
+        bucket.remove([f"{CLUSTER}.log"])
+    command = ("backup", "remove-cluster", CLUSTER, "--yes", "--from", bucket.url)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(DirectoryBucket, "names", lambda *_: [])
+        refused = run(*command)
+        assert (refused.exit_code, "add --delete-values" in refused.stderr) == (2 * has_values, has_values)
+        if has_values:
+            assert run(*command, "--delete-values").exit_code == 0
+
+    assert bool(bucket.names("values.")) == (has_values and backups == "unreadable")
