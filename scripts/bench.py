@@ -7,10 +7,8 @@
     scripts/bench.py --matrix        both builds and etcd: rates, CPU time, failover, memory; about 8 minutes
     scripts/bench.py --jobs [KEYS]   heavy jobs on 500,000 keys, and how long others wait, against etcd
     scripts/bench.py --release       the CPU time of small requests, against the latest release
-    scripts/bench.py --watch         watches, against etcd: about 15 minutes
     scripts/bench.py --flat-cost     cost and memory as the data grows: about 3 minutes
     scripts/bench.py --values-in-store GIB   this many GiB of values in a real Ceph
-    scripts/bench.py --probe NAME    raftkv alone: knee, follower, hop, growth, instruments, history
     scripts/bench.py --write-docs    copies the latest results of --matrix and --jobs into README and docs/
 
 The script starts and stops every system itself, on loopback, with fresh data on the same disk. It skips a
@@ -37,10 +35,9 @@ from typing import Any
 
 from installed import ROOT
 
-from loadtest.bench import flat_cost, jobs, matrix, pages, regression, results, values_in_store, watching
+from loadtest.bench import flat_cost, jobs, matrix, pages, regression, results, values_in_store
 from loadtest.bench.builds import Compiled
 from loadtest.bench.campaign import run_round, sync_ms
-from loadtest.bench.probes import PROBES, probe
 from loadtest.bench.requests import Case
 from loadtest.bench.systems import SYSTEMS, System
 from scripts.wheel_build.environment import compiled_packages
@@ -70,7 +67,6 @@ def parse_options() -> argparse.Namespace:
         "--directory", type=Path, default=ROOT / "build" / "bench", help="directory for data and results"
     )
     parser.add_argument("--output", type=Path, help="results file; default: results.json in --directory")
-    parser.add_argument("--probe", choices=PROBES, help="measure raftkv alone; writes probe-NAME.json")
     parser.add_argument(
         "--matrix",
         nargs="?",
@@ -94,7 +90,6 @@ def parse_options() -> argparse.Namespace:
         metavar="KEYS",
         help="compare small requests on random keys with the latest release",
     )
-    parser.add_argument("--watch", action="store_true", help="compare watches with etcd's; writes watch.json")
     parser.add_argument(
         "--flat-cost",
         nargs="*",
@@ -126,8 +121,6 @@ def main() -> int:
         written = pages.write(options.directory, ROOT)
         print(f"wrote {', '.join(written)}" if written else f"{options.directory} has no results")
         return 0 if written else 2
-    if options.probe:
-        return probe(options.probe, options.rounds, options.seconds, options.directory)
     if options.matrix is not None:
         return matrix.run(
             compiled(options), options.rounds, options.seconds, options.directory, options.matrix
@@ -141,8 +134,6 @@ def main() -> int:
         return flat_cost.run(options.directory, options.flat_cost or flat_cost.PARTS, quick=options.quick)
     if options.values_in_store:
         return values_in_store.run(options.directory, options.values_in_store)
-    if options.watch:
-        return watching.run(options.rounds, options.seconds, options.directory)
     plan = make_plan(options)
     if not plan:
         print("nothing to measure", file=sys.stderr)

@@ -7,14 +7,11 @@ systems.py           starts, loads and verifies each system
 load.py              the load generators: wrk, and Go clients that are built on first use
 campaign.py          runs rounds of systems and cases
 ceiling.py           constant responses: the upper bound for one Python process
-probes.py            raftkv alone: overload, a slow follower, many keys, the cost of instrumentation
-uncounted.py         a node without metrics, for the probes; unrecorded.py has no history
 builds.py            the compiled build, the interpreted one, and the latest release
 regression.py        the CPU time of small requests, against the latest release
 matrix.py            the compiled build against the interpreted one and etcd, on both APIs
 jobs.py              heavy jobs on a large store, and how long other clients wait, against etcd
 pages.py             copies the results of those two into the manual, with chart.py
-watching.py          watches against etcd's
 flat_cost.py         cost and memory as the data grows
 values_in_store.py   values in a real Ceph
 loadtest.py          runs the k6 scripts against a local cluster

@@ -60,31 +60,6 @@ def test_bench_measures_raftkv_with_tls_and_tokens(tmp_path: Path) -> None:
     assert all(sample.operations > 0 for sample in samples)
 
 
-@pytest.mark.needs("wrk")
-@pytest.mark.parametrize(
-    ("name", "situations"),
-    [
-        ("history", 2),
-        pytest.param("follower", 5, marks=pytest.mark.soak),
-        pytest.param("instruments", 6, marks=pytest.mark.soak),
-    ],
-)
-def test_probe_runs_its_scenarios(tmp_path: Path, name: str, situations: int) -> None:
-    """The probe's bounds are not checked, since that needs an idle machine."""
-    args = ("--directory", str(tmp_path), "--probe", name, "--seconds", "1", "--rounds", "1")
-    result = subprocess.run(
-        [sys.executable, str(ROOT / "scripts" / "bench.py"), *args],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert result.returncode in (0, 1), result.stdout + result.stderr
-    document = json.loads((tmp_path / f"probe-{name}.json").read_text())
-    assert len({entry["situation"] for entry in document["seen"]}) == situations
-    assert all(entry["rate"] > 10 and not entry["refused"] for entry in document["seen"])
-    assert [path.name for path in tmp_path.iterdir() if path.name.startswith("data-")] == []
-
-
 @pytest.mark.needs("etcd")
 @pytest.mark.soak  # It compiles etcd, for minutes.
 @pytest.mark.needs("wrk")

@@ -12,11 +12,9 @@ from xml.etree import ElementTree
 
 import pytest
 
-from loadtest.bench import campaign, jobs, pages, results, watching
+from loadtest.bench import campaign, jobs, pages, results
 from loadtest.bench.load import Load, parse
 from loadtest.bench.loadtest import DURATIONS
-from loadtest.bench.probes import LOADS, PROBES, Bound, Measurement, bounds_table, holds, in_flight, knee_of
-from loadtest.bench.probes import table as probes_table
 from loadtest.bench.requests import (
     KEYS,
     OPERATION_NAMES,
@@ -172,7 +170,7 @@ def test_the_documentation_names_every_system_case_and_script() -> None:
     root = Path(__file__).parents[3]
     files = ("docs/benchmarks.md", "docs/load-testing.md", "loadtest/README.md")
     page = "".join((root / file).read_text() for file in files)
-    rows = {*(f"`{name}`" for name in (*SYSTEMS, *DURATIONS, *PROBES)), *OPERATION_NAMES.values()}
+    rows = {*(f"`{name}`" for name in (*SYSTEMS, *DURATIONS)), *OPERATION_NAMES.values()}
     assert {row for row in rows if f"| {row} |" not in page} == set()
 
 
@@ -184,50 +182,6 @@ def test_load_counts_every_kind_of_failure() -> None:
     }  # fmt: skip
     load = parse(document, 0.25)
     assert (load.errors, load.seconds, load.p50_ms, load.bytes_per_response) == (15, 2.0, 1.5, 100.0)
-
-
-# --- probes ------------------------------------------------------------------------------------------------
-
-
-def seen(situation: str, *rates: float) -> list[Measurement]:
-    return [
-        Measurement(situation, number, rate, 1.0, 2.0, 10.0, 0, 0.0) for number, rate in enumerate(rates, 1)
-    ]
-
-
-def test_knee_is_where_doubling_the_load_gains_little() -> None:
-    rates = dict(zip(LOADS, (100, 190, 350, 600, 650, 660, 600, 500), strict=True))
-    samples = [sample for load, rate in rates.items() for sample in seen(in_flight(load), rate)]
-    assert knee_of(samples) == 128
-    rising = [sample for load in LOADS for sample in seen(in_flight(load), load)]
-    assert knee_of(rising) == LOADS[-2]
-
-
-def test_bound_compares_medians_and_reports_violations() -> None:
-    samples = [*seen("base", 10.0, 100.0, 1000.0), *seen("other", 85.0, 85.0, 1.0)]
-    satisfied = Bound("other", "other", "base", "rate", at_least=0.8)
-    assert holds(samples, satisfied) == (0.85, True)
-    assert holds(samples, dataclasses.replace(satisfied, at_least=0.9))[1] is False
-    assert holds(samples, Bound("cpu", "other", "base", "cpu_us", at_most=0.99)) == (1.0, False)
-    assert [row.split("|")[4].strip() for row in bounds_table(samples, [satisfied]).splitlines()[2:]] == [
-        "yes"
-    ]
-    assert "| other" in probes_table(samples).splitlines()[3]
-
-
-# --- watches -----------------------------------------------------------------------------------------------
-
-
-def test_watch_table_favors_higher_rates_and_lower_costs() -> None:
-    def seen(measure: watching.Measure, ours: float, theirs: float) -> list[watching.Measurement]:
-        pair = {"raftkv": ours, "etcd": theirs}
-        return [watching.Measurement(system, 1, measure.name, value) for system, value in pair.items()]
-
-    samples = [*seen(watching.PUTS, 2_000.0, 1_000.0), *seen(watching.CPU, 2.0, 1.0)]
-    rows = [[cell.strip() for cell in row.split("|")[1:-1]] for row in watching.table(samples).splitlines()]
-    assert ["PUT without watches", "/s", "2,000", "1,000", "yes"] in rows
-    assert ["CPU time of a PUT without watches", "µs", "2.00", "1.00", "NO"] in rows
-    assert rows[-1][2:] == ["not measured", "not measured", ""]
 
 
 # --- checks on a system ----------------------------------------------------------------------------------
