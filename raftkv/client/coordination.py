@@ -14,8 +14,8 @@ import math
 import os
 import secrets
 import socket
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from types import TracebackType
@@ -25,6 +25,7 @@ from urllib.parse import quote
 from raftkv.client.encoding import Json, key_of
 from raftkv.client.responses import (
     NO_STATUS,
+    BadRequest,
     LockHeld,
     LockLost,
     NotFound,
@@ -47,6 +48,10 @@ from raftkv.system.clock import now_s
 log = logging.getLogger("raftkv.client")
 
 WAIT_S: Final = 2.0  # the wait per lock request; shorter than the timeout after which the client fails over
+# Each lock request is a write, and makes its node read the lock's whole queue. So if a client has many
+# waiters, each waits longer, and together they send about this many requests per second.
+LOCK_REQUESTS_PER_S: Final = 50
+WAIT_S_MAX: Final = 30.0  # below the minute after which proxies cut off a silent request
 KEEPALIVES_PER_TTL: Final = 3
 RETRY_S: Final = 0.1  # between two attempts to renew a lock's lease
 CANCELLED_S: Final = 2.0  # to revoke a lease after a cancellation; longer than an election takes
@@ -55,6 +60,8 @@ OVERDUE_S: Final = 0.1  # to revoke a lease after the caller's time has run out
 
 class Coordination(Mixin):
     """The methods of `Client` for leases, locks and elections."""
+
+    _lock_waiters = 0  # how many of this client's locks are being acquired
 
     async def grant_lease(
         self, ttl_s: float, *, lease: str | None = None, timeout_s: float | None = None
@@ -288,7 +295,8 @@ class Lock:
         self.lease = f"{secrets.randbits(62) + 1:x}"
         self.token, self.lost = 0, False
         try:
-            await self._acquire()
+            with self._counted_as_waiter():
+                await self._acquire()
         except BaseException as error:
             await self._release(is_late=isinstance(error, Unavailable))
             raise
@@ -298,6 +306,14 @@ class Lock:
         self._block = _Block(task, task.cancelling(), asyncio.create_task(self._cancel_when_lost(task)))
         return self
 
+    @contextmanager
+    def _counted_as_waiter(self) -> Iterator[None]:
+        self._client._lock_waiters += 1
+        try:
+            yield
+        finally:
+            self._client._lock_waiters -= 1
+
     async def _acquire(self) -> None:
         """Asks for the lock until a grant arrives that has not expired yet."""
         deadline = math.inf if self._wait_s is None else now_s() + self._wait_s
@@ -305,19 +321,25 @@ class Lock:
         wait_s_max = min(WAIT_S, self._ttl_s / KEEPALIVES_PER_TTL)
         late_since: float | None = None  # when a grant first arrived after its TTL
         while True:
+            await self._wait_in_crowd(deadline)
             sent_at = now_s()
             try:
                 response = await self._try_acquire(max(0.0, min(wait_s_max, deadline - sent_at)))
-            except (LockHeld, NotFound):  # NotFound: the lease expired while this process was paused
+            except LockHeld:
                 if now_s() >= deadline:
                     raise
                 continue
-            self.token = int(response["token"])
-            self._held_until = sent_at + self._ttl_s
-            granted_at = now_s()
-            if granted_at < self._held_until:
-                return
+            except NotFound:  # The lease has expired, for example while a process was paused.
+                # That says nothing about the lock, so ask again. Without a wait, it counts as a late grant.
+                if sent_at < deadline:
+                    continue
+            else:
+                self.token = int(response["token"])
+                self._held_until = sent_at + self._ttl_s
+                if now_s() < self._held_until:
+                    return
             # One late grant may be due to a pause or an election, but on a slow cluster every one is late.
+            granted_at = now_s()
             if late_since is None:
                 late_since = granted_at
             detail = self._describe_late_grant(granted_at - sent_at)
@@ -325,13 +347,32 @@ class Lock:
                 raise Unavailable(transient("deadline", detail))
             log.warning("lock_granted_after_ttl name=%r reason=%s", self.name, detail)
 
+    async def _wait_in_crowd(self, deadline: float) -> None:
+        """Waits for the lock with long requests, as long as the client has too many waiters for short ones.
+
+        The node renews the lease meanwhile, but the client can't tell when it last did. So a grant only ends
+        this wait, and the caller asks for it again.
+        """
+        while True:
+            wait_s = min(self._client._lock_waiters / LOCK_REQUESTS_PER_S, WAIT_S_MAX, deadline - now_s())
+            if wait_s <= WAIT_S:
+                return
+            timeout_s = min(wait_s + self._requests.timeout_s, TIMEOUT_SECONDS_MAX)
+            try:
+                await self._try_acquire(wait_s, timeout_s)
+            except (LockHeld, NotFound):
+                continue
+            except BadRequest:
+                pass  # The node may allow no such wait. With any other cause, a short request fails too.
+            return
+
     def _describe_late_grant(self, took_s: float) -> str:
         return (
             f"acquiring the lock takes {took_s:.1f} s, by when its TTL of {self._ttl_s:g} s has passed: "
             f"choose a TTL of at least {KEEPALIVES_PER_TTL} times what a write takes"
         )
 
-    async def _try_acquire(self, wait_s: float) -> Json:
+    async def _try_acquire(self, wait_s: float, timeout_s: float | None = None) -> Json:
         """Joins the lock's queue, or resumes this lease's place in it. Raises LockHeld after `wait_s`."""
         body = {
             "ttl": f"{self._ttl_s:.3f}s",
@@ -342,7 +383,7 @@ class Lock:
         request = replace(json_request("POST", self._path, body), wait_s=wait_s)
         # The lease belongs to this lock alone, so a retry is harmless. With idempotency keys, lock waiters
         # would use up the in-flight slots of other writes.
-        return (await self._requests.send_to_leader(request, timeout_s=None)).json()
+        return (await self._requests.send_to_leader(request, timeout_s)).json()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

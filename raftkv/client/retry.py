@@ -66,6 +66,7 @@ class Fail:
 Step = Accept | Again | Fail
 
 CUT_OFF = "no response in time"  # ends the description of an attempt that has timed out
+CLIENT_LIMIT = "client_limit"  # the code of a request that a limit of its own process has held back
 
 
 class Attempts:
@@ -106,9 +107,13 @@ class Attempts:
     def not_sent(self, detail: str) -> Again | Fail:
         """Handles a failure to connect: no node received the request."""
         last = self._last
-        if last is not None and last.code == "unreachable" and detail.endswith(CUT_OFF):
+        if last is not None and last.code in ("unreachable", CLIENT_LIMIT) and detail.endswith(CUT_OFF):
             return self._retry(last)  # the earlier error is more informative than a timeout
         return self._retry(transient("unreachable", detail))
+
+    def held_back(self, detail: str) -> Again | Fail:
+        """Handles a request that a limit of this process has kept from being sent."""
+        return self._retry(transient(CLIENT_LIMIT, detail))
 
     def lost(self, detail: str) -> Again | Fail:
         """Handles a request that may have been sent, but got no complete response."""
@@ -119,6 +124,12 @@ class Attempts:
     def in_doubt(self) -> bool:
         """Whether an attempt at a write may have been applied."""
         return self._ambiguous_problem is not None
+
+    @property
+    def is_at_limit(self) -> bool:
+        """Whether the latest attempt has met a limit, of this process or of a node."""
+        last = self._last
+        return last is not None and (last.code == CLIENT_LIMIT or last.status == HTTPStatus.TOO_MANY_REQUESTS)
 
     @property
     def last_outcome(self) -> Outcome | None:

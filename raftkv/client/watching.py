@@ -15,6 +15,7 @@ revisions, for mirrors and replicated objects, which must never show half of a t
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -27,9 +28,11 @@ import msgspec
 
 from raftkv.client.coordination import WAIT_S
 from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of, key_of
-from raftkv.client.responses import Compacted, Item, Problem, deadline_exceeded, integer_of
+from raftkv.client.responses import Compacted, Item, Problem, Unavailable, deadline_exceeded, integer_of
 from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.transport.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, Mixin, Query, Requests
+
+log = logging.getLogger("raftkv.client")
 
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
 _NDJSON: Final = "application/x-ndjson"
@@ -138,7 +141,8 @@ class Watching(Mixin):
         `initial=True` first yields the items that exist, as puts at the store's revision. `previous=True`
         adds the item that each change replaced. Raises Compacted if the history no longer has all the
         changes: then start again. With `timeout_s`, raises Unavailable once no node has accepted the watch
-        for that long.
+        for that long. Without it, only a limit keeps a watch from starting: it raises Unavailable, which
+        names the limit, after the client's timeout.
         """
         query: dict[str, str | int] = {**fields_of_keys(key=key, prefix=prefix, start=start, end=end)}
         if previous:
@@ -227,6 +231,7 @@ class _Position:
     """
 
     after: int | None  # All changes up to this revision are delivered. None until the watch has a start.
+    has_started: bool = False  # whether a node has ever accepted the watch
     listed: set[str] = field(default_factory=set)  # the keys of the listing that is in progress
     listed_before: set[str] = field(default_factory=set)  # the keys of listings that were interrupted
 
@@ -255,7 +260,17 @@ async def _watch(
         elif initial:
             parameters["initial"] = "true"
         deadline = None if timeout_s is None else requests.deadline(timeout_s)
-        response, origin = await requests.open("/v1/watch", parameters, accept=_NDJSON, deadline=deadline)
+        try:
+            response, origin = await requests.open(
+                "/v1/watch", parameters, accept=_NDJSON, waits=True, deadline=deadline
+            )
+        except Unavailable as error:
+            if timeout_s is not None or not position.has_started or not error.problem.retryable:
+                raise
+            # After an outage all watches return at once. That overload must not end those that have run.
+            log.warning("watch_interrupted reason=%s", error)
+            continue
+        position.has_started = True
         if position.after is None and not initial:
             position.after = int(response.headers["Raftkv-Revision"])  # the watch starts at this revision
         position.restart_listing()
@@ -288,7 +303,7 @@ async def follow(
         if after is not None:
             query["after"] = after
         response, origin = await requests.open(
-            "/v1/watch", query, accept=_NDJSON, deadline=requests.deadline()
+            "/v1/watch", query, accept=_NDJSON, waits=True, deadline=requests.deadline()
         )
         if watch is not None:
             watch.response = response

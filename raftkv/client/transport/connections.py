@@ -2,27 +2,32 @@
 
 If there is no response, the error says whether the node may have received the request. That decides whether a
 write can be sent again. Nothing here retries, and `sessions.py` keeps aiohttp from doing so.
+
+Each attempt needs a connection to itself. What limits their number depends on how long they keep it (`Span`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import io
+import math
 import os
 import re
 import ssl
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
+from enum import Enum, auto
 from http import HTTPStatus
 from typing import Final
 
 import aiohttp
 from yarl import URL
 
-from raftkv.client.responses import Response
-from raftkv.client.retry import CUT_OFF
-from raftkv.client.transport.sessions import CONNECTIONS_MAX, Link, close_session, open_session
+from raftkv.client.responses import Response, Unavailable, transient
+from raftkv.client.retry import CLIENT_LIMIT, CUT_OFF
+from raftkv.client.transport.sessions import Link, Pool, close_session, open_files_max, open_session
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.contexts import system_context
 from raftkv.system.threads import FORKED
@@ -30,7 +35,10 @@ from raftkv.system.threads import FORKED
 CONNECT_SECONDS: Final = 1.0  # including TLS; it doubles for a node each time that it runs out
 CONNECT_SECONDS_MAX: Final = 4.0
 STREAM_OPEN_SECONDS: Final = 10.0  # until a stream's response headers, which come with its first line
-OVERDUE_MAX: Final = CONNECTIONS_MAX // 4  # A paused node must leave enough connections for the others.
+BRIEF_REQUESTS_MAX: Final = 512  # in flight at once, so that a burst doesn't open a connection for each
+# If thousands of watches started at once, each would time out behind the others, and all would start again.
+STARTING_WATCHES_MAX: Final = 128
+OVERDUE_MAX: Final = BRIEF_REQUESTS_MAX // 4  # A paused node must leave enough connections for the others.
 LINE_BYTES_MAX: Final = 64 << 20  # for a batch's response line or an exported item
 PLAIN_BODY_BYTES_MAX: Final = 1 << 20  # aiohttp warns of larger bodies that are bytes
 CLOSED: Final = "this client is closed; create a new one"
@@ -42,12 +50,22 @@ PREDECESSORS_MAX: Final = 8  # more restores than a client lives through, and st
 _CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
 
 
-class NoResponse(Exception):
-    """No complete response arrived. If `connected` is false, no node received any of the request."""
+class Span(Enum):
+    """How long a request keeps its connection. Only brief ones queue, so none waits for a long one to end."""
 
-    def __init__(self, detail: str, *, connected: bool) -> None:
+    BRIEF = auto()  # A healthy node responds at once. Beyond BRIEF_REQUESTS_MAX, such requests take turns.
+    TRANSFER = auto()  # It lasts until its data has passed, as an upload or an export does.
+    WAIT = auto()  # It lasts until something happens, as a watch does. It leaves a few file descriptors free.
+
+
+class NoResponse(Exception):
+    """No complete response arrived. If `connected` is false, no node received any of the request. With
+    `at_limit`, the cause is a limit of this process, and not the node."""
+
+    def __init__(self, detail: str, *, connected: bool, at_limit: bool = False) -> None:
         super().__init__(detail)
         self.connected = connected
+        self.at_limit = at_limit
 
 
 class Connections:
@@ -66,7 +84,9 @@ class Connections:
         self._resolver = Resolver()
         self.overdue = 0  # the number of attempts that `Race` keeps open
         self._connect_s: dict[str, float] = {}  # for the nodes whose latest connection has timed out
-        self._sessions: dict[bool, aiohttp.ClientSession] = {}  # by `fresh`; see `session`
+        self._sessions: dict[Pool, aiohttp.ClientSession] = {}
+        self._turns = asyncio.Semaphore(BRIEF_REQUESTS_MAX)  # Both belong to the sessions' loop.
+        self._watch_turns = asyncio.Semaphore(STARTING_WATCHES_MAX)
         self._pid: int | None = None  # of the process that has opened the sessions, if any
         self._loop: asyncio.AbstractEventLoop | None = None  # to which the sessions belong
         self._loop_lock = threading.Lock()  # two threads may find the loop closed at once
@@ -81,21 +101,25 @@ class Connections:
         headers: Mapping[str, str],
         *,
         fresh: bool,
+        span: Span = Span.BRIEF,
         timeout_s: float | None = None,
         link: Link | None = None,
     ) -> Response:
         """Returns the complete response, whatever its status, or the open stream of a large value. Raises
         NoResponse.
 
-        `fresh` is as for `session`. Without `timeout_s`, only connecting has a time limit. A caller passes
-        its own `link` to follow the attempt's progress.
+        With `fresh`, the request gets a new connection. The node may have just closed a keep-alive
+        connection, which would needlessly leave a write without an idempotency key with an unknown outcome.
+        Without `timeout_s`, only connecting has a time limit. A caller passes its own `link` to follow the
+        attempt's progress.
         """
         data: object = body or None
         if isinstance(body, bytes) and len(body) > PLAIN_BODY_BYTES_MAX:
             data = io.BytesIO(body)
         with _attempt(method, url, link) as link:
-            async with asyncio.timeout(timeout_s):
-                response = await self._start(method, url, data, headers, link, fresh=fresh)
+            async with asyncio.timeout(timeout_s), self._turn(span, link):
+                pool = Pool(fresh=fresh, waits=span is Span.WAIT)
+                response = await self._start(method, url, data, headers, link, pool)
                 link.body = response.content
                 # These headers mark a large value, whose body the caller reads at its own pace.
                 if "Repr-Digest" in response.headers and "Accept-Ranges" in response.headers:
@@ -109,25 +133,59 @@ class Connections:
         body: AsyncIterator[bytes] | None,
         headers: Mapping[str, str],
         *,
+        waits: bool = False,
         timeout_s: float = STREAM_OPEN_SECONDS,
     ) -> aiohttp.ClientResponse | Response:
         """Starts a streaming request. On success returns the open response, which the caller must close.
         Otherwise returns the complete error response. Raises NoResponse if the connection fails or the
-        response does not begin within `timeout_s`, which is capped at STREAM_OPEN_SECONDS."""
+        response does not begin within `timeout_s`, which is capped at STREAM_OPEN_SECONDS. With `waits`, the
+        stream is a long wait, and otherwise a transfer."""
         with _attempt(method, url) as link:
             async with asyncio.timeout(min(timeout_s, STREAM_OPEN_SECONDS)):
-                response = await self._start(method, url, body, headers, link, fresh=True)
+                response = await self._start(method, url, body, headers, link, Pool(fresh=True, waits=waits))
                 return response if response.status < 300 else await _read_response(response)
 
+    @asynccontextmanager
+    async def watch_turn(self, deadline: float) -> AsyncIterator[None]:
+        """Waits until few enough watches are starting. The block covers all attempts at starting one, so
+        during an outage only those few look for a node. Raises Unavailable at the deadline."""
+        self.adopt_loop()
+        turns = self._watch_turns
+        try:
+            async with asyncio.timeout_at(None if deadline == math.inf else deadline):
+                await turns.acquire()
+        except TimeoutError:
+            detail = (
+                f"this client starts {STARTING_WATCHES_MAX} watches at a time, and no node has accepted the "
+                "earlier ones yet"
+            )
+            raise Unavailable(transient(CLIENT_LIMIT, detail)) from None
+        try:
+            yield
+        finally:
+            turns.release()
+
+    @asynccontextmanager
+    async def _turn(self, span: Span, link: Link) -> AsyncIterator[None]:
+        """Makes a brief request wait while too many others are in flight."""
+        if span is not Span.BRIEF:
+            yield
+            return
+        self.adopt_loop()
+        link.is_queued = True
+        async with self._turns:
+            link.is_queued = False
+            yield
+
     async def _start(
-        self, method: str, url: URL, data: object, headers: Mapping[str, str], link: Link, *, fresh: bool
+        self, method: str, url: URL, data: object, headers: Mapping[str, str], link: Link, pool: Pool
     ) -> aiohttp.ClientResponse:
         """Sends the request, and returns once the response's headers have arrived."""
         connect_s = self._connect_s.get(url.raw_authority, CONNECT_SECONDS)
         if self._predecessors:
             headers = {**headers, PREDECESSORS: self._predecessors}
         try:
-            response = await self.session(fresh=fresh).request(
+            response = await self.session(fresh=pool.fresh, waits=pool.waits).request(
                 method,
                 url,
                 data=data,
@@ -170,14 +228,13 @@ class Connections:
         token = self._token if isinstance(self._token, str) else self._token()
         return {"Authorization": f"Bearer {token}", **headers}
 
-    def session(self, *, fresh: bool = False) -> aiohttp.ClientSession:
-        """With `fresh`, each request gets a new connection. The node may have just closed a keep-alive
-        connection, which would needlessly leave a write without an idempotency key with an unknown outcome.
-        """
+    def session(self, *, fresh: bool = False, waits: bool = False) -> aiohttp.ClientSession:
+        """Returns the session of that `Pool`."""
         self.adopt_loop()
-        if fresh not in self._sessions:
-            self._sessions[fresh] = open_session(self._headers, self._tls, self._resolver, fresh=fresh)
-        return self._sessions[fresh]
+        pool = Pool(fresh, waits)
+        if pool not in self._sessions:
+            self._sessions[pool] = open_session(self._headers, self._tls, self._resolver, pool)
+        return self._sessions[pool]
 
     def adopt_loop(self) -> asyncio.AbstractEventLoop:
         """Returns the running loop, and moves to it if the previous one is closed, as after `asyncio.run`.
@@ -197,6 +254,8 @@ class Connections:
                 self._loop = loop
                 self._pid = os.getpid()
                 self._sessions = {}
+                self._turns = asyncio.Semaphore(BRIEF_REQUESTS_MAX)
+                self._watch_turns = asyncio.Semaphore(STARTING_WATCHES_MAX)
                 self._resolver = Resolver()
         return loop
 
@@ -226,13 +285,20 @@ class Race:
         self._overdue = 0  # this race's share of `connections.overdue`, which `close` gives back
 
     async def request(
-        self, method: str, url: URL, body: bytes, headers: Mapping[str, str], *, timeout_s: float
+        self,
+        method: str,
+        url: URL,
+        body: bytes,
+        headers: Mapping[str, str],
+        *,
+        span: Span = Span.BRIEF,
+        timeout_s: float,
     ) -> Response:
         """Returns the response to this attempt, or to an earlier one. Raises NoResponse if this one fails, or
         if no byte of any response has arrived for `timeout_s`."""
         link = Link()
         newest = asyncio.create_task(
-            self._connections.request(method, url, body, headers, fresh=False, link=link)
+            self._connections.request(method, url, body, headers, fresh=False, span=span, link=link)
         )
         self._open[newest] = link
         response = await self._first_response(newest, timeout_s)
@@ -243,7 +309,7 @@ class Race:
             self._overdue += 1
         else:
             self._abandon(newest)
-        raise NoResponse(f"{method} {url.origin()}: {CUT_OFF}", connected=link.established)
+        raise _no_response(method, url, link, TimeoutError())
 
     def close(self) -> None:
         self._connections.release_overdue(self._overdue)
@@ -327,7 +393,25 @@ def _attempt(method: str, url: URL, link: Link | None = None) -> Iterator[Link]:
     try:
         yield link
     except TRANSPORT_ERRORS as error:
-        raise NoResponse(f"{method} {url.origin()}: {_reason(error)}", connected=link.established) from error
+        raise _no_response(method, url, link, error) from error
+
+
+def _no_response(method: str, url: URL, link: Link, error: Exception) -> NoResponse:
+    limit = _limit_reached(link, error)
+    detail = f"{method} {url.origin()}: {limit or _reason(error)}"
+    return NoResponse(detail, connected=link.established, at_limit=limit is not None)
+
+
+def _limit_reached(link: Link, error: Exception) -> str | None:
+    """Names the limit that has kept an attempt from getting a connection, if there is one."""
+    if link.is_queued:
+        return f"this client has {BRIEF_REQUESTS_MAX} other requests in flight, and sends no more at once"
+    if isinstance(error, OSError) and error.errno == errno.EMFILE:
+        return (
+            f"this process may open only {open_files_max()} files, and each watch or waiter needs one; "
+            "raise the limit with `ulimit -n`"
+        )
+    return None
 
 
 def _reason(error: Exception) -> str:

@@ -7,6 +7,7 @@ which node is next. All three are pure. The loop supplies the clock, and tells t
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -52,6 +53,8 @@ async def fail_over(
             raise result.error
         if not isinstance(result, Again):
             return result
+        if attempts.is_at_limit and clock() >= timeouts.limit_deadline:
+            break
         nodes.skip_node(origin)
         origin = only or nodes.current
         await back_off(result.delay_s, timeouts.deadline)
@@ -62,6 +65,8 @@ async def fail_over(
 
 def note_no_response(failure: NoResponse, origin: str, attempts: Attempts, nodes: Nodes) -> Again | Fail:
     """Records that the node at `origin` has not responded, and returns the next step."""
+    if failure.at_limit and not failure.connected:
+        return attempts.held_back(str(failure))
     nodes.note_silence(origin, asyncio.get_running_loop().time())
     return attempts.lost(str(failure)) if failure.connected else attempts.not_sent(str(failure))
 
@@ -141,6 +146,7 @@ class Timeouts:
     pace: Pace
     attempt_s: float  # the timeout of the next attempt, if that much time is left
     needed_s: float = 0.0  # an attempt with less time than this is unlikely to get its response
+    limit_deadline: float = math.inf  # until when the request is repeated although a limit refuses it
 
     def next_s(self, now: float) -> float:
         """Returns the timeout of an attempt that begins now. An urgent request saves half of its time for

@@ -44,7 +44,7 @@ from raftkv.client.encoding import Json, fields_of_key
 from raftkv.client.responses import Response, deadline_exceeded
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, origin_of
 from raftkv.client.transport.cache import Cache
-from raftkv.client.transport.connections import Connections, NoResponse, Race
+from raftkv.client.transport.connections import Connections, NoResponse, Race, Span
 from raftkv.client.transport.failover import Nodes, Pace, Timeouts, fail_over, note_no_response
 
 TIMEOUT_SECONDS_MIN: Final = 0.001  # for a request whose time has run out, since a timeout must be positive
@@ -69,6 +69,11 @@ class Request:
     body: bytes = b""
     headers: Mapping[str, str] = field(default_factory=dict)
     wait_s: float = 0.0  # how long it asks the node to wait for something
+
+    @property
+    def waits_on_node(self) -> bool:
+        """Whether it is a long poll, during which a healthy node is silent."""
+        return self.wait_s > 0 or "timeout" in self.query
 
     def url(self, origin: str) -> URL:
         tail = "?" + urlencode(self.query, quote_via=quote) if self.query else ""
@@ -131,8 +136,7 @@ class Requests:
         """Sends a GET to any node, or to the node with the URL `only`."""
         attempts = Attempts(write=False, keyed=False, random=self.random, patient=self._patient)
         request = Request("GET", path, query or {}, headers=headers or {})
-        waits_on_node = "timeout" in request.query  # a long poll, during which a healthy node is silent
-        pace = Pace.PROMPT if self._patient and not waits_on_node else Pace.RELAXED
+        pace = Pace.PROMPT if self._patient and not request.waits_on_node else Pace.RELAXED
         return await self._race(attempts, request, self.deadline(timeout_s), only=only, pace=pace)
 
     async def send(
@@ -182,14 +186,28 @@ class Requests:
         return await self._race(attempts, keyed, deadline, to_leader=True, pace=Pace.PROMPT)
 
     async def open(
-        self, path: str, query: Query, *, accept: str | None = None, deadline: float | None = None
+        self,
+        path: str,
+        query: Query,
+        *,
+        accept: str | None = None,
+        waits: bool = False,
+        deadline: float | None = None,
     ) -> Stream:
-        """Starts a streaming GET on any node. Without a `deadline`, it retries for ever."""
+        """Starts a streaming GET on any node. `waits` marks a stream that has no end, as a watch's.
+
+        Without a `deadline`, it waits for ever for an outage to end. But a limit may never lift by itself, so
+        it raises Unavailable if limits still refuse it after the client's timeout.
+        """
         attempts = Attempts(write=False, keyed=False, random=self.random)
         request = Request("GET", path, query, headers={} if accept is None else {"Accept": accept})
         deadline = math.inf if deadline is None else deadline
         timeouts = Timeouts(deadline=deadline, pace=Pace.PROMPT, attempt_s=ATTEMPT_SECONDS_FIRST)
-        return await fail_over(partial(self._open_at, attempts, request), attempts, timeouts, self.nodes)
+        if deadline == math.inf:
+            timeouts.limit_deadline = self.deadline()
+        attempt = partial(self._open_at, attempts, request, waits=waits)
+        async with self.connections.watch_turn(deadline) if waits else nullcontext():
+            return await fail_over(attempt, attempts, timeouts, self.nodes)
 
     async def open_once(
         self,
@@ -245,6 +263,7 @@ class Requests:
         """Returns the complete, successful response, or raises ClientError. With `to_leader`, the first
         attempt goes to the leader if it is known. With `only`, all go to the node with that URL."""
         send = race.request if race else partial(self.connections.request, fresh=not attempts.repeatable)
+        send = partial(send, span=Span.WAIT if request.waits_on_node else Span.BRIEF)
 
         async def attempt(origin: str, timeout_s: float) -> Response | Again | Fail:
             url = request.url(origin)
@@ -265,11 +284,12 @@ class Requests:
         timeout_s: float,
         *,
         body: AsyncIterator[bytes] | None = None,
+        waits: bool = False,
     ) -> Stream | Again | Fail:
         """Like `open_once`, but raises NoResponse."""
         url = request.url(origin)
         response = await self.connections.open(
-            request.method, url, body, request.headers, timeout_s=timeout_s
+            request.method, url, body, request.headers, waits=waits, timeout_s=timeout_s
         )
         if isinstance(response, aiohttp.ClientResponse):
             self.has_reached_a_node = True

@@ -4,19 +4,22 @@ aiohttp's defaults don't suit requests whose outcome must be known. A session fr
 
 - never resends a request by itself (`send_once`);
 - records whether a request got a connection (`Link`);
-- opens new connections one after another (`_pacing`);
+- opens new connections one after another (`_pacing`), and has no limit on them at which a request would wait;
 - leaks no socket when it is closed, and leaves its sockets alone in a forked child (`_Connector`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
+import resource
+import socket
 import ssl
 from collections.abc import Mapping
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 import aiohttp
@@ -24,18 +27,23 @@ from aiohttp.abc import AbstractResolver
 
 from raftkv.net.resolver import Resolver
 
-CONNECTIONS_MAX: Final = 512
+SPARE_FILES_MAX: Final = 64  # the file descriptors that long waits leave to the rest of the process
+SPARE_FILES_DIVISOR: Final = 16  # Under a low limit on open files, they leave this fraction instead.
+
+
+class Pool(NamedTuple):
+    """A kind of connection. Each has a session of its own."""
+
+    fresh: bool  # Each connection serves one request.
+    waits: bool  # It serves long waits, which must not take over the idle connections of other requests.
 
 
 def open_session(
-    headers: Mapping[str, str], tls: ssl.SSLContext | None, resolver: Resolver, *, fresh: bool
+    headers: Mapping[str, str], tls: ssl.SSLContext | None, resolver: Resolver, pool: Pool
 ) -> aiohttp.ClientSession:
-    """Returns a session on the running loop. With `fresh`, it uses each connection for one request."""
-    connector = _Connector(
-        resolver, limit=CONNECTIONS_MAX, force_close=fresh, ssl=True if tls is None else tls
-    )
+    """Returns a session on the running loop."""
     return aiohttp.ClientSession(
-        connector=connector,
+        connector=_Connector(resolver, pool, ssl=True if tls is None else tls),
         headers={"User-Agent": "raftkv-python", **headers},
         skip_auto_headers=("Content-Type",),
         auto_decompress=True,
@@ -87,6 +95,7 @@ def _original_errors() -> aiohttp.TraceConfig:
 class Link:
     """Records whether an attempt got a connection. Until then, no node can have received the request."""
 
+    is_queued = False  # whether it is waiting for other requests of its client to end
     established = False
     body: aiohttp.StreamReader | None = None  # once the response has begun
 
@@ -125,6 +134,27 @@ def _pacing() -> aiohttp.TraceConfig:
     return tracing
 
 
+def open_files_max() -> int:
+    """Returns the limit of this process, which `ulimit -n` sets."""
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+def _socket_for_long_wait(address: tuple[Any, ...]) -> socket.socket:
+    """Fails as if the process were out of file descriptors while a few are left. Otherwise watches could take
+    the last one, and a lock would be lost because its renewal can't connect.
+
+    A new descriptor has the lowest number that is free, so all those below it are in use.
+    """
+    family, kind, protocol, *_ = address
+    created = socket.socket(family, kind, protocol)
+    limit = open_files_max()
+    spare = min(SPARE_FILES_MAX, limit // SPARE_FILES_DIVISOR)
+    if limit != resource.RLIM_INFINITY and created.fileno() >= limit - spare:
+        created.close()
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+    return created
+
+
 class _Connector(aiohttp.TCPConnector):
     """Keeps track of every connection until it is closed.
 
@@ -133,13 +163,12 @@ class _Connector(aiohttp.TCPConnector):
     is closed meanwhile, their sockets leak.
     """
 
-    def __init__(
-        self, resolver: Resolver, *, limit: int, force_close: bool, ssl: ssl.SSLContext | bool
-    ) -> None:
+    def __init__(self, resolver: Resolver, pool: Pool, *, ssl: ssl.SSLContext | bool) -> None:
         self._pid = os.getpid()
         super().__init__(
-            limit=limit,
-            force_close=force_close,
+            limit=0,
+            force_close=pool.fresh,
+            socket_factory=_socket_for_long_wait if pool.waits else None,
             ssl=ssl,
             resolver=cast(AbstractResolver, resolver),
             use_dns_cache=False,

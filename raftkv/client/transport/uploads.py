@@ -18,7 +18,7 @@ from typing import IO, Final
 
 from raftkv.client.responses import NO_STATUS, OutcomeUnknown, Problem, Response
 from raftkv.client.retry import CUT_OFF, Accept, Attempts, Fail
-from raftkv.client.transport.connections import Connections, NoResponse
+from raftkv.client.transport.connections import Connections, NoResponse, Span
 from raftkv.client.transport.failover import back_off
 from raftkv.client.transport.requests import ATTEMPT_SECONDS_FIRST, Request, Requests
 from raftkv.system.threads import in_thread
@@ -164,10 +164,11 @@ class _Attempt:
 
     async def run(self, connections: Connections, request: Request, origin: str) -> Response | _Unanswered:
         """Sends the request. If reading the file fails, raises that error."""
+        url = request.url(origin)
         try:
             async with self._timeout:
                 return await connections.request(
-                    request.method, request.url(origin), self._body(), request.headers, fresh=True
+                    request.method, url, self._body(), request.headers, fresh=True, span=Span.TRANSFER
                 )
         except (NoResponse, TimeoutError) as failure:
             if self._file_error is not None:

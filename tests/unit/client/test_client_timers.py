@@ -12,11 +12,12 @@ import aiohttp
 import pytest
 
 from cluster.diagnosis.survey import Node, query_node
-from raftkv.client import Client, LockLost, QueueEmpty, Unavailable
+from raftkv.client import Client, LockHeld, LockLost, QueueEmpty, Unavailable
 from raftkv.client.responses import Response
 from raftkv.client.transport.connections import Connections
 from raftkv.net.resolver import Resolver
 from tests.unit.client.virtual import NEVER_S, virtual_runner
+from tests.unit.fake_node import FakeNode, problem
 
 URL = "http://127.0.0.1:1"  # Nothing connects to it.
 TIMEOUT_S = 15.0
@@ -144,3 +145,11 @@ def test_a_slow_lookup_does_not_count_against_a_surveyed_node(runner, cluster, m
     cluster.read_s = NEVER_S
     monkeypatch.setattr(Resolver, "learn", learn)
     assert runner.run(survey()).name == "n1"
+
+
+async def test_a_lease_that_expires_during_the_last_wait_ends_in_lock_held() -> None:
+    """The caller knows nothing of the lease, and catches only LockHeld."""
+    replies = problem(404, "lease_not_found"), problem(409, "lock_held")
+    async with FakeNode(*replies) as node, Client(node.url) as client:
+        with pytest.raises(LockHeld):
+            await client.lock("jobs", wait_s=0).__aenter__()

@@ -1,0 +1,144 @@
+"""Watches and waiters never starve a client's other work, and a limit that they meet is named."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import resource
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
+
+import pytest
+
+from cluster.local import LocalCluster, find_base_port
+from raftkv.client import Client, Unavailable, coordination
+from raftkv.client.transport import connections
+from tests.waiting import HANG_S, until
+
+
+@contextmanager
+def open_files_max(count: int) -> Iterator[None]:
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (count, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+@asynccontextmanager
+async def running(calls: list) -> AsyncIterator[list[asyncio.Task]]:
+    tasks = list(map(asyncio.ensure_future, calls))
+    try:
+        yield tasks
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def start_watches(client: Client, count: int, stack: AsyncExitStack) -> None:
+    for _ in range(count):
+        watch = await stack.enter_async_context(aclosing(client.watch("news", initial=True)))
+        assert (await anext(watch)).value == b"old"
+
+
+async def hold_a_lock_beside(client: Client, *, watches: int, waiters: int, ttl_s: float) -> None:
+    async def watch() -> None:
+        async for change in client.watch("news", initial=True):
+            heard[change.value] += 1
+
+    async def wait() -> None:
+        async with client.lock("jobs", ttl_s=60):
+            pass
+
+    async def wait_until_heard(news: bytes) -> None:
+        await until(lambda: heard[news] == watches or any(task.done() for task in tasks))
+        assert [task.result() for task in tasks if task.done()] == []
+
+    heard = {b"old": 0, b"new": 0}
+    await client.put("news", "old")
+    async with (
+        client.lock("jobs", ttl_s=ttl_s) as lock,
+        running([watch() for _ in range(watches)] + [wait() for _ in range(waiters)]) as tasks,
+    ):
+        await wait_until_heard(b"old")
+        async with asyncio.timeout(HANG_S):
+            while len((await client.lock_holder("jobs"))["waiting"]) < waiters:
+                pass
+        renewed_until = lock._held_until + ttl_s
+        await until(lambda: lock._held_until > renewed_until)  # It has now outlived a whole TTL.
+        await client.put("news", "new", lock=lock)
+        await wait_until_heard(b"new")
+        assert [item.value async for item in client.export("news")] == [b"new"]
+
+
+@pytest.mark.slow
+async def test_long_waits_take_no_turn_from_other_requests(client, monkeypatch) -> None:
+    monkeypatch.setattr(connections, "BRIEF_REQUESTS_MAX", 2)
+    await hold_a_lock_beside(client, watches=600, waiters=20, ttl_s=3)
+
+
+@pytest.mark.soak
+async def test_a_client_keeps_its_lock_beside_5000_watches_and_1000_waiters(tmp_path) -> None:
+    with open_files_max(16_384), LocalCluster(tmp_path, nodes=1, base_port=find_base_port(2)) as cluster:
+        cluster.start_all()
+        cluster.wait_ready()
+        async with Client(cluster.api_urls()) as client:
+            await hold_a_lock_beside(client, watches=5000, waiters=1000, ttl_s=10)
+
+
+async def test_watches_leave_the_last_file_descriptors_to_other_requests(raftkv_node) -> None:
+    raftkv_node.client.put("news", "old")
+    async with Client(raftkv_node.url, timeout_s=0.1) as client, AsyncExitStack() as stack:
+        stack.enter_context(open_files_max(1024))
+        await start_watches(client, 1, stack)
+        while (descriptor := os.open(os.devnull, os.O_RDONLY)) < 1024 - 64:
+            stack.callback(os.close, descriptor)
+        os.close(descriptor)
+
+        with pytest.raises(Unavailable, match=r"client_limit: .* only 1024 files.*ulimit -n"):
+            await start_watches(client, 1, stack)
+        assert (await client.get("news", timeout_s=100)).value == b"old"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("raftkv_settings", [{"connections_max": 10}])
+async def test_a_watch_that_a_node_has_no_room_for_names_its_limit(raftkv_node) -> None:
+    raftkv_node.client.put("news", "old")
+    async with Client(raftkv_node.url, timeout_s=0.5) as client, AsyncExitStack() as stack:
+        with pytest.raises(Unavailable, match="--connections-max"):
+            await start_watches(client, 11, stack)
+
+
+async def test_a_request_that_never_gets_its_turn_names_the_limit(monkeypatch) -> None:
+    async def stay_silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        accepted.set()
+        await reader.read()
+        writer.close()
+
+    monkeypatch.setattr(connections, "BRIEF_REQUESTS_MAX", 1)
+    accepted = asyncio.Event()
+    async with await asyncio.start_server(stay_silent, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with Client(url, timeout_s=100) as client, running([client.get("first")]):
+            await accepted.wait()
+            with pytest.raises(Unavailable, match=r"client_limit: .* has 1 other requests in flight"):
+                await client.put("second", "", timeout_s=0.05)
+
+
+async def test_waiters_in_a_crowd_get_the_lock_one_at_a_time(client, monkeypatch) -> None:
+    async def work() -> None:
+        async with client.lock("jobs", ttl_s=60) as lock:
+            await client.incr("done", lock=lock)
+
+    monkeypatch.setattr(coordination, "LOCK_REQUESTS_PER_S", 1)
+    await asyncio.gather(*(work() for _ in range(10)))
+    assert (await client.get("done")).value == b"10"
+
+
+@pytest.mark.parametrize("raftkv_settings", [{"timeout_seconds_max": 5}])
+async def test_a_crowd_also_waits_on_a_node_that_allows_only_short_waits(client, monkeypatch) -> None:
+    monkeypatch.setattr(coordination, "LOCK_REQUESTS_PER_S", 0.1)
+    async with client.lock("jobs") as lock:
+        assert lock.held
