@@ -8,6 +8,10 @@
 Three tasks share the unfinished lines, the `_Window`. `_read` adds a line for each of the caller's
 operations, the *source*. aiohttp's task takes lines out in chunks and sends them. `_send_all` opens the
 streams and reads the responses, which a node sends in the order of the lines.
+
+A node begins its response at once, so one stream can carry the whole batch. But a proxy such as nginx passes
+on a request only when its body is complete, and limits its size. So a stream whose response doesn't begin is
+ended, and the next one continues the batch.
 """
 
 from __future__ import annotations
@@ -39,6 +43,9 @@ from raftkv.client.transport.requests import (
 
 IN_FLIGHT_BYTES_MAX: Final = 8 << 20
 CHUNK_BYTES: Final = 64 << 10  # lines are sent in chunks of about this size
+BUFFERED_BYTES_MAX: Final = 512 << 10  # are sent before the response begins; nginx allows 1 MiB by default
+RESPONSE_BEGINS_S: Final = 0.5  # how long a stream then waits for the response to begin
+BUFFERING_ASSUMED_S: Final = 10.0  # Later streams skip that wait, but not for ever: a node may just be slow.
 LINE_SECONDS_MAX: Final = 100.0  # per line; shorter than the retention of idempotency keys
 SILENCE_SECONDS_MAX: Final = 10.0  # a stream that owes a response counts as lost after this long
 SILENCE_DOUBLINGS_MAX: Final = 2
@@ -92,7 +99,7 @@ class _Line:
     key: object  # as the caller gave it; it only keeps two lines for one key apart
     body: bytes
     attempts: Attempts
-    deadline: float  # on the event loop's clock; it is checked only between two streams
+    added_at: float  # on the event loop's clock; its age is checked only after a stream has failed
 
 
 class _BatchSender:
@@ -108,6 +115,7 @@ class _BatchSender:
         self._source_error: Exception | None = None  # what the source has raised
         self._silent_streams = 0  # in a row; each doubles the next wait, since a large line may just be slow
         self._has_responded = False  # a response proves the endpoints right, so longer waits are worthwhile
+        self._buffered_until = -math.inf  # until then, a proxy is assumed to hold back each request
 
     async def run(self, operations: AsyncIterable[Operation] | Iterable[Operation]) -> None:
         """Returns when every operation has its result. If the source raises an error, the lines before it are
@@ -141,14 +149,11 @@ class _BatchSender:
             document["idempotency_key"] = f"{self._client_id}/{number}"
         body = msgspec.json.encode(document) + b"\n"
         attempts = Attempts(write=writes, keyed=writes, random=self._requests.random)
-        deadline = asyncio.get_running_loop().time() + LINE_SECONDS_MAX
-        if not self._has_responded:
-            deadline = min(deadline, self._requests.deadline())
-        self._window.add(_Line(number, _key_of(operation), body, attempts, deadline))
+        self._window.add(_Line(number, _key_of(operation), body, attempts, asyncio.get_running_loop().time()))
 
     async def _send_all(self) -> None:
         """Opens one stream after another until every line has its result."""
-        nodes = self._requests.nodes
+        nodes, clock = self._requests.nodes, asyncio.get_running_loop().time
         request = Request("POST", "/v1/batch", headers={"Content-Type": "application/x-ndjson"})
         attempts = Attempts(write=True, keyed=True, random=self._requests.random)
         origin = nodes.choose(to_leader=True)
@@ -157,11 +162,15 @@ class _BatchSender:
         while await self._window.wait_for_lines():
             done_before = self._window.finished_count
             timeout_s = min(attempt_timeout_s, self._open_timeout_s())
+            body = _Body(self._window, is_buffered=clock() < self._buffered_until)
             opened = await self._requests.open_once(
-                attempts, request, self._window.chunks(), origin, timeout_s=timeout_s
+                attempts, request, body.chunks(), origin, timeout_s=timeout_s
             )
             if isinstance(opened, Stream):
-                step = await self._receive(opened.response, attempts)
+                body.response_began.set()
+                if body.has_waited_in_vain:
+                    self._buffered_until = clock() + BUFFERING_ASSUMED_S
+                step = await self._receive(opened.response, body, attempts)
             else:
                 step = opened
                 attempt_timeout_s *= 2
@@ -176,28 +185,35 @@ class _BatchSender:
                     origin = nodes.choose(to_leader=True)
                     await asyncio.sleep(delay_s)
                 case Accept():
-                    pass
-            for line in self._window.pop_expired(asyncio.get_running_loop().time()):
+                    continue
+            for line in self._window.pop_added_before(clock() - self._line_timeout_s):
                 self._finish(line, LineResult(line.number, answer={}, error=line.attempts.out_of_time()))
 
     def _open_timeout_s(self) -> float:
         """Returns how long to wait for a stream to open: not beyond the deadline of its first line."""
-        return max(ANSWER_SECONDS, self._window.next_deadline - asyncio.get_running_loop().time())
+        deadline = self._window.next_added_at + self._line_timeout_s
+        return max(ANSWER_SECONDS, deadline - asyncio.get_running_loop().time())
 
-    async def _receive(self, response: aiohttp.ClientResponse, attempts: Attempts) -> Step:
+    @property
+    def _line_timeout_s(self) -> float:
+        return LINE_SECONDS_MAX if self._has_responded else min(LINE_SECONDS_MAX, self._requests.timeout_s)
+
+    async def _receive(self, response: aiohttp.ClientResponse, body: _Body, attempts: Attempts) -> Step:
         """Reads a stream to its end, closes it, and returns the next step."""
         step: Step = Accept()
         with contextlib.suppress(aiohttp.ClientError):  # raised if the response ends before the body
             async with response:
-                step = await self._match_responses(response, attempts)
+                step = await self._match_responses(response, body, attempts)
         return step
 
-    async def _match_responses(self, response: aiohttp.ClientResponse, attempts: Attempts) -> Step:
+    async def _match_responses(
+        self, response: aiohttp.ClientResponse, body: _Body, attempts: Attempts
+    ) -> Step:
         """Matches each response to its line. Returns Accept if the stream ended cleanly."""
         step: Step = Accept()
         silence_s = SILENCE_SECONDS_MAX * 2 ** min(self._silent_streams, SILENCE_DOUBLINGS_MAX)
         try:
-            async for text in read_lines(response, silence_s, is_idle=self._window.awaits_source):
+            async for text in read_lines(response, silence_s, is_idle=body.awaits_source):
                 self._silent_streams = 0
                 if not self._window.awaits_response():  # the node is aborting the stream, as after a timeout
                     return attempts.lost(f"batch on {response.url.origin()}: {text[:200]!r}")
@@ -237,6 +253,41 @@ class _BatchSender:
         self._on_result(result)
 
 
+class _Body:
+    """The body of one stream. With `is_buffered`, it doesn't wait for the response to begin."""
+
+    def __init__(self, window: _Window, *, is_buffered: bool) -> None:
+        self._window = window
+        self._is_buffered = is_buffered
+        self._has_ended = False
+        self.response_began = asyncio.Event()
+        self.has_waited_in_vain = False  # for the response to begin
+
+    async def chunks(self) -> AsyncIterator[bytes]:
+        """Yields lines until the source ends. Stops early if the response doesn't begin, or if a line must be
+        retried, so that the retry can go to another node."""
+        window = self._window
+        if await window.wait_for_lines() and not window.has_retries:
+            yield window.pop_chunk(BUFFERED_BYTES_MAX)
+        if not window.is_drained and await self._await_response():
+            while await window.wait_for_lines() and not window.has_retries:
+                yield window.pop_chunk(CHUNK_BYTES)
+        self._has_ended = True
+
+    def awaits_source(self) -> bool:
+        """Whether the stream is silent only because the source is, so the node is not to blame."""
+        return not self._has_ended and not self._window.awaits_response()
+
+    async def _await_response(self) -> bool:
+        if not self._is_buffered:
+            try:
+                async with asyncio.timeout(RESPONSE_BEGINS_S):
+                    await self.response_began.wait()
+            except TimeoutError:
+                self.has_waited_in_vain = not self.response_began.is_set()
+        return self.response_began.is_set()
+
+
 class _Window:
     """The lines that have no result yet. A line counts against the limits from `add` until `release`.
     Whoever pops a line must pass it to `release` or `retry_later`."""
@@ -257,9 +308,9 @@ class _Window:
         return self._numbers.done_count
 
     @property
-    def next_deadline(self) -> float:
-        """The deadline of the line that will be sent next."""
-        return self._unsent[0].deadline if self._unsent else math.inf
+    def next_added_at(self) -> float:
+        """When the line that will be sent next was added."""
+        return self._unsent[0].added_at if self._unsent else math.inf
 
     async def wait_for_room(self, key: object) -> None:
         """Waits until the limits allow another line, and every earlier line for this key is finished."""
@@ -287,20 +338,23 @@ class _Window:
             await self._to_send.wait()
         return bool(self._unsent or self._to_retry)
 
-    async def chunks(self) -> AsyncIterator[bytes]:
-        """Yields lines until the source ends. Stops early if a line must be retried, so that the retry can go
-        to another node."""
-        while await self.wait_for_lines() and not self._to_retry:
-            chunk = bytearray()
-            while self._unsent and len(chunk) < CHUNK_BYTES:
-                line = self._unsent.popleft()
-                self._sent.append(line)
-                chunk += line.body
-            yield bytes(chunk)
+    @property
+    def has_retries(self) -> bool:
+        return bool(self._to_retry)
 
-    def awaits_source(self) -> bool:
-        """Whether the stream is silent only because the source is, so the node is not to blame."""
-        return not (self._sent or self._to_retry or self._source_ended)
+    @property
+    def is_drained(self) -> bool:
+        """Whether every line of the batch has been sent."""
+        return self._source_ended and not self._unsent
+
+    def pop_chunk(self, bytes_max: int) -> bytes:
+        """Returns the next lines, which now count as sent. The first may exceed the limit."""
+        chunk = bytearray()
+        while self._unsent and (not chunk or len(chunk) + len(self._unsent[0].body) <= bytes_max):
+            line = self._unsent.popleft()
+            self._sent.append(line)
+            chunk += line.body
+        return bytes(chunk)
 
     def awaits_response(self) -> bool:
         return bool(self._sent)
@@ -323,8 +377,8 @@ class _Window:
         self._sent.clear()
         self._unsent.extendleft(reversed(pending))
 
-    def pop_expired(self, now: float) -> list[_Line]:
-        expired = [line for line in self._unsent if line.deadline < now]
+    def pop_added_before(self, time: float) -> list[_Line]:
+        expired = [line for line in self._unsent if line.added_at < time]
         for line in expired:
             self._unsent.remove(line)
         return expired

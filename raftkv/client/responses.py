@@ -291,6 +291,8 @@ def problem_of(response: Response, *, write: bool) -> Problem:
 def _describe_foreign_response(response: Response) -> str:
     """Describes a response from another server, to reveal a wrong address. HTML bodies are left out."""
     description = f"status {response.status} from a proxy or another server, not from a raftkv node"
+    if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        description += "; raise its limit on the size of a request, which in nginx is client_max_body_size"
     text = response.body[:_QUOTED_BYTES_MAX].decode(errors="replace").strip()
     return description if not text or text.startswith("<") else f"{description}: {text}"
 
