@@ -24,7 +24,7 @@ The parts of the state:
 
 What they are built from:
 
-    table.py         an ordered table, stored in small blocks; `portions.py` reads its ranges
+    table.py         an ordered table, stored in small blocks; `block_slices.py` reads its ranges
     prefixes.py      converts between prefixes and ranges of keys
     sorting.py       orders a range by key, value or revision
     collector.py     keeps Python's garbage collector away from the data

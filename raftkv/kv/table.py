@@ -18,7 +18,7 @@ halving a block wastes nothing.
 A `TableView` shows the table as it was when the view was taken. Before a change the table notifies its open
 views, and they keep the old values that they still need.
 
-Range reads go block by block. A *portion* is the part of a range that lies in one block (`portions.py`).
+Range reads go block by block. A *slice* is the part of a range that lies in one block (`block_slices.py`).
 
 A copy shares its blocks with the original, and each side copies a shared block before it changes it. So a
 copy costs a pointer for each block, and another thread may use it while the original goes on changing.
@@ -31,8 +31,8 @@ from collections.abc import Collection, Iterator, Sequence
 from operator import lt
 from weakref import WeakSet
 
+from raftkv.kv.block_slices import Block, BlockSlice, ExtraBytes, Pairs, keys_within, read_pairs
 from raftkv.kv.collector import release, untracked
-from raftkv.kv.portions import Block, ExtraBytes, Pairs, Portion, keys_within, read_pairs
 
 __all__ = ["Block", "Table", "TableView", "append_sorted"]
 
@@ -191,10 +191,10 @@ class Table:
         They are read only, and valid while the table exists and does not change."""
         at = bisect_right(self._lows, start) - 1
         while self._begins_below(at, end):
-            portion = self._portion(at, start, end)
-            block = portion.block
-            if not portion.is_whole:
-                block = {key: block[key] for key in keys_within(block, start, portion.end)}
+            block_slice = self._slice(at, start, end)
+            block = block_slice.block
+            if not block_slice.is_whole:
+                block = {key: block[key] for key in keys_within(block, start, block_slice.end)}
             if block:
                 yield block
             at += 1
@@ -206,19 +206,19 @@ class Table:
         yields a pair.
         """
         return read_pairs(
-            self.first_portion, start, end, count=count, bytes_max=bytes_max, extra_bytes=self.extra_bytes
+            self.first_slice, start, end, count=count, bytes_max=bytes_max, extra_bytes=self.extra_bytes
         )
 
-    def first_portion(self, start: bytes, end: bytes | None) -> Portion:
+    def first_slice(self, start: bytes, end: bytes | None) -> BlockSlice:
         """Returns the part of [start, end) that lies in the block of `start`."""
-        return self._portion(bisect_right(self._lows, start) - 1, start, end)
+        return self._slice(bisect_right(self._lows, start) - 1, start, end)
 
-    def _portion(self, at: int, start: bytes, end: bytes | None) -> Portion:
+    def _slice(self, at: int, start: bytes, end: bytes | None) -> BlockSlice:
         """Returns the part of [start, end) that lies in block `at`."""
         block_end = self._lows[at + 1] if at + 1 < len(self._lows) else None
         end = _lower(block_end, end)
         is_whole = start <= self._lows[at] and end == block_end
-        return Portion(self._blocks[at], start, end, is_whole)
+        return BlockSlice(self._blocks[at], start, end, is_whole)
 
     def _begins_below(self, at: int, end: bytes | None) -> bool:
         """Whether there is a block `at`, and it may hold keys below `end`."""
@@ -276,7 +276,7 @@ class Table:
         at = bisect_right(self._lows, start) - 1
         while len(keys) < count and self._begins_below(at, end):
             block = self._blocks[at]
-            removed = self._portion(at, start, end).sorted_keys()[: count - len(keys)]
+            removed = self._slice(at, start, end).sorted_keys()[: count - len(keys)]
             olds = list(map(block.__getitem__, removed))
             keys += removed
             values += olds
@@ -429,9 +429,9 @@ class TableView:
         """Returns the next keys and their values, or none at the end. The limits are as in `Table.read`."""
         if self._next is None:
             return [], []
-        first_portion = self._first_old_portion if self._kept.count else self._table.first_portion
+        first_slice = self._first_old_slice if self._kept.count else self._table.first_slice
         keys, values, self._next = read_pairs(
-            first_portion,
+            first_slice,
             self._next,
             self._end,
             count=count,
@@ -444,14 +444,14 @@ class TableView:
             self._kept.drop_blocks_below(self._next)
         return keys, values
 
-    def _first_old_portion(self, start: bytes, end: bytes | None) -> Portion:
-        """Like `Table.first_portion`, with the changes since the view was taken undone.
+    def _first_old_slice(self, start: bytes, end: bytes | None) -> BlockSlice:
+        """Like `Table.first_slice`, with the changes since the view was taken undone.
 
-        The portion also ends with the block of old values. After many deletions, one block of the table could
+        The slice also ends with the block of old values. After many deletions, one block of the table could
         otherwise span thousands of them.
         """
-        old = self._kept.first_portion(start, end)
-        current = self._table.first_portion(start, old.end)
+        old = self._kept.first_slice(start, end)
+        current = self._table.first_slice(start, old.end)
         changed = keys_within(old.block, start, current.end)
         if not changed:
             return current
@@ -461,7 +461,7 @@ class TableView:
                 block.pop(key, None)
             else:
                 block[key] = old.block[key]
-        return Portion(block, start, current.end, current.is_whole)
+        return BlockSlice(block, start, current.end, current.is_whole)
 
     def skip_to(self, key: bytes | None) -> None:
         """Leaves out the keys below `key`, or all that remain if it is None."""

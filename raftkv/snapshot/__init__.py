@@ -16,7 +16,7 @@ doesn't exist.
     encrypted.py   encrypts the files of that directory
     loader.py      verifies a snapshot, and loads it into a state machine
     conversion.py  converts a snapshot to format 5, for the downloads of older clients
-    lull.py        when an early snapshot is worth it, to shorten a restart
+    replay_cost.py when an early snapshot is worth it, to shorten a restart
 
 `raft/snapshots/` decides when to take one, and brings it to followers that are far behind.
 `backup/` copies it to a store outside the cluster.

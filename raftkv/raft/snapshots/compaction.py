@@ -34,7 +34,7 @@ from raftkv.raft.snapshots.retention import (
     LogTrimmer,
 )
 from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.lull import BUSY_LOADS_MAX, Lull, replay_in_loads
+from raftkv.snapshot.replay_cost import BUSY_LOADS_MAX, IdleDetector, replay_in_loads
 from raftkv.snapshot.store import HistoryDisagrees, SnapshotWriter
 
 log = logging.getLogger("raftkv.snapshot")
@@ -338,14 +338,14 @@ class SnapshotSchedule:
     - The *share* lowers them, by a different amount on each member. Otherwise all members would be busy with
       a snapshot at once, and every write would wait. Three voters have the shares 1, 5/6 and 2/3.
 
-    A snapshot is due earlier if a restart would spend too long on the journal (`snapshot/lull.py`).
+    A snapshot is due earlier if a restart would spend too long on the journal (`snapshot/replay_cost.py`).
     """
 
     def __init__(self, core: Core, applier: Applier, limits: CompactionLimits) -> None:
         self._core = core
         self._applier = applier
         self._limits = limits
-        self._lull = Lull()
+        self._idle = IdleDetector()
 
     def may_be_due(self, growth: LogSize) -> bool:
         """Whether the smallest share of the limits is reached. This is much cheaper than `is_due`."""
@@ -366,7 +366,7 @@ class SnapshotSchedule:
     def poll_idle(self, now: float) -> bool:
         """Samples the rate of writes. Returns True at the end of a quiet period, if a restart would take at
         least as long to replay the journal as to load the state."""
-        is_idle = self._lull.has_passed(now, self._applier.machine.open_history.unsaved_writes)
+        is_idle = self._idle.was_idle(now, self._applier.machine.open_history.unsaved_writes)
         return is_idle and self._replay_in_loads >= 1
 
     @property

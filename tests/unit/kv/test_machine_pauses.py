@@ -18,10 +18,10 @@ import pytest
 
 from raftkv.api.request import Request
 from raftkv.kv import collector, sorting
+from raftkv.kv.block_slices import BlockSlice
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, GetRange, Put
-from raftkv.kv.portions import Portion
 from raftkv.kv.table import BLOCK_KEYS_MAX, Table
 from raftkv.rest.keyspace.ranges import export_lines
 from tests.unit.snapshot_samples import reloaded
@@ -44,13 +44,13 @@ def filled(keys: int = KEYS) -> Machine:
 def test_each_snapshot_step_reads_at_most_one_page(monkeypatch: pytest.MonkeyPatch) -> None:
     machine, rng = filled(), random.Random(2)
     records_read: list[int] = []
-    sorted_keys = Portion.sorted_keys
+    sorted_keys = BlockSlice.sorted_keys
 
-    def counted(portion: Portion) -> list[bytes]:
-        records_read.append(len(portion.block))
-        return sorted_keys(portion)
+    def counted(block_slice: BlockSlice) -> list[bytes]:
+        records_read.append(len(block_slice.block))
+        return sorted_keys(block_slice)
 
-    monkeypatch.setattr(Portion, "sorted_keys", counted)
+    monkeypatch.setattr(BlockSlice, "sorted_keys", counted)
     image = machine.image()
     assert records_read == []
     written = read = 0
@@ -110,9 +110,9 @@ def test_a_view_copies_no_block_for_a_change_in_another() -> None:
     items = filled(1_000).items
     view = items.view()
     items.set(items.last_below(None), b"new")
-    portion = view._first_old_portion(b"", None)
-    assert portion.block is items.locate(b"")
-    assert portion.is_whole
+    block_slice = view._first_old_slice(b"", None)
+    assert block_slice.block is items.locate(b"")
+    assert block_slice.is_whole
 
 
 @pytest.mark.parametrize("keys", [10, 11])

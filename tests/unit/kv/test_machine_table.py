@@ -314,9 +314,9 @@ def test_page_cost_is_bounded_after_all_keys_are_deleted_under_a_view() -> None:
     view = table.view()
     assert len(table.delete_first(b"", None, 5_000)[0]) == 2_000
     for n in range(2_000):
-        portion = view._first_old_portion(b"%04d" % n, None)
-        assert len(portion.block) <= 2 * table_module.BLOCK_KEYS_MAX
-        assert portion.end is None or portion.end > b"%04d" % n
+        block_slice = view._first_old_slice(b"%04d" % n, None)
+        assert len(block_slice.block) <= 2 * table_module.BLOCK_KEYS_MAX
+        assert block_slice.end is None or block_slice.end > b"%04d" % n
     assert len(view.read(10)[0]) == 10
     assert len(view.read(5_000)[0]) == 1_990
 

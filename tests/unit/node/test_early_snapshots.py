@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.raft.snapshots.compaction import SnapshotSchedule
 from raftkv.raft.snapshots.retention import CompactionLimits
-from raftkv.snapshot import lull
+from raftkv.snapshot import replay_cost
 from tests.unit.raft.test_engine_level_5 import cluster
 
 
@@ -20,12 +20,12 @@ from tests.unit.raft.test_engine_level_5 import cluster
     ],
 )
 def test_a_snapshot_is_worth_it_if_replay_takes_longer(writes, records, state_bytes, expected) -> None:
-    assert (lull.replay_in_loads(writes, records, state_bytes) >= 1) == expected
+    assert (replay_cost.replay_in_loads(writes, records, state_bytes) >= 1) == expected
 
 
 def test_an_import_is_followed_by_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in {"WRITES_MIN": 50, "LULL_S": 0.5, "LULL_WRITES_PER_S": 10}.items():
-        monkeypatch.setattr(lull, name, value)
+    for name, value in {"WRITES_MIN": 50, "IDLE_S": 0.5, "IDLE_WRITES_PER_S": 10}.items():
+        monkeypatch.setattr(replay_cost, name, value)
     trio = cluster(monkeypatch)
     leader = trio.elect()
     compaction = leader.engine.compaction
@@ -42,11 +42,11 @@ def test_an_import_is_followed_by_one_snapshot(monkeypatch: pytest.MonkeyPatch) 
     assert compaction.snapshots_taken == 1
 
 
-def test_writes_without_a_lull_cause_a_snapshot_before_the_journal_is_full(
+def test_writes_without_a_pause_cause_a_snapshot_before_the_journal_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for name, value in {"WRITES_MIN": 5, "RECORDS_PER_WRITE": 1_000, "LULL_S": 1e9}.items():
-        monkeypatch.setattr(lull, name, value)
+    for name, value in {"WRITES_MIN": 5, "RECORDS_PER_WRITE": 1_000, "IDLE_S": 1e9}.items():
+        monkeypatch.setattr(replay_cost, name, value)
     trio = cluster(monkeypatch)
     leader = trio.elect()
     compaction = leader.engine.compaction

@@ -1,7 +1,7 @@
 """Reads a range in key order from unordered blocks, up to a number of pairs and bytes.
 
-A range is read in *portions*, each of which lies within one block, so no step sorts more than a block.
-A table and its views (`table.py`) differ only in where their portions come from.
+A range is read in *slices*, each of which lies within one block, so no step sorts more than a block.
+A table and its views (`table.py`) differ only in where their slices come from.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Block = dict[bytes, bytes]
 ExtraBytes = Callable[[bytes], int]
 
 
-class Portion(msgspec.Struct, frozen=True, gc=False):
+class BlockSlice(msgspec.Struct, frozen=True, gc=False):
     """The pairs of `block` in [start, end). An `end` of None is unbounded."""
 
     block: Block
@@ -42,7 +42,7 @@ class Pairs(NamedTuple):
 
 
 def read_pairs(
-    first_portion: Callable[[bytes, bytes | None], Portion],
+    first_slice: Callable[[bytes, bytes | None], BlockSlice],
     start: bytes,
     end: bytes | None,
     *,
@@ -52,7 +52,7 @@ def read_pairs(
 ) -> Pairs:
     """Reads from [start, end) until it has `count` pairs, or the pair that reaches `bytes_max`.
 
-    `first_portion` is given the rest of the range, and returns the portion with which that begins.
+    `first_slice` is given the rest of the range, and returns the slice with which that begins.
     """
     keys: list[bytes] = []
     values: list[bytes] = []
@@ -61,23 +61,23 @@ def read_pairs(
     while next_start is not None and len(keys) < count and room > 0:
         if end is not None and next_start >= end:
             return Pairs(keys, values, None)
-        portion = first_portion(next_start, end)
-        new_keys = portion.sorted_keys()
+        block_slice = first_slice(next_start, end)
+        new_keys = block_slice.sorted_keys()
         available = len(new_keys)
         del new_keys[count - len(keys) :]
-        new_values = list(map(portion.block.__getitem__, new_keys))
+        new_values = list(map(block_slice.block.__getitem__, new_keys))
         if bytes_max is not None:
             room -= _truncate(new_keys, new_values, room, extra_bytes)
         keys += new_keys
         values += new_values
         # Appending a zero byte gives the lowest key above the last one.
-        next_start = portion.end if len(new_keys) == available else keys[-1] + b"\0"
+        next_start = block_slice.end if len(new_keys) == available else keys[-1] + b"\0"
     return Pairs(keys, values, next_start)
 
 
 def _truncate(keys: list[bytes], values: list[bytes], room: int, extra_bytes: ExtraBytes | None) -> int:
     """Removes the pairs after the one that fills `room`. Returns the size of those that remain."""
-    if extra_bytes is None:  # Most portions fit, which is cheaper to see than where one must be cut.
+    if extra_bytes is None:  # Most slices fit, which is cheaper to see than where one must be cut.
         size = sum(map(len, keys)) + sum(map(len, values))
         if size <= room:
             return size
