@@ -87,14 +87,14 @@ MUTANTS: tuple[Mutant, ...] = (
             ),
         ),
         episode="forget_the_mirror",
-        seed=133,
+        seed=258,
     ),
     Mutant(
         "one-node-moves-the-cluster",
         "a leader with outdated flags takes the cluster back to the old store",
         (Edit(migration.Migration, "_needs_vote", "not self._is_alias", "False"),),
         episode="move_and_forget_a_node",
-        seed=9,
+        seed=34,
     ),
     Mutant(
         "unreadable-part-is-an-outage",
@@ -115,7 +115,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a new snapshot shares chunks without confirming that the store still has them",
         (Edit(snapshots.PublishedSnapshots, "_claim", "overlap is not None and not", "False and not"),),
         episode="back_up_after_a_loss",
-        seed=20,
+        seed=36,
     ),
     Mutant(
         "leader-applies-its-own-window",
@@ -143,12 +143,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "the restorable spans include moments whose values no store has",
         (Edit(timeline.Timeline, "spans", "self.catalogue.without_values", "()"),),
         episode="lose_a_value",
+        seed=85,
     ),
     Mutant(
         "blocked-object-is-an-outage",
         "a request that times out always counts as a failure of the whole store",
         (Edit(timeouts.ObjectErrors, "_concerns_object", "self._responds()", "False"),),
         episode="block_an_object",
+        seed=9,
     ),
     Mutant(
         "listing-proves-a-loss",
@@ -164,12 +166,14 @@ MUTANTS: tuple[Mutant, ...] = (
             ),
         ),
         episode="shorten_listings",
+        seed=32,
     ),
     Mutant(
         "timeouts-are-fixed",
         "a transfer has the same timeout whatever its size",
         (Edit(timeouts.Pace, "transfer", "size < MEASURED_BYTES_MIN", "True"),),
         episode="thin_a_link",
+        seed=44,
     ),
 )
 read_sources(MUTANTS)
