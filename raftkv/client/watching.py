@@ -10,6 +10,12 @@ node sends one JSON message per line, and a field tells their kinds apart:
 
 A message with only a `revision` reports progress. `Client.watch` yields single changes. `follow` yields whole
 revisions, for mirrors and replicated objects, which must never show half of a transaction.
+
+A program may stop between two changes of one revision, so each change has a *cursor* to resume from:
+
+    57         everything up to revision 57 was delivered
+    57.2       the first 2 changes of revision 57 were delivered, and more follow
+    57:2       the first 2 items of a listing at revision 57 were delivered, and more may follow
 """
 
 from __future__ import annotations
@@ -17,17 +23,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from http import HTTPStatus
-from typing import Any, Final, Literal, Self
+from typing import Any, Final, Literal, NamedTuple, Self
 
 import aiohttp
 import msgspec
 
 from raftkv.client.coordination import WAIT_S
 from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of, key_of
+from raftkv.client.reads import PAGE_ITEMS
 from raftkv.client.responses import Compacted, Item, Problem, Unavailable, deadline_exceeded, integer_of
 from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.transport.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, Mixin, Query, Requests
@@ -36,12 +44,17 @@ log = logging.getLogger("raftkv.client")
 
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
 _NDJSON: Final = "application/x-ndjson"
+_CURSOR: Final = re.compile(r"(?P<revision>[0-9]+)(?:\.(?P<changes>[1-9][0-9]*)|:(?P<items>[1-9][0-9]*))?")
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
     """A change to one key. A delete has no `item`, and its `cause` is "deleted" or "expired". `previous` is
-    set only if the watch requested it."""
+    set only if the watch requested it.
+
+    `cursor` is an opaque string. A watch of the same keys with `after=cursor` begins with the next change,
+    even in the middle of a transaction or of the initial items.
+    """
 
     revision: int
     type: Literal["put", "delete"]
@@ -49,6 +62,7 @@ class Change:
     item: Item | None
     cause: str = ""
     previous: Item | None = None
+    cursor: str = field(default="", repr=False, compare=False)
 
     @property
     def value(self) -> bytes | None:
@@ -124,13 +138,16 @@ class Watching(Mixin):
         prefix: str | None = None,
         start: str | None = None,
         end: str | None = None,
-        after: int | None = None,
+        after: int | str | None = None,
         initial: bool = False,
         previous: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncIterator[Change]:
-        """Yields each change after the revision `after`, by default from the start of the iteration. Changes
-        arrive in order, each exactly once. If a node fails, the watch resumes on another one.
+        """Yields each change after `after`, by default from the start of the iteration. Changes arrive in
+        order, each exactly once. If a node fails, the watch resumes on another one.
+
+        To continue an earlier watch, pass the `cursor` of its last change as `after`. A revision works too,
+        but stands for all changes of that revision, of which a transaction can have several.
 
         >>> written = await client.put("app/colour", "red")
         >>> async for change in client.watch(prefix="app/", initial=True):
@@ -147,7 +164,7 @@ class Watching(Mixin):
         query: dict[str, str | int] = {**fields_of_keys(key=key, prefix=prefix, start=start, end=end)}
         if previous:
             query["previous"] = "true"
-        position = _Position(after)
+        position = _Position.at(after)
         return _Changes(lambda: _watch(self._requests, query, position, initial=initial, timeout_s=timeout_s))
 
     async def changed(self, prefix: str, *, after: int, timeout_s: float) -> bool:
@@ -222,6 +239,25 @@ class _Changes:
         await self._changes.aclose()
 
 
+class _Cursor(NamedTuple):
+    """A parsed cursor. At most one of the two counts is not 0."""
+
+    revision: int
+    changes: int = 0
+    items: int = 0
+
+    @classmethod
+    def parse(cls, text: str) -> _Cursor:
+        if (match := _CURSOR.fullmatch(text)) is None:
+            raise ValueError(f"after must be a revision, or the cursor of a Change, not {text!r}")
+        return cls(*map(int, match.groups("0")))
+
+    def __str__(self) -> str:
+        if self.items:
+            return f"{self.revision}:{self.items}"
+        return f"{self.revision}.{self.changes}" if self.changes else str(self.revision)
+
+
 @dataclass(slots=True)
 class _Position:
     """What a watch has delivered.
@@ -231,9 +267,30 @@ class _Position:
     """
 
     after: int | None  # All changes up to this revision are delivered. None until the watch has a start.
+    resumes_at: _Cursor | None = None  # from an earlier watch, which may have left a part of its revision
     has_started: bool = False  # whether a node has ever accepted the watch
     listed: set[str] = field(default_factory=set)  # the keys of the listing that is in progress
     listed_before: set[str] = field(default_factory=set)  # the keys of listings that were interrupted
+    listing_cursor: str = ""  # of the last item of the first listing
+
+    @classmethod
+    def at(cls, after: int | str | None) -> _Position:
+        if not isinstance(after, str):
+            return cls(after)
+        cursor = _Cursor.parse(after)
+        return cls(cursor.revision - 1 if cursor.changes else cursor.revision, resumes_at=cursor)
+
+    def new_in(self, message: Mapping[str, Any]) -> list[Change]:
+        """Returns the changes of a message that have not been delivered."""
+        changes = _changes_in(message, items_before=len(self.listed))
+        if "items" not in message:
+            cursor = self.resumes_at
+            return changes[cursor.changes :] if cursor and cursor.revision == message["revision"] else changes
+        if self.listed_before:  # A cursor into this listing would miss the deletes since the first.
+            return [replace(change, cursor=self.listing_cursor) for change in changes]
+        if changes:
+            self.listing_cursor = changes[-1].cursor
+        return changes
 
     def restart_listing(self) -> None:
         self.listed_before |= self.listed
@@ -245,7 +302,10 @@ class _Position:
         vanished = sorted(self.listed_before - self.listed)
         self.listed_before.clear()
         self.listed.clear()
-        return [Change(revision, "delete", key, item=None, cause="deleted") for key in vanished]
+        deletes = [
+            Change(revision, "delete", key, None, "deleted", cursor=self.listing_cursor) for key in vanished
+        ]
+        return [*deletes[:-1], *(replace(last, cursor=str(revision)) for last in deletes[-1:])]
 
 
 async def _watch(
@@ -253,6 +313,8 @@ async def _watch(
 ) -> AsyncGenerator[Change, None]:
     """Yields the changes from one node after another. All progress is recorded in `position`, so that a new
     generator can continue where a cancelled one has stopped."""
+    async for change in _rest_of_listing(requests, query, position, timeout_s):
+        yield change
     while True:
         parameters = dict(query)
         if position.after is not None:
@@ -280,7 +342,7 @@ async def _watch(
                     raise Compacted(_problem(message))
                 if "code" in message:  # for example an expired token; the next request sends the new one
                     break
-                for change in _changes_in(message):
+                for change in position.new_in(message):
                     yield change
                 if "items" in message:  # there may be more pages
                     position.listed.update(map(key_of, message["items"]))
@@ -288,6 +350,29 @@ async def _watch(
                     for change in position.advance(message["revision"]):
                         yield change
         requests.nodes.skip_node(origin)
+
+
+async def _rest_of_listing(
+    requests: Requests, query: Query, position: _Position, timeout_s: float | None
+) -> AsyncIterator[Change]:
+    """Yields the initial items that a cursor has not reached, as they were at its revision."""
+    cursor = position.resumes_at
+    if cursor is None or not cursor.items or "key" in query or "key_base64" in query:
+        return
+    selection = {name: value for name, value in query.items() if name != "previous"}
+    listing = {**selection, "revision": cursor.revision, "limit": PAGE_ITEMS}
+    count = 0
+    while True:
+        page = (await requests.read("/v1/kv", listing, timeout_s=timeout_s)).json()
+        for change in _changes_in({**page, "revision": cursor.revision}, items_before=count):
+            count += 1
+            if count > cursor.items:
+                position.resumes_at = cursor._replace(items=count)
+                yield change
+        if not page.get("next_cursor"):
+            position.resumes_at = None
+            return
+        listing["cursor"] = page["next_cursor"]
 
 
 async def follow(
@@ -315,7 +400,7 @@ async def follow(
             async for message in _messages(response):
                 if "code" in message:  # the next request gets a listing, or the error
                     break
-                changes += _changes_in(message)
+                changes += _changes_in(message, items_before=len(changes))
                 if "items" not in message:  # a listing may have more pages, and ends with `ready`
                     after = message["revision"]
                     yield Update(message["revision"], changes, is_listing="ready" in message)
@@ -330,10 +415,15 @@ async def _messages(response: aiohttp.ClientResponse) -> AsyncIterator[dict[str,
             yield msgspec.json.decode(line)
 
 
-def _changes_in(message: Mapping[str, Any]) -> list[Change]:
+def _changes_in(message: Mapping[str, Any], *, items_before: int = 0) -> list[Change]:
+    """`items_before` counts the items on the earlier pages of a listing."""
     revision = message["revision"]
-    changes = [Change(revision, "put", key_of(item), item_of(item)) for item in message.get("items", ())]
-    for change in message.get("changes", ()):
+    changes = [
+        Change(revision, "put", key_of(item), item_of(item), cursor=str(_Cursor(revision, items=count)))
+        for count, item in enumerate(message.get("items", ()), items_before + 1)
+    ]
+    for count, change in enumerate(message.get("changes", ()), 1):
+        is_last = count == len(message["changes"])
         previous = change.get("previous")
         changes.append(
             Change(
@@ -343,6 +433,7 @@ def _changes_in(message: Mapping[str, Any]) -> list[Change]:
                 item=item_of(change) if change["type"] == "put" else None,
                 cause=change.get("cause", ""),
                 previous=None if previous is None else item_of(previous),
+                cursor=str(_Cursor(revision, changes=0 if is_last else count)),
             )
         )
     return changes

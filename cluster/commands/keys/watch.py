@@ -24,7 +24,13 @@ Examples:
 )
 @click.argument("key", required=False)
 @click.option("--prefix", help="Watch every key with this prefix. '' is every key.")
-@click.option("--after", type=click.IntRange(0), help="Start after this revision.")
+@click.option("--after", metavar="REVISION", help="Start after this revision, or after this cursor.")
+@click.option(
+    "--cursors",
+    is_flag=True,
+    help="Print each change's cursor, in a table instead of its revision. It lets --after resume inside a "
+    "transaction.",
+)
 @click.option("--initial", is_flag=True, help="First print what exists now, with the store's revision.")
 @click.option("--count", type=click.IntRange(1), help="Stop after this many changes.")
 @output_option
@@ -32,7 +38,8 @@ Examples:
 def watch(
     key: str | None,
     prefix: str | None,
-    after: int | None,
+    after: str | None,
+    cursors: bool,
     initial: bool,
     count: int | None,
     output: str,
@@ -43,13 +50,17 @@ def watch(
     if (key is None) == (prefix is None):
         raise click.UsageError("give either a KEY or a --prefix")
     timeout_s = click.get_current_context().params["timeout_s"]
-    with suppress(KeyboardInterrupt):
+    try:
         changes = client.watch(key, prefix=prefix, after=after, initial=initial, timeout_s=timeout_s)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    with suppress(KeyboardInterrupt):
         for change in islice(changes, count):
             if output == "json":
-                print_json(_change_json(change))
+                print_json(_change_json(change) | ({"cursor": change.cursor} if cursors else {}))
             else:
-                print_row((change.revision, change.type, change.key, _summary(change)))
+                position = change.cursor if cursors else change.revision
+                print_row((position, change.type, change.key, _summary(change)))
             sys.stdout.flush()
 
 

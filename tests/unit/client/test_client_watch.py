@@ -105,6 +105,22 @@ async def test_keys_removed_during_an_interrupted_list_are_reported_as_deleted()
     assert streams.queries == [{"initial": "true"}, {"initial": "true"}, {"after": 6}]
 
 
+async def test_cursors_lead_back_to_an_interrupted_list_until_its_deletes_are_reported() -> None:
+    streams = ScriptedClient(
+        Stream(5, items(5, "a", "b"), items(5, "c")),
+        Stream(6, items(6, "b"), {"revision": 6, "ready": True}),
+    )
+    changes = streams.watch(initial=True)
+    cursors = [(await anext(changes)).cursor for _ in range(6)]
+    assert cursors == ["5:1", "5:2", "5:3", "5:3", "5:3", "6"]
+
+
+@pytest.mark.parametrize("cursor", ["", "-1", "5.0", "5:", "5.1:1", "five"])
+def test_a_malformed_cursor_is_rejected(cursor: str) -> None:
+    with pytest.raises(ValueError, match="after must be a revision, or the cursor of a Change"):
+        ScriptedClient().watch(after=cursor)
+
+
 async def test_a_long_wait_is_split_into_short_requests() -> None:
     """A client considers a node paused if it takes longer to respond, and tries another."""
     requests: list[dict[str, Any]] = []
