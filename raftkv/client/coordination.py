@@ -150,6 +150,9 @@ class Coordination(Mixin):
 
         If the lock is lost during the block, `Client` cancels the block and raises LockLost. `SyncClient`
         can't cancel a block: check `lock.held`. It raises LockLost at the end of the block.
+
+        The lock of a `SyncClient` can also decorate a function, a coroutine or a generator. Each call then
+        holds the lock while its body runs.
         """
         return Lock(self, "locks", name, ttl_s=ttl_s, wait_s=wait_s, value=value)
 

@@ -82,6 +82,13 @@ class LoopThread:
             raise
         return pending.take_result()
 
+    async def run_from_loop(self, call: Coroutine[Any, Any, T]) -> T:
+        """Like `run`, for a caller on another event loop. The call goes on if that caller is cancelled."""
+        ended = asyncio.Event()
+        pending = self._submit(call, on_end=partial(_call_soon, asyncio.get_running_loop(), ended.set))
+        await ended.wait()
+        return pending.take_result()
+
     def check_running(self) -> None:
         """Raises Unavailable if the loop stays blocked for the client's timeout."""
         self.run_within(asyncio.sleep(0))
@@ -111,7 +118,9 @@ class LoopThread:
         if self._runner is not None:
             self._runner.stop()
 
-    def _submit(self, coroutine: Coroutine[Any, Any, T]) -> _Call[T]:
+    def _submit(
+        self, coroutine: Coroutine[Any, Any, T], on_end: Callable[[], None] | None = None
+    ) -> _Call[T]:
         """Hands a call to the loop, which it starts if necessary. Raises RuntimeError if that can't work."""
         try:
             self._check_caller()
@@ -120,7 +129,7 @@ class LoopThread:
                     raise RuntimeError(CLOSED)
                 if self._runner is None:
                     self._runner = _Runner(self.client, owner=self)
-                call = _Call(coroutine, self._runner.loop)
+                call = _Call(coroutine, self._runner.loop, on_end)
                 if self._closed:  # A signal handler has just closed the client.
                     raise RuntimeError(CLOSED)
                 return call
@@ -145,13 +154,20 @@ class LoopThread:
 
 
 class _Call(Generic[T]):
-    """A coroutine that is scheduled on the loop at once. The public methods are for its caller's thread."""
+    """A coroutine that is scheduled on the loop at once. The public methods are for its caller's thread.
+    A caller that can't block in `wait` passes `on_end`, which the loop then calls instead of waking it."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self,
+        coroutine: Coroutine[Any, Any, T],
+        loop: asyncio.AbstractEventLoop,
+        on_end: Callable[[], None] | None,
+    ) -> None:
         self.loop = loop
         self._coroutine = coroutine
         self._task: asyncio.Task[T] | None = None  # from `_begin` until `take_result`
         self._ended = Wakeup()
+        self._on_end = on_end or self._ended.set
         self._is_abandoned = False  # The caller has given up, and may have reported that nothing was written.
         _call_soon(loop, self._begin)
 
@@ -196,7 +212,7 @@ class _Call(Generic[T]):
 
     def _begin(self) -> None:
         self._task = self.loop.create_task(self._coroutine)
-        self._task.add_done_callback(lambda _: self._ended.set())
+        self._task.add_done_callback(lambda _: self._on_end())
         if self._is_abandoned:
             self._task.cancel()
 

@@ -17,10 +17,16 @@ import inspect
 import io
 import os
 import re
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
-from functools import wraps
-from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+)
+from functools import partial, wraps
+from types import TracebackType
+from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, cast
 
 from raftkv.client.loop_thread import LoopThread
 from raftkv.client.transport.downloads import BLOCK_BYTES, ValueReader
@@ -29,12 +35,13 @@ BATCH_WINDOW_S: Final = 0.005  # the batching window for listings and exports; b
 
 P = ParamSpec("P")
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Synchronous:
     """Wraps an asynchronous object and the thread that it runs on.
 
-    Its subclasses are public, so the methods that serve only the wrappers below have private names.
+    Its subclasses are public, so a method that serves only the wrappers below has a private name.
     """
 
     def __init__(self, asynchronous: Any, thread: LoopThread) -> None:
@@ -72,26 +79,113 @@ class Synchronous:
                 raise
             yield from ready
 
-    @contextmanager
-    def _enter(self, block: AbstractAsyncContextManager[T], wait_s: float | None) -> Iterator[T]:
-        """Adapts an asynchronous context manager to a `with` block. With `wait_s`, entering gives up if the
-        loop is stalled after that time."""
-        wrapper = _Block(block)
-        try:
-            if wait_s is None:
-                yield self.run(wrapper.enter())
-            else:
-                yield self._thread.run_within(wrapper.enter(), wait_s)
-            self._thread.finish(wrapper.leave(None))
-        except BaseException as error:
-            self._thread.finish(wrapper.leave(error), quietly=True)
-            raise
-
 
 def thread_of(wrapper: Synchronous) -> LoopThread:
     """Returns the thread of a blocking client, for a replica that runs there too. As an attribute, it would
     be part of the client's public API."""
     return wrapper._thread
+
+
+class SyncBlock(AbstractContextManager[T]):
+    """An asynchronous context manager, such as a lock, as a `with` block or a decorator.
+
+    As a decorator, it gives each call a block of its own, which lasts as long as the function's body runs.
+    For a coroutine or a generator, that is after the call has returned.
+    """
+
+    def __init__(
+        self, create: Callable[[], AbstractAsyncContextManager[T]], thread: LoopThread, wait_s: float | None
+    ) -> None:
+        self._create = create
+        self._thread = thread
+        self._wait_s = wait_s
+        self._own = self._new()  # It is created now, so that wrong arguments raise at once.
+
+    def __enter__(self) -> T:
+        return self._own.__enter__()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._own.__exit__(kind, error, trace)
+
+    def __call__(self, function: F) -> F:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            with self._new():
+                return _check_has_run(function, function(*args, **kwargs))
+
+        def generator(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
+            with self._new():
+                return (yield from function(*args, **kwargs))
+
+        async def coroutine(*args: Any, **kwargs: Any) -> Any:
+            async with _entered_from_loop(self._create(), self._thread):
+                return await function(*args, **kwargs)
+
+        async def async_generator(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
+            # Python has no asynchronous `yield from`, so this passes on each `asend`, `athrow` and `aclose`.
+            async with _entered_from_loop(self._create(), self._thread):
+                body = function(*args, **kwargs)
+                step = body.asend(None)
+                while True:
+                    try:
+                        item = await step
+                    except StopAsyncIteration:
+                        return
+                    try:
+                        step = body.asend((yield item))
+                    except BaseException as error:  # noqa: BLE001 (the body gets it)
+                        step = body.athrow(error)
+
+        wrapper: Callable[..., Any] = call
+        if inspect.isgeneratorfunction(function):
+            wrapper = generator
+        elif inspect.iscoroutinefunction(function):
+            wrapper = coroutine
+        elif inspect.isasyncgenfunction(function):
+            wrapper = async_generator
+        return cast(F, wraps(function)(wrapper))
+
+    def _new(self) -> AbstractContextManager[T]:
+        return _entered(self._create(), self._thread, self._wait_s)
+
+
+def _check_has_run(function: Callable[..., Any], result: T) -> T:
+    """Raises TypeError if the body is still to run, because another decorator has hidden its kind."""
+    hides_generator = inspect.isgenerator(result) and inspect.isgeneratorfunction(inspect.unwrap(function))
+    if inspect.iscoroutine(result):
+        result.close()  # or Python would warn that it was never awaited
+    elif not hides_generator and not inspect.isasyncgen(result):
+        return result
+    raise TypeError(
+        f"the body of {getattr(function, '__qualname__', function)} would run after its block has ended; "
+        "put this decorator directly above the `def`, or use `with` inside it"
+    )
+
+
+@contextmanager
+def _entered(block: AbstractAsyncContextManager[T], thread: LoopThread, wait_s: float | None) -> Iterator[T]:
+    """Adapts an asynchronous context manager to a `with` block. With `wait_s`, entering gives up if the loop
+    is stalled after that time."""
+    wrapper = _Block(block)
+    try:
+        yield thread.run(wrapper.enter()) if wait_s is None else thread.run_within(wrapper.enter(), wait_s)
+        thread.finish(wrapper.leave(None))
+    except BaseException as error:
+        thread.finish(wrapper.leave(error), quietly=True)
+        raise
+
+
+@asynccontextmanager
+async def _entered_from_loop(block: AbstractAsyncContextManager[T], thread: LoopThread) -> AsyncIterator[T]:
+    """Like `_entered`, for a caller on an event loop. Blocking that loop could stop the lock's holder."""
+    wrapper = _Block(block)
+    try:
+        yield await thread.run_from_loop(wrapper.enter())
+    except BaseException as error:
+        await thread.run_from_loop(wrapper.leave(error))
+        raise
+    await thread.run_from_loop(wrapper.leave(None))
 
 
 class _Block(Generic[T]):
@@ -190,11 +284,12 @@ def watching(
 
 def entering(
     method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[T]],
-) -> Callable[Concatenate[Synchronous, P], AbstractContextManager[T]]:
+) -> Callable[Concatenate[Synchronous, P], SyncBlock[T]]:
     """Wraps a context manager, such as a lock, that may wait for ever unless the call sets a limit."""
 
-    def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> AbstractContextManager[T]:
-        return self._enter(method(self._asynchronous, *args, **kwargs), _timeout_of(kwargs))
+    def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> SyncBlock[T]:
+        create = partial(method, self._asynchronous, *args, **kwargs)
+        return SyncBlock(create, self._thread, _timeout_of(kwargs))
 
     return _copy_metadata(method, call)
 
@@ -208,7 +303,7 @@ def opening(
     def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[ValueFile]:
         block = method(self._asynchronous, *args, **kwargs)
         timeout_s = _timeout_of(kwargs) or self._thread.timeout_s
-        with self._enter(block, timeout_s) as reader, ValueFile(reader, self._thread) as file:
+        with _entered(block, self._thread, timeout_s) as reader, ValueFile(reader, self._thread) as file:
             yield file
 
     return _copy_metadata(method, call)
