@@ -354,6 +354,10 @@ def default_attempts_max() -> int | None:
     return None if Compat.ENDLESS_ATTEMPTS.enabled() else ATTEMPTS_MAX
 
 
+class JobNotStarted(Exception):
+    """Ends the block of a worker that can't run any job. It costs the job no attempt."""
+
+
 class _RenewedLease:
     """A worker's lease, which a task renews until `release`. Unlike the loss of a lock, the loss of this
     lease does not cancel the worker's block."""
@@ -583,6 +587,10 @@ class _Outcomes:
         claim ends with its lease. Raises LockLost if the block succeeds after the claim has ended."""
         try:
             yield
+        except JobNotStarted:
+            with suppress(ClientError):
+                await self._give_back(claim)
+            raise
         except Exception as error:
             with suppress(ClientError):  # The block's own error matters more.
                 await self._fail(claim, f"{type(error).__name__}: {error}")
@@ -604,6 +612,17 @@ class _Outcomes:
         if not await self._end_attempt(claim, [Delete(keys.job), Delete(keys.claim), Delete(keys.attempts)]):
             detail = f"the job {keys.job} was given to another worker, or deleted"
             raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "not_applied", retryable=False))
+
+    async def _give_back(self, claim: _Claim) -> None:
+        """Undoes the claim, so that the job is as it was before."""
+        keys, attempts = claim.keys, claim.attempt - 1
+        operations: list[Operation | Json] = [
+            Put(keys.attempts, str(attempts)) if attempts else Delete(keys.attempts),
+            Delete(keys.claim),
+        ]
+        if claim.previous_error is not None:
+            operations.append(Put(keys.error, claim.previous_error))
+        await self._end_attempt(claim, operations)
 
     async def _fail(self, claim: _Claim, error: str) -> None:
         """Delays a job whose attempt has failed, or makes it a dead letter."""

@@ -223,6 +223,12 @@ def test_the_command_line_runs_lists_retries_and_deletes_jobs(raftkv_node, tmp_p
         "error": "CommandFailed: exit code 7",
     }
     assert run("retry", "mail", "--all") == "retried 1\n"
+    run("work", "mail", "--backoff", "0", "--count", "1", "--", "false")
+    before = run("list", "mail")
+    (broken := tmp_path / "broken").write_text("#!/no/such/interpreter\n")
+    broken.chmod(0o755)
+    assert "No such file" in run("work", "mail", "--", str(broken), code=2)
+    assert run("list", "mail") == before, "a command that can't be executed costs no attempt"
     run("work", "mail", "--count", "1", "--", sys.executable, "-c", "")
     run("put", "mail", "another")
     run("delete", "mail", "2")

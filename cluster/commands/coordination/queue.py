@@ -28,7 +28,14 @@ from cluster.commands.group import Group
 from cluster.commands.output import escaped, output_option, preview, print_json, print_table
 from raftkv.client import Job, LockLost, SyncClient
 from raftkv.client.encoding import fields_of_value
-from raftkv.client.queues import ATTEMPTS_MAX, BACKOFF_S, BACKOFF_S_MAX, JobState, default_attempts_max
+from raftkv.client.queues import (
+    ATTEMPTS_MAX,
+    BACKOFF_S,
+    BACKOFF_S_MAX,
+    JobNotStarted,
+    JobState,
+    default_attempts_max,
+)
 
 _ID = click.IntRange(1)
 
@@ -94,7 +101,7 @@ def work(
     RAFTKV_JOB_TOKEN, the name and the fencing token of a lock that it holds while it has the job."""
     if not command:
         raise click.UsageError("give a COMMAND after --")
-    if which(command[0]) is None:  # otherwise every job would use up its attempts
+    if which(command[0]) is None:  # An empty queue would hide this until its first job.
         raise click.UsageError(f"{command[0]}: no such command")
     jobs = client.queue(
         name,
@@ -108,6 +115,8 @@ def work(
             try:
                 with jobs.take() as job:
                     _run(command, job)
+            except JobNotStarted as error:
+                raise click.UsageError(str(error)) from None
             except (CommandFailed, LockLost) as error:
                 click.echo(escaped(f"raftkv: attempt {job.attempt} at {job.key} failed: {error}"), err=True)
 
@@ -128,7 +137,7 @@ def _run(command: tuple[str, ...], job: Job) -> None:
             command, input=job.value, env=os.environ | variables, umask=original_umask()
         ).returncode
     except OSError as error:
-        raise click.UsageError(f"{command[0]}: {error.strerror}") from None
+        raise JobNotStarted(f"{command[0]}: {error.strerror}") from None
     if code:
         raise CommandFailed(f"exit code {code}" if code > 0 else f"killed by signal {-code}")
 
