@@ -100,15 +100,16 @@ class Campaign:
         """Sorts the tests so that one that catches the mutant is likely to come soon.
 
         Hundreds of tests reach the core of Raft, and those of one file tend to miss the same bugs. So the
-        files take turns, each with its fastest tests first. A file gets more time for each word that its
-        path shares with the mutant's."""
-        probe, words = mutant.probes()[0], _words(mutant.function.path)
+        files take turns, each with its fastest tests first. A test comes sooner for each word that its
+        name shares with the mutant."""
+        probe = mutant.probes()[0]
+        words = _words(f"{mutant.function.name} {mutant.change.describe()}")
         spent_on: Counter[str] = Counter()
         ranks = {}
         for test in sorted(tests, key=lambda test: (probe not in test.probes, test.cpu_seconds)):
             file = test.name.partition("::")[0]
             spent_on[file] += test.cpu_seconds
-            turn = spent_on[file] / NEARNESS_FACTOR ** len(words & _words(file))
+            turn = spent_on[file] / NEARNESS_FACTOR ** len(words & _words(test.name))
             ranks[test] = (probe not in test.probes, (mutant.function, test) not in self._catchers, turn)
         return sorted(tests, key=ranks.get)
 
@@ -131,8 +132,9 @@ def _within(cpu_seconds: float, tests: list[Test]) -> list[Test]:
 
 
 @cache
-def _words(path: str) -> set[str]:
-    return {word.removesuffix("s") for word in re.split("[/_]", path.removesuffix(".py"))}
+def _words(text: str) -> set[str]:
+    """Keeps only the start of each word, which its other forms share."""
+    return set(re.findall("([a-z]{4})[a-z]*", text.lower()))
 
 
 def main() -> int:
