@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from unittest import mock
 
 import pytest
 
@@ -204,3 +205,49 @@ def test_a_write_that_may_not_have_arrived_does_not_enlarge_the_window(follower:
     follower.clock.now += 0.02
     give_up(follower.forwarder)
     assert follower.forwarder._window.bytes == forwarding.WINDOW_BYTES_MIN
+
+
+def test_a_queued_write_holds_back_direct_ones_and_a_decided_one_does_not(follower: Follower) -> None:
+    follower.write()
+    assert follower.forwarder.holds_writes()
+    follower.advance()
+    follower.reject(1, Overloaded.code)
+    follower.follow(term=2)
+    assert not follower.forwarder.holds_writes()
+
+
+def test_a_write_waits_while_the_leader_is_unknown_or_cannot_be_reached(follower: Follower) -> None:
+    outcome = follower.write()
+    follower.forwarder.on_rejected(ForwardRejected(1, 1, 1, "overloaded", "of an earlier process", {}))
+    follower.core.peer_disconnected("n2")
+    follower.follow(term=1)
+    assert follower.advance() == []
+    follower.core.step_down(1)
+    assert (follower.advance(), outcome) == ([], [])
+
+    follower.clock.now += 5
+    follower.forwarder.tick()
+    assert [type(error) for error in outcome] == [NoLeader]
+
+
+def test_a_deposed_leader_accepts_no_write_of_its_own_term() -> None:
+    bench, accepted = Bench(), []
+    bench.lead()
+    bench.core.step_down(1)
+    ForwardReceiver(bench.core, print, accepted.append).on_forward("n2", Forward(1, 7, 1, 1, [("", PUT)]))
+    assert accepted == []
+
+
+def test_only_a_full_window_is_timed_and_only_by_its_last_write(follower: Follower) -> None:
+    window = follower.forwarder._window = mock.Mock(bytes=2 * forwarding.WINDOW_BYTES_MIN)
+    for size in (1, forwarding.WINDOW_BYTES_MIN, 1):
+        follower.write(size)
+        follower.advance()
+    timed = []
+    for number in (1, 3, 2):
+        follower.reject(number, Overloaded.code)
+        timed.append(window.delivered.call_count)
+    follower.write()
+    follower.advance()
+    follower.reject(4, Overloaded.code)
+    assert [*timed, window.delivered.call_count] == [0, 0, 1, 1]

@@ -89,3 +89,27 @@ def test_a_lease_ends_on_time_among_many_that_were_revoked_or_renewed() -> None:
     timers.run(RenewLeases((1,)))
     assert [timers.deadlines.left_ms(lease) for lease in (1, 2)] == [2000, 1000]
     assert timers.wait(5) == [2, 3]
+
+
+def test_an_expiry_that_a_renewal_has_overtaken_is_proposed_again_in_time() -> None:
+    timers = Timers()
+    timers.run(GrantLease(1000, 7))
+    assert timers.wait(1, commits=False) == [1]
+    timers.run(RenewLeases((7,)))
+    assert timers.wait(2) == [2]
+
+
+def test_an_expiry_that_was_lost_with_a_term_is_proposed_once_in_the_next() -> None:
+    timers = Timers()
+    timers.run(GrantLease(1000, 7))
+    assert timers.wait(1, commits=False) == [1]
+    timers.deadlines.restart(leads=True)
+    assert timers.wait(3, commits=False) == [2]
+
+
+def test_a_lease_that_is_kept_before_its_timer_is_set_still_ends() -> None:
+    timers = Timers()
+    timers.run(GrantLease(1000, 7))
+    timers.deadlines.restart(leads=True)
+    timers.deadlines.keep(7)
+    assert timers.wait(2) == [1]

@@ -8,8 +8,10 @@ import random
 import pytest
 
 from raftkv.errors import NoLeader, NotReady, Overloaded
+from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.messages import (
     NO_OP,
+    NO_READ_INDEX,
     AppendReply,
     Echo,
     Heartbeat,
@@ -188,3 +190,52 @@ def test_reads_are_bounded_and_each_frees_its_place(follower: Member, monkeypatc
             follower.reply(follower.messages(ReadIndexRequest)[-1])
         follower.reads.tick()
         assert list(map(type, outcomes)) == [end, end]
+
+
+def test_a_request_from_another_term_confirms_no_leader() -> None:
+    """With three voters, one from this term would."""
+    leader = Member(voters=3)
+    leader.win()
+    leader.commit()
+    for term, index in ((0, NO_READ_INDEX), (1, leader.core.commit_index)):
+        leader.reads.on_request("n2", instance_of("n2"), ReadIndexRequest(term, 7))
+        assert leader.sent[-1][1] == ReadIndexReply(1, 7, index)
+
+
+def test_a_reply_that_no_read_waits_for_is_ignored() -> None:
+    follower = Member()
+    follower.hear(Heartbeat(1, 1), "n2")
+    follower.reads.on_reply("n2", ReadIndexReply(1, 0, 1))
+    outcome = follower.read()
+    follower.reads.advance()
+    assert outcome == []
+
+
+def test_a_sole_voter_confirms_a_read_at_once() -> None:
+    member, outcome = Member(voters=1), []
+    member.tick()
+    member.tick()
+    member.reads.add(outcome.append)
+    member.reads.advance()
+    assert outcome == [None]
+
+
+@pytest.mark.parametrize(
+    ("ending", "holds"),
+    [("none", True), ("deposed", False), ("elected again", False), ("not configured", False)],
+)
+def test_a_lease_belongs_to_one_term_of_a_leader_that_wants_it(ending: str, holds: bool) -> None:
+    leader = Member(voters=3)
+    leader.core.timing = Timing(read_lease=ending != "not configured")
+    leader.win()
+    leader.commit()
+    leader.reads.tick()
+    leader.core.replication.request_echoes()
+    leader.hear(Echo(1, leader.core.replication.sequence, promise_ms=500))
+    leader.reads.tick()
+    if ending in ("deposed", "elected again"):
+        leader.core.step_down(1)
+    if ending == "elected again":
+        leader.win()
+        leader.commit()
+    assert leader.reads.confirmed_now() == holds

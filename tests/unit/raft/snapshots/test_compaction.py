@@ -3,15 +3,28 @@
 from __future__ import annotations
 
 import errno
+from unittest import mock
 
 import msgspec
 import pytest
 
+from raftkv.errors import Fatal
 from raftkv.kv.command import encode
+from raftkv.kv.image import Layout
 from raftkv.kv.operations import Delete, Put
+from raftkv.raft.ports import Hooks
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.raft.snapshots import compaction
 from raftkv.raft.snapshots.compaction import ENTRY_OVERHEAD_BYTES, RETRY_S
-from raftkv.raft.snapshots.retention import DROP_INTERVAL_S, CompactionLimits, LogPoint
+from raftkv.raft.snapshots.retention import (
+    DROP_INTERVAL_S,
+    CompactionLimits,
+    LocalSnapshots,
+    LogPoint,
+    LogSize,
+)
+from raftkv.snapshot.replay_cost import BUSY_LOADS_MAX, IdleDetector
+from raftkv.snapshot.store import HistoryDisagrees, SnapshotWriter
 from tests.hooks import set_hooks
 from tests.unit.raft.test_engine import Trio
 
@@ -246,3 +259,79 @@ def test_an_older_snapshot_never_replaces_a_newer_one() -> None:
     solo.snapshots.adopt_foreign(old)
     solo.snapshots.replace(old.id)
     assert (solo.snapshots.manifest, solo.snapshots.running) == (new, False)
+
+
+@pytest.mark.parametrize(
+    "error", [OSError("no space"), Fatal("a sync has failed"), HistoryDisagrees("differs")]
+)
+def test_a_failed_snapshot_is_cleaned_up_and_its_cause_decides_what_follows(
+    monkeypatch, caplog, error
+) -> None:
+    solo = Solo()
+    solo.write()
+    solo.engine.maintain_members(lambda name: None, level=PROTOCOL)
+    solo.settle()
+    with monkeypatch.context() as patch:
+        patch.setattr(SnapshotWriter, "write", mock.Mock(side_effect=error))
+        patch.setattr(SnapshotWriter, "abort", abort := mock.Mock())
+        assert solo.request() == [error]
+
+    assert (abort.called, solo.engine.machine.items.has_views) == (True, False)
+    assert caplog.messages[-1] == f"snapshot_failed node=n1 error={error}"
+    assert solo.node.fatals == [error] * isinstance(error, Fatal)
+    if not solo.node.fatals:
+        (manifest,) = solo.request()
+        assert manifest.layout is (Layout.REPEATED if isinstance(error, HistoryDisagrees) else Layout.SHARED)
+        assert solo.snapshots.progress == pytest.approx(1)
+
+
+def test_a_journal_without_space_gets_a_snapshot_of_a_later_state_after_one_has_failed() -> None:
+    solo = Solo()
+    solo.write()
+    solo.break_next_snapshot()
+    solo.request()
+    solo.write()
+    solo.engine.syncs.full_journal.waits = True
+    solo.tick(after_s=RETRY_S)
+    assert solo.snapshots.snapshots_taken == 1
+
+
+@pytest.mark.parametrize(
+    ("is_idle", "loads", "is_due"), [(True, 1, True), (True, 0.5, False), (False, 1, False)]
+)
+def test_a_quiet_member_takes_a_snapshot_if_that_would_shorten_a_restart(monkeypatch, is_idle, loads, is_due):
+    solo = Solo()
+    solo.write()
+    monkeypatch.setattr(compaction, "replay_in_loads", lambda *_: loads)
+    monkeypatch.setattr(IdleDetector, "was_idle", lambda *_: is_idle)
+    solo.tick()
+    assert solo.snapshots.snapshots_taken == is_due
+
+
+def test_a_busy_member_takes_a_snapshot_once_a_restart_would_be_too_slow(monkeypatch) -> None:
+    schedule, due = Solo().snapshots._schedule, []
+    for loads in (BUSY_LOADS_MAX - 1, BUSY_LOADS_MAX):
+        monkeypatch.setattr(compaction, "replay_in_loads", lambda *_, loads=loads: loads)
+        due.append(schedule.is_due(LogSize(0, 0)))
+    assert due == [False, True]
+
+
+def test_a_snapshot_is_overdue_at_twice_either_limit() -> None:
+    schedule = Solo(log_entries_max=10, log_bytes_max=1000).snapshots._schedule
+    sizes = (LogSize(19, 1999), LogSize(20, 0), LogSize(0, 2000))
+    assert [schedule.is_overdue(size) for size in sizes] == [False, True, True]
+
+
+def test_a_member_starts_from_its_latest_snapshot_and_looks_for_older_ones(caplog) -> None:
+    solo = Solo()
+    (manifest,) = solo.request()
+    snapshots = LocalSnapshots(solo.core, solo.node.store, solo.node, Hooks(), latest=manifest)
+    assert (snapshots.latest, snapshots.may_have_older) == (manifest, True)
+
+    with mock.patch.object(solo.node.store, "retain", side_effect=OSError("read-only")):
+        snapshots.retain(1, room_bytes=1)
+        solo.settle()
+    assert (caplog.messages[-1].split()[0], snapshots.may_have_older) == ("snapshot_retention_failed", True)
+    snapshots.retain(1, room_bytes=1)
+    solo.settle()
+    assert not snapshots.may_have_older
