@@ -152,6 +152,7 @@ class RaftNode:
         self._verifying_disk = False  # Only one check runs at a time, so that none queue up on a hung disk.
         self._wall_clock_offset_s = 0.0  # It changes when the system clock is set.
         self._was_ready = False  # It has been ready at some time, which the status calls "started".
+        self._has_read = False  # whether a linearizable read has succeeded since the start
         self.client_url_error = ""  # for the status: why this node's client URL does not lead to it
 
         # The service and the API are built on a node that has already started, so they subscribe later. Until
@@ -376,7 +377,7 @@ class RaftNode:
             reason = self._why_not_ready()
             if not reason:
                 if await self._can_read(timeout_s):
-                    self._was_ready = True
+                    self._was_ready = self._has_read = True
                     return
                 timeout_s = min(2 * timeout_s, READY_READ_S_MAX)
             elif reason != last_reason:
@@ -543,6 +544,10 @@ class RaftNode:
     @property
     def expects_leader(self) -> bool:
         return self.engine is None or self.engine.core.expects_leader
+
+    @property
+    def keeps_up(self) -> bool:
+        return self._has_read and not self._why_not_ready()
 
     def staleness_ms(self) -> float:
         """A leader returns 0, because it steps down when it loses its majority."""

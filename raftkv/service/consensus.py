@@ -143,6 +143,12 @@ class Consensus(Protocol):
         """Whether a leader is known, or is probably about to be, as in a handover or just after a start."""
         ...
 
+    @property
+    def keeps_up(self) -> bool:
+        """Whether this node has caught up since it started, and is ready. Unlike a read barrier, this does
+        not prove that it has every acknowledged write."""
+        ...
+
     def staleness_ms(self) -> float:
         """Returns the time since this node last heard from a leader or was one, or infinity if it never
         has."""

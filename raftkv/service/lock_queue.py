@@ -15,7 +15,10 @@ An election is a lock whose holder announces the value of its key.
 from __future__ import annotations
 
 import asyncio
-from typing import NamedTuple
+from collections.abc import Iterator
+from itertools import groupby
+from operator import itemgetter
+from typing import Final, NamedTuple
 
 from raftkv.errors import BadRequest
 from raftkv.kv import record
@@ -26,6 +29,8 @@ from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key, Record
 from raftkv.model import Item
 from raftkv.service.reads.past import STEPS_AT_ONCE
+
+HOLDERS_AT_ONCE: Final = 8  # Finding each takes a pass over the queue.
 
 
 class QueueEntry(NamedTuple):
@@ -70,6 +75,63 @@ def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Recor
         )
     pairs = zip(page.keys, page.records, strict=True)
     return [(record.create_revision(data), key, data) for key, data in pairs if record.lease(data)]
+
+
+class Holders:
+    """Follows the holder of a lock through the history, so that it misses none that lasted only briefly."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self.revision = 0  # The holders up to this revision have been returned. 0 before the first call.
+        self._prefix = prefix
+        self._claims: dict[Key, Record] = {}  # as of `revision`
+        self._holder: Key | None = None
+        self._returned: tuple[Key, int] | None = None  # the key and mod_revision of the last holder
+
+    def advance(self, machine: Machine) -> list[tuple[int, Item]]:
+        """Returns the next holders and changes of their values, each with its revision. It does a bounded
+        amount of work, so `revision` may still be behind afterwards.
+
+        The first call returns the current holder, if any. So does a call after the history has moved on.
+        Raises as `claims` does."""
+        if not self.revision or not machine.history.has(self.revision):
+            self._claims = {key: data for _, key, data in claim_records(machine, self._prefix)}
+            self._holder, self.revision = None, machine.revision
+            return self._news()
+        news: list[tuple[int, Item]] = []
+        for revision, changes in groupby(self._changes(machine), itemgetter(0)):
+            for _, key, new in changes:
+                self._apply(key, new)
+            self.revision = revision
+            news += self._news()
+            if len(news) >= HOLDERS_AT_ONCE:
+                return news
+        self.revision = machine.revision
+        return news
+
+    def _changes(self, machine: Machine) -> Iterator[tuple[int, Key, Record]]:
+        for segment in machine.history.after(self.revision):
+            for at in segment.within(self._prefix, prefix_end(self._prefix)):
+                yield segment.revisions[at], segment.keys[at], segment.news[at]
+
+    def _apply(self, key: Key, new: Record) -> None:
+        is_new = key not in self._claims
+        if is_gone(new) or not record.lease(new):
+            self._claims.pop(key, None)
+        else:
+            self._claims[key] = new
+        if key == self._holder or (is_new and key in self._claims and record.version(new) > 1):
+            self._holder = None  # The holder may have left, or an older key has got a lease.
+
+    def _news(self) -> list[tuple[int, Item]]:
+        if not self._claims:
+            return []
+        if self._holder is None:
+            _, self._holder = min((record.create_revision(data), key) for key, data in self._claims.items())
+        item = record.item(self._holder, self._claims[self._holder])
+        if self._returned == (item.key, item.mod_revision):
+            return []
+        self._returned = item.key, item.mod_revision
+        return [(self.revision, item)]
 
 
 async def was_released(machine: Machine, prefix: bytes, token: int) -> bool:

@@ -250,6 +250,10 @@ class LocalConsensus:
     def expects_leader(self) -> bool:
         return self.leadership.leader is not None or self.is_between_leaders
 
+    @property
+    def keeps_up(self) -> bool:
+        return self.ready and self.leadership.leader is not None and self.machine.history.window is not None
+
     leadership_moves = False
 
     async def wait_for_leader(self, *, deadline: float) -> None:

@@ -21,7 +21,7 @@ from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import NO_LEADER, STALE_MEMBER, Code
 from raftkv.etcd.methods import OBSERVE, RANGE, WATCH
 from raftkv.etcd.services import watch
-from raftkv.kv.operations import Adopt
+from raftkv.kv.operations import Adopt, Delete, GrantLease, LeasedPut, Put
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
@@ -208,3 +208,49 @@ async def test_a_connection_with_a_stream_of_keepalives_is_told_to_leave_before_
     assert isinstance(await put, etcd.PutResponse)
     await seeing_off
     keepalives.cancel()
+
+
+@pytest.mark.parametrize("keeps_up", [True, False])
+async def test_a_new_watch_waits_for_a_barrier_only_on_a_node_that_is_behind(
+    node: Node, caller: Caller, monkeypatch: pytest.MonkeyPatch, keeps_up: bool
+) -> None:
+    """The write that its client sends next could overtake the barrier."""
+    node.consensus.keep_history()
+    node.consensus.ready = keeps_up
+    barriers = []
+
+    async def read_barrier(*arguments: Any, **options: Any) -> None:
+        barriers.append(arguments)
+
+    monkeypatch.setattr(node.service, "read_barrier", read_barrier)
+    assert (await caller.first(WATCH, CREATE, etcd.WatchResponse)).created
+    assert len(barriers) == (0 if keeps_up else 1)
+
+
+async def test_an_observer_gets_leaders_and_values_that_last_for_one_revision(
+    node: Node, caller: Caller
+) -> None:
+    node.consensus.keep_history()
+
+    async def write(*commands: Any) -> None:  # The observer has no turn in between.
+        deadline = deadline_in(HANG_S)
+        await asyncio.gather(*(node.service.write(command, deadline=deadline) for command in commands))
+
+    await write(*(GrantLease(60_000, lease) for lease in (1, 2, 3)), LeasedPut(b"e/3", b"first", lease=3))
+    call = caller.stream(OBSERVE, etcd.LeaderRequest, etcd.LeaderResponse)
+    await call.write(etcd.LeaderRequest(name=b"e"))
+    await call.done_writing()
+    assert (await call.read()).kv.value == b"first"
+    values = [b"%d" % number for number in range(20)]
+    await write(
+        LeasedPut(b"e/2", b"brief", lease=2),
+        LeasedPut(b"e/1", b"never leads", lease=1),
+        Put(b"e/0", b"has no lease"),
+        *(LeasedPut(b"e/3", value, lease=3) for value in values),
+        Delete(b"e/3"),
+        Delete(b"e/1"),
+        Delete(b"e/2"),
+        LeasedPut(b"e/1", b"last", lease=1),
+    )
+    async with asyncio.timeout(HANG_S):
+        assert [(await call.read()).kv.value for _ in range(22)] == [*values, b"brief", b"last"]

@@ -6,41 +6,53 @@ keys, so a lock excludes its contenders however they ask for it.
 """
 
 from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from typing import Final
-
 from raftkv.access.guard import Superseded
 from raftkv.api import turns
 from raftkv.api.authorization import permit
-from raftkv.api.leases import acquire_lock, lock_turn, random_lease_id
+from raftkv.api.leases import acquire_lock
+from raftkv.api.leases import lock_turn
+from raftkv.api.leases import random_lease_id
 from raftkv.api.request import Request
-from raftkv.api.writes import check_history_and_leases, write
-from raftkv.errors import Compacted, Draining, NoLeader, NotLeader
+from raftkv.api.writes import check_history_and_leases
+from raftkv.api.writes import write
+from raftkv.errors import Compacted
+from raftkv.errors import Draining
+from raftkv.errors import NoLeader
+from raftkv.errors import NotLeader
 from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.conversions import header, key_value, signed, unsigned
-from raftkv.etcd.errors import (
-    CREDENTIALS_CHANGED,
-    ELECTION_NO_LEADER,
-    ELECTION_NOT_LEADER,
-    NO_KEY,
-    STALE_MEMBER,
-    EtcdError,
-)
+from raftkv.etcd.conversions import header
+from raftkv.etcd.conversions import key_value
+from raftkv.etcd.conversions import signed
+from raftkv.etcd.conversions import unsigned
+from raftkv.etcd.errors import CREDENTIALS_CHANGED
+from raftkv.etcd.errors import ELECTION_NOT_LEADER
+from raftkv.etcd.errors import ELECTION_NO_LEADER
+from raftkv.etcd.errors import EtcdError
+from raftkv.etcd.errors import NO_KEY
+from raftkv.etcd.errors import STALE_MEMBER
 from raftkv.kv import operations
-from raftkv.kv.operations import Delete, GetRange, LeasedPut, Step, Transaction
+from raftkv.kv.operations import Delete
+from raftkv.kv.operations import GetRange
+from raftkv.kv.operations import LeasedPut
+from raftkv.kv.operations import Step
+from raftkv.kv.operations import Transaction
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.kv.prefixes import prefix_end
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service import locks
-from raftkv.service.lock_queue import claim_of, lock_prefix
+from raftkv.service.lock_queue import Holders
+from raftkv.service.lock_queue import claim_of
+from raftkv.service.lock_queue import lock_prefix
 from raftkv.service.locks import LockRequest
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import deadline_in
 from raftkv.values.resolver import stream_deadline
-from raftkv.wire.parsing import check_key, value_too_large
+from raftkv.wire.parsing import check_key
+from raftkv.wire.parsing import value_too_large
+from typing import Final
 
 TTL_MS: Final = 60_000  # of the lease that is granted if the client has none
 RELAYED_WAIT_S: Final = 86_400.0  # the request has no time limit, but a relayed one needs a deadline
@@ -113,8 +125,8 @@ async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderRespon
 
 
 def observe(request: Request, message: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
-    """Yields the current leader, and again after it or its value has changed. It reads the state and not the
-    history, so it may skip a leader that lasted only briefly. Raises Forbidden at once."""
+    """Yields the current leader, and then each new leader and each new value, however briefly they last. Only
+    a client that is slower than the history skips some. Raises Forbidden at once."""
     prefix = lock_prefix(message.name)
     permit(request, _read_of(prefix))
     return _leaders(request, prefix)
@@ -122,31 +134,34 @@ def observe(request: Request, message: pb.LeaderRequest) -> AsyncGenerator[pb.Le
 
 async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse, None]:
     service = request.service
-    sent = None  # the key and mod_revision of the last leader that the client got
     await service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+    holders = Holders(prefix)
     while not request.body.abandoned():
         if service.watches.closing:  # a stream that ends with OK would tell the client not to come back
             raise Draining("this node is shutting down; observe the election on another node")
         await turns.take_next(request)
-        try:
-            request.admission.recheck_token(request.caller)
-        except Superseded as error:  # as for a watch
-            if error.successor.may_all("read", prefix):
-                raise EtcdError(CREDENTIALS_CHANGED) from error
-            raise
-        revision, claim = service.machine.revision, claim_of(service.machine, prefix)
-        if claim is not None and (claim.item.key, claim.item.mod_revision) != sent:
-            sent = claim.item.key, claim.item.mod_revision
-            item = await service.resolver.items(claim.item, stream_deadline())
+        _recheck_observer(request, prefix)
+        for revision, holder in holders.advance(service.machine):
+            item = await service.resolver.items(holder, stream_deadline())
+            _recheck_observer(request, prefix)
             yield pb.LeaderResponse(header=header(service, revision), kv=key_value(item))
         try:
             # After Compacted, the next round reads the state, and needs no history.
             with suppress(Compacted), request.pipeline.ledger.waiting(request.client):
                 await service.watches.changed(
-                    ((prefix, prefix_end(prefix)),), revision, deadline=deadline_in(locks.RECHECK_S)
+                    ((prefix, prefix_end(prefix)),), holders.revision, deadline=deadline_in(locks.RECHECK_S)
                 )
         except NoLeader as error:
             raise EtcdError(STALE_MEMBER) from error
+
+
+def _recheck_observer(request: Request, prefix: bytes) -> None:
+    try:
+        request.admission.recheck_token(request.caller)
+    except Superseded as error:  # as for a watch
+        if error.successor.may_all("read", prefix):
+            raise EtcdError(CREDENTIALS_CHANGED) from error
+        raise
 
 
 async def proclaim(request: Request, message: pb.ProclaimRequest) -> pb.ProclaimResponse:

@@ -86,8 +86,13 @@ async def wait_until_current(service: KVService, *, wants_leader: bool) -> None:
     client gives up on a watch that is cancelled. Watches are reopened exactly when a node stops or starts, so
     they often arrive between two leaders, or at a node that has not applied its log yet.
 
+    A node that keeps up does not wait. As in etcd, its watches begin when their requests arrive, so they
+    report the write that a client sends right after them. That write could overtake a read barrier.
+
     As in etcd, a node without a leader still serves a stream that does not require one. Raises NoLeader, or
     an error after which the client tries another node."""
+    if service.consensus.keeps_up:
+        return
     deadline = deadline_in(LEADER_WAIT_S)
     while seconds_until(deadline):
         try:

@@ -75,6 +75,20 @@ class Origin:
         return [Forwarded(self._session, self._first, len(commands)), *commands]
 
 
+class NextWrite:
+    """The next write that a follower forwards. `revision` is None unless it was applied and has one."""
+
+    __slots__ = ("revision",)
+
+    def __init__(self) -> None:
+        self.revision: int | None = None
+
+    def ended(self, done: Done, outcome: Outcome) -> None:
+        if not isinstance(outcome, RaftkvError) and not outcome[0].replayed:
+            self.revision = getattr(outcome[0].result, "revision", None)
+        done(outcome)
+
+
 class Writes:
     """Takes each write of the node `name` to its outcome.
 
@@ -90,6 +104,7 @@ class Writes:
         self._admission = admission
         self._consensus = consensus
         self._name = name
+        self._next_forwarded: NextWrite | None = None  # None while nobody has asked for it
         self.cold = ColdWrites(
             lambda: consensus.machine, self.keys, resolver, bytes_max=admission.bytes_in_flight_max
         )
@@ -109,6 +124,12 @@ class Writes:
         if not self.draining:
             self.draining = True
             self._consensus.drain()
+
+    def next_forwarded(self) -> NextWrite:
+        """Returns an object that will have the revision of the next write that this node forwards."""
+        if self._next_forwarded is None:
+            self._next_forwarded = NextWrite()
+        return self._next_forwarded
 
     def check_leads(self, *, keyed: bool = False) -> None:
         """Checks a write before its body is read. Raises NotLeader with the leader's URL, NoLeader or
@@ -271,6 +292,9 @@ class Writes:
         if outcome is not None:
             done((outcome,))
             return
+        if self._next_forwarded is not None and owner != NODE_OWNER:
+            done = partial(self._next_forwarded.ended, done)
+            self._next_forwarded = None
         admitted = self._admission.admit_to_forward(command, size_bytes, done)
         try:
             self._consensus.forward_soon(command, admitted.ended, deadline=deadline, owner=owner)

@@ -23,6 +23,7 @@ from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.raft.status import Leadership
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
+from raftkv.service.reads.watch_start import WatchStart
 from raftkv.service.writes.dispatch import ForwardedIntake
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in, seconds_until
@@ -333,3 +334,25 @@ def test_a_cold_retry_that_waits_is_not_proposed_in_a_later_term(
     cluster.wait(0.5)
     assert [type(error) for error in retry] == [CommitTimeout]
     assert cluster.follower.engine.machine.outcome(cold_retry.idempotency) is None
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_new_watch_begins_between_earlier_writes_and_the_next_one(cluster: Cluster, role: str) -> None:
+    node = getattr(cluster, role)
+    earlier = cluster.write(Put(b"k", b"earlier"), cluster.leader)
+    for _ in range(3):  # The follower hears nothing of it.
+        cluster.deliver(cluster.leader, cluster.third)
+        cluster.deliver(cluster.third, cluster.leader)
+    assert earlier
+    assert cluster.follower.engine.machine.get(b"k") is None
+    start = WatchStart(cluster.services[node])
+    following = cluster.write(Put(b"k", b"next"), node)
+    cluster.wait(1)
+    assert applied(earlier).result.revision == start.position() == applied(following).result.revision - 1
+
+
+def test_a_new_watch_on_a_follower_that_writes_nothing_begins_after_its_barrier(cluster: Cluster) -> None:
+    start = WatchStart(cluster.services[cluster.follower])
+    elsewhere = cluster.write(Put(b"k", b"v"), cluster.leader)
+    cluster.wait(1)
+    assert start.position() == applied(elsewhere).result.revision

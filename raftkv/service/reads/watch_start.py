@@ -1,0 +1,35 @@
+"""Chooses where a linearizable watch begins if its client names no revision.
+
+It must not report a write that was acknowledged before its request, so it passes a read barrier. But it
+should report the write that its client sends next, without waiting for the watch's response. That write can
+be applied before the barrier ends. So the watch begins between the two:
+
+    leader     at the revision that it had when the request arrived, once the barrier has confirmed that
+    follower   at the end of the barrier, but before the first write that it has forwarded since
+"""
+
+from __future__ import annotations
+
+from raftkv.service.kv_service import KVService
+
+
+class WatchStart:
+    """Create it when the request arrives, and ask for the `position` after the read barrier."""
+
+    def __init__(self, service: KVService) -> None:
+        self._service = service
+        self._arrived_at = service.machine.revision
+        has_all_writes = service.leads and service.machine.applied_index >= service.consensus.inherited_index
+        self._led_in_term = service.leadership.term if has_all_writes else None
+        self._next_write = service.writes.next_forwarded()
+
+    def position(self) -> int:
+        """Returns the revision after which the watch's changes begin."""
+        machine = self._service.machine
+        if self._led_in_term == self._service.leadership.term:
+            position = self._arrived_at
+        elif self._next_write.revision is not None:
+            position = max(self._arrived_at, self._next_write.revision - 1)
+        else:
+            return machine.revision
+        return position if machine.history.has(position) else machine.revision
