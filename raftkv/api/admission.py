@@ -227,6 +227,8 @@ def _check_query(caller: Rights, role: KeyRole, query: Mapping[str, Any]) -> Non
     """Checks the keys of a request, whether it names a key, a prefix or a range."""
     if "key" in query:
         caller.check_key(role, query["key"])
+    elif "glob" in query:  # Every match has both prefixes, so the longer one is enough.
+        caller.check_range(role, max(query["glob"].prefix, query.get("prefix", b""), key=len))
     elif "prefix" in query:
         caller.check_range(role, query["prefix"])
     else:

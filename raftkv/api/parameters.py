@@ -39,6 +39,11 @@ DELETE_LIMIT = Parameter(
     limit="delete_keys_max",
 )
 PREFIX = Parameter("prefix", "bytes", "Only keys with this prefix.")
+GLOB = Parameter(
+    "glob",
+    "glob",
+    "Only keys that match this pattern. `*` stays within a segment of a path, and `**` does not.",
+)
 EXCLUDE = Parameter(
     "exclude", "text", "A check to skip, such as linearizable_read. It may be repeated.", repeated=True
 )

@@ -138,6 +138,7 @@ class Watching(Mixin):
         prefix: str | None = None,
         start: str | None = None,
         end: str | None = None,
+        glob: str | None = None,
         after: int | str | None = None,
         initial: bool = False,
         previous: bool = False,
@@ -155,6 +156,7 @@ class Watching(Mixin):
         ...     break
         put app/colour b'red'
 
+        `glob` is a pattern for the keys, such as `services/*/leader`, in place of a key, prefix or range.
         `initial=True` first yields the items that exist, as puts at the store's revision. `previous=True`
         adds the item that each change replaced. Raises Compacted if the history no longer has all the
         changes: then start again. With `timeout_s`, raises Unavailable once no node has accepted the watch
@@ -162,6 +164,8 @@ class Watching(Mixin):
         names the limit, after the client's timeout.
         """
         query: dict[str, str | int] = {**fields_of_keys(key=key, prefix=prefix, start=start, end=end)}
+        if glob is not None:
+            query["glob"] = glob
         if previous:
             query["previous"] = "true"
         position = _Position.at(after)

@@ -26,6 +26,7 @@ What they are built from:
 
     table.py         an ordered table, stored in small blocks; `block_slices.py` reads its ranges
     prefixes.py      converts between prefixes and ranges of keys
+    glob.py          matches keys against patterns such as `services/*/leader`
     sorting.py       orders a range by key, value or revision
     collector.py     keeps Python's garbage collector away from the data
 

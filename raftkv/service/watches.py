@@ -27,6 +27,7 @@ from itertools import chain
 from typing import Final
 
 from raftkv.errors import Compacted, InternalError, NoLeader, RaftkvError
+from raftkv.kv.glob import Glob
 from raftkv.kv.history.history import Change, History, Segment
 from raftkv.kv.machine import Machine
 from raftkv.kv.prefixes import beginning
@@ -131,12 +132,18 @@ class Watches:
         return self._machine().revision if is_caught_up and is_node_current else None
 
     async def changed(
-        self, ranges: tuple[Range, ...], after: int, *, deadline: Deadline, outlasts_close: bool = False
+        self,
+        ranges: tuple[Range, ...],
+        after: int,
+        *,
+        deadline: Deadline,
+        outlasts_close: bool = False,
+        glob: Glob | None = None,
     ) -> bool:
         """Returns True as soon as a key in the ranges has changed after that revision, and False when the
         time is up or, unless it `outlasts_close`, the node is about to stop. Raises Compacted, and NoLeader
-        if the node is cut off."""
-        follow = partial(self.follow, ranges=ranges, form=_AnyChange())
+        if the node is cut off. With a `glob`, only the keys that match it count."""
+        follow = partial(self.follow, ranges=ranges, form=_AnyChange(glob))
         waiter = _FirstChange(after, follow, outlasts_close=outlasts_close)
         try:
             async with asyncio.timeout(max(seconds_until(deadline), WAIT_S_MIN)):
@@ -398,8 +405,11 @@ class _ProgressQueue:
 class _AnyChange:
     """The form of callers that only need to know that something has changed. Any bytes will do."""
 
+    glob: Glob | None
+
     def encode(self, changes: Sequence[Change]) -> bytes:
-        return b"x"
+        glob = self.glob
+        return b"x" if glob is None or any(glob.matches(change.key) for change in changes) else b""
 
     def records(self, change: Change) -> tuple[()]:
         return ()

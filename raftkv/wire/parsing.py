@@ -22,6 +22,7 @@ from urllib.parse import unquote_to_bytes
 
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, BodyTooLarge, KeyTooLarge, LimitExceeded, ValueTooLarge
+from raftkv.kv.glob import Glob
 from raftkv.kv.operations.parameter import Parameter
 
 LimitError = TypeVar("LimitError", bound=LimitExceeded)
@@ -115,6 +116,8 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
         return parse_ttl_ms(text, what)
     if parameter.kind == "lease":
         return lease_of(text, what)
+    if parameter.kind == "glob":
+        return _parse_glob(text, what)
     parsed: Any = None  # It stays None if the text is invalid.
     match parameter.kind:
         case "integer":
@@ -132,6 +135,13 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
     if parsed is None:
         raise BadRequest(f"{what}: must be {_allowed(parameter, limits)}, not {quoted(text)}")
     return parsed
+
+
+def _parse_glob(text: str, what: str) -> Glob:
+    try:
+        return Glob(text)
+    except ValueError as error:
+        raise BadRequest(f"{what}: {quoted(text)} is not a pattern: {error}") from error
 
 
 def parse_timeout(query: bytes | None, limits: Limits) -> float:

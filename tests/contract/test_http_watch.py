@@ -360,3 +360,43 @@ async def test_a_follower_that_lags_waits_for_the_revision(node: Node) -> None:
             node.consensus.machine.apply(n + 10, 0, Put(b"%d" % n, b""))
         node.service.watches.applied()
         assert await stream.revisions(2) == [4, 5]
+
+
+async def test_a_watch_reports_a_write_that_overtakes_its_read_barrier(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.consensus.keep_history()
+    before = await put(node.http, "k", "before")
+
+    async def read_barrier(*arguments: Any, **options: Any) -> None:
+        await put(node.http, "k", "next")
+
+    monkeypatch.setattr(node.service, "read_barrier", read_barrier)
+    async with watching(node.http, "key=k") as stream:
+        assert stream.headers["raftkv-revision"] == str(before)
+        assert await stream.revisions(1) == [before + 1]
+
+
+async def test_a_glob_selects_the_items_and_the_changes(http: Http, name: str) -> None:
+    for key in ("a/leader", "a/b/leader", "b/leaders"):
+        await put(http, f"{name}/{key}", "1")
+    async with watching(http, f"glob={name}/*/leader&initial=true") as stream:
+        items, ready = await stream.lines(2)
+        assert ([item["key"] for item in items["items"]], ready["ready"]) == ([f"{name}/a/leader"], True)
+        await put(http, f"{name}/b/member", "2")
+        await http("DELETE", f"/v1/kv?prefix={name}/")
+        (message,) = await stream.lines(1)
+        assert summarize(message) == [("delete", f"{name}/a/leader", None)]
+
+
+@pytest.mark.parametrize(
+    ("query", "detail"),
+    [
+        ("glob=a*&prefix=a", "cannot be combined with prefix"),
+        ("glob=a%5Bb", "the [ at character 2 is incomplete"),
+    ],
+)
+async def test_a_watch_refuses_a_glob_that_it_cannot_use(http: Http, query: str, detail: str) -> None:
+    response = await http("GET", f"/v1/watch?{query}")
+    assert response.status == 400
+    assert detail in response.json["detail"]

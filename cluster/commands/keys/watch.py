@@ -19,11 +19,15 @@ from raftkv.client.encoding import fields_of_key
     epilog="""\b
 Examples:
   raftkv watch --prefix app/
+  raftkv watch --glob 'services/*/leader'
   raftkv watch config --initial -o json
   raftkv watch --prefix jobs/ --after 57"""
 )
 @click.argument("key", required=False)
 @click.option("--prefix", help="Watch every key with this prefix. '' is every key.")
+@click.option(
+    "--glob", metavar="PATTERN", help="Watch the keys that match. * stays between slashes, ** does not."
+)
 @click.option("--after", metavar="REVISION", help="Start after this revision, or after this cursor.")
 @click.option(
     "--cursors",
@@ -38,6 +42,7 @@ Examples:
 def watch(
     key: str | None,
     prefix: str | None,
+    glob: str | None,
     after: str | None,
     cursors: bool,
     initial: bool,
@@ -47,11 +52,15 @@ def watch(
 ) -> None:
     """Print each change as it happens: revision, put or delete, key and value. If a node fails, another one
     continues without a gap."""
-    if (key is None) == (prefix is None):
+    if glob is not None and (key is not None or prefix is not None):
+        raise click.UsageError("--glob takes the place of a KEY or a --prefix")
+    if glob is None and (key is None) == (prefix is None):
         raise click.UsageError("give either a KEY or a --prefix")
     timeout_s = click.get_current_context().params["timeout_s"]
     try:
-        changes = client.watch(key, prefix=prefix, after=after, initial=initial, timeout_s=timeout_s)
+        changes = client.watch(
+            key, prefix=prefix, glob=glob, after=after, initial=initial, timeout_s=timeout_s
+        )
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     with suppress(KeyboardInterrupt):

@@ -17,6 +17,7 @@ ROUTES: tuple[Route, ...] = (
         access="read_range",
         parameters=(
             *query.RANGE,
+            query.GLOB,
             query.AFTER,
             Parameter("initial", "boolean", "Send the current items first, then the changes."),
             query.PREVIOUS,

@@ -6,53 +6,41 @@ keys, so a lock excludes its contenders however they ask for it.
 """
 
 from __future__ import annotations
+
 from collections.abc import AsyncGenerator
 from contextlib import suppress
+from typing import Final
+
 from raftkv.access.guard import Superseded
 from raftkv.api import turns
 from raftkv.api.authorization import permit
-from raftkv.api.leases import acquire_lock
-from raftkv.api.leases import lock_turn
-from raftkv.api.leases import random_lease_id
+from raftkv.api.leases import acquire_lock, lock_turn, random_lease_id
 from raftkv.api.request import Request
-from raftkv.api.writes import check_history_and_leases
-from raftkv.api.writes import write
-from raftkv.errors import Compacted
-from raftkv.errors import Draining
-from raftkv.errors import NoLeader
-from raftkv.errors import NotLeader
+from raftkv.api.writes import check_history_and_leases, write
+from raftkv.errors import Compacted, Draining, NoLeader, NotLeader
 from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.conversions import header
-from raftkv.etcd.conversions import key_value
-from raftkv.etcd.conversions import signed
-from raftkv.etcd.conversions import unsigned
-from raftkv.etcd.errors import CREDENTIALS_CHANGED
-from raftkv.etcd.errors import ELECTION_NOT_LEADER
-from raftkv.etcd.errors import ELECTION_NO_LEADER
-from raftkv.etcd.errors import EtcdError
-from raftkv.etcd.errors import NO_KEY
-from raftkv.etcd.errors import STALE_MEMBER
+from raftkv.etcd.conversions import header, key_value, signed, unsigned
+from raftkv.etcd.errors import (
+    CREDENTIALS_CHANGED,
+    ELECTION_NO_LEADER,
+    ELECTION_NOT_LEADER,
+    NO_KEY,
+    STALE_MEMBER,
+    EtcdError,
+)
 from raftkv.kv import operations
-from raftkv.kv.operations import Delete
-from raftkv.kv.operations import GetRange
-from raftkv.kv.operations import LeasedPut
-from raftkv.kv.operations import Step
-from raftkv.kv.operations import Transaction
+from raftkv.kv.operations import Delete, GetRange, LeasedPut, Step, Transaction
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.kv.prefixes import prefix_end
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service import locks
-from raftkv.service.lock_queue import Holders
-from raftkv.service.lock_queue import claim_of
-from raftkv.service.lock_queue import lock_prefix
+from raftkv.service.lock_queue import Holders, claim_of, lock_prefix
 from raftkv.service.locks import LockRequest
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import deadline_in
 from raftkv.values.resolver import stream_deadline
-from raftkv.wire.parsing import check_key
-from raftkv.wire.parsing import value_too_large
-from typing import Final
+from raftkv.wire.parsing import check_key, value_too_large
 
 TTL_MS: Final = 60_000  # of the lease that is granted if the client has none
 RELAYED_WAIT_S: Final = 86_400.0  # the request has no time limit, but a relayed one needs a deadline

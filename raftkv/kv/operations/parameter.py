@@ -12,7 +12,9 @@ from typing import Any, Final, Literal
 INTEGER_MIN: Final = -(1 << 63)
 INTEGER_MAX: Final = (1 << 63) - 1
 
-Kind = Literal["key", "bytes", "text", "integer", "boolean", "choice", "seconds", "ttl", "lease", "value"]
+Kind = Literal[
+    "key", "bytes", "text", "integer", "boolean", "choice", "seconds", "ttl", "lease", "value", "glob"
+]
 
 _MISSING: dict[str, object] = {"boolean": False, "ttl": 0, "lease": 0}
 

@@ -23,18 +23,20 @@ from raftkv.wire.responses import Response, envelope, json_response
 
 def range_of(request: Request) -> tuple[bytes, bytes | None]:
     """Returns the request's key, prefix or range as `start <= key < end`. An `end` of None is unbounded. The
-    default is all keys."""
+    default is all keys. For a glob, it is the range that has all matches."""
     query = request.query
     present = [name for name in ("key", "prefix", "start") if name in query]
     if len(present) > 1 or ("end" in query and "start" not in query):
         raise BadRequest(
             "query parameters: give exactly one of key=, prefix=, or start= with an optional end="
         )
+    if "glob" in query and present:
+        raise BadRequest(f"query parameter glob: cannot be combined with {present[0]}")
     if "key" in query:
         return query["key"], query["key"] + b"\0"
     if "start" in query:
         return query["start"], query.get("end") or None
-    prefix: bytes = query.get("prefix", b"")
+    prefix: bytes = query["glob"].prefix if "glob" in query else query.get("prefix", b"")
     return prefix, prefix_end(prefix)
 
 

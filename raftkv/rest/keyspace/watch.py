@@ -21,25 +21,32 @@ import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import compress
 from typing import Any, Final, Literal, Protocol, cast
 
 from msgspec import Raw
 
+from raftkv.api import turns
 from raftkv.api.reads import read_barrier
 from raftkv.api.request import Request, Streamed, no_body
 from raftkv.budget import Budget, Part
 from raftkv.errors import BadRequest, Compacted, RaftkvError
 from raftkv.kv import record
+from raftkv.kv.glob import Glob
 from raftkv.kv.history.changes import is_gone
 from raftkv.kv.history.history import Change
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Record
+from raftkv.kv.table import TableView
 from raftkv.net.tls.transports import secured
 from raftkv.rest.keyspace.history import change_body, range_of
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.past import check_after, check_kept
+from raftkv.service.reads.watch_start import WatchStart
 from raftkv.service.watch_feeds import Feed, Range, Revision
 from raftkv.service.watchers import Taken
+from raftkv.service.watches import PROGRESS_S
+from raftkv.system.clock import now_s
 from raftkv.values.resolver import records_of, stream_deadline
 from raftkv.wire.conditions import REVISION
 from raftkv.wire.headers import wants_ndjson
@@ -69,22 +76,25 @@ async def watch(server: Server, request: Request) -> Streamed:
     """Sends the changes from now on, those after a revision, or first the current items."""
     start, end = range_of(request)
     after = _requested_position(request)
+    from_now = WatchStart(request.service)
     await no_body(request)
     await read_barrier(request)
     machine = request.service.machine
     check_kept(machine)
     _check_room(request, ((start, end),))
+    request.revision = machine.revision
     opening = _Opening(server, request, start, end)
     can_resume = after is not None and machine.history.has(after) and after <= machine.revision
     if request.query.get("initial", False) and not can_resume:
         # A client that has missed too much gets the items again, instead of an error.
         response = opening.with_items()
     elif after is None:
-        response = opening.after(machine.revision)
+        # An NDJSON client learns its position from the header with the revision.
+        request.revision = max(from_now.position(), request.parsed.freshness.min_revision or 0)
+        response = opening.after(request.revision)
     else:
         linearizable = request.parsed.freshness.consistency == "linearizable"
         response = opening.after(check_after(machine, after, linearizable=linearizable))
-    request.revision = machine.revision  # an NDJSON client that names no position resumes from there
     return response
 
 
@@ -119,6 +129,7 @@ class _Opening:
             chunked=False,  # Until the handover, the connection frames the chunks itself.
             previous=request.query.get("previous", False),
             only=request.query.get("types"),
+            glob=request.query.get("glob"),
         )
         self._position = request.service.machine.revision  # The changes begin after this revision.
 
@@ -155,14 +166,26 @@ class _Opening:
             self._start, self._end, self._request.client, connection, is_long=is_long
         ) as view:
             self._position = service.machine.revision
-            keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
+            keys, records = self._next_items(view)
+            silent_since = now_s()
             while not view.is_over:
-                yield await self._page(keys, records, cache_values=not is_long)
-                await asyncio.sleep(0)  # lets other requests run
-                keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
+                # A glob may match nothing for long, and the client must not take that for a dead node.
+                if keys or now_s() - silent_since >= PROGRESS_S:
+                    yield await self._page(keys, records, cache_values=not is_long)
+                    silent_since = now_s()
+                # Both let other requests run. Without output, no slow client would limit this one's share.
+                await (asyncio.sleep(0) if self._form.glob is None else turns.take_next(self._request))
+                keys, records = self._next_items(view)
         if keys:  # The view is released before the last page, which may wait for the client.
             yield await self._page(keys, records, cache_values=not is_long)
         yield self._form.message("ready", {"revision": self._position, "ready": True})
+
+    def _next_items(self, view: TableView) -> tuple[list[bytes], list[Record]]:
+        keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
+        if self._form.glob is None:
+            return keys, records
+        matches = list(map(self._form.glob.matches, keys))
+        return list(compress(keys, matches)), list(compress(records, matches))
 
     async def _page(self, keys: Sequence[bytes], records: list[Record], *, cache_values: bool) -> bytes:
         """Returns one message of items, for which it fetches any cold values from the store."""
@@ -374,11 +397,12 @@ class Form:
     chunked: bool  # Messages are framed as HTTP/1.1 chunks.
     previous: bool = False  # A change includes the item that it replaced.
     only: Literal["put", "delete"] | None = None  # leaves out changes of the other type
+    glob: Glob | None = None  # leaves out the keys that don't match
 
     def encode(self, changes: Sequence[Change]) -> bytes:
         """Returns the changes as the members of a JSON array, without its brackets. `changes` joins such
         parts."""
-        matching = changes if self.only is None else filter(self._wants, changes)
+        matching = changes if self.only is None and self.glob is None else filter(self._wants, changes)
         return encode_json([change_body(change, previous=self.previous) for change in matching])[1:-1]
 
     def records(self, change: Change) -> tuple[Record, ...]:
@@ -386,7 +410,8 @@ class Form:
         return records_of(change, previous=self.previous) if self._wants(change) else ()
 
     def _wants(self, change: Change) -> bool:
-        return self.only is None or self.only == ("delete" if is_gone(change.new) else "put")
+        has_type = self.only is None or self.only == ("delete" if is_gone(change.new) else "put")
+        return has_type and (self.glob is None or self.glob.matches(change.key))
 
     def changes(self, revisions: Sequence[Revision]) -> bytes:
         """Returns one message for each revision."""
