@@ -28,7 +28,7 @@ from typing import Any
 
 from cluster.local import LocalCluster, find_base_port
 from loadtest.bench.campaign import warm_up
-from loadtest.bench.processes import cpu_seconds, die_with_parent, memory_bytes
+from loadtest.bench.processes import CAN_MEASURE, cpu_seconds, die_with_parent, memory_bytes
 from loadtest.bench.systems import EtcdGateway, Raftkv, System
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -71,7 +71,7 @@ class Run:
         """Returns notes on runs in which k6, not the cluster, was the bottleneck."""
         notes = []
         cores = self.k6_cpu_seconds / self.seconds
-        if cores >= K6_BOTTLENECK_CORES or self.k6_cpu_seconds > self.node_cpu_seconds:
+        if CAN_MEASURE and (cores >= K6_BOTTLENECK_CORES or self.k6_cpu_seconds > self.node_cpu_seconds):
             notes.append(
                 f"k6 used {cores:.1f} cores and the servers {self.node_cpu_seconds / self.seconds:.1f}: "
                 "k6 is the bottleneck, or competes with them for CPU"
@@ -189,6 +189,7 @@ def run_script(
         cluster.start_all()
         cluster.wait_ready()
         pids = [pid for each in cluster.names if (pid := cluster.pid(each)) is not None]
+        pids = pids if CAN_MEASURE else []
         before = memory_mib(pids)
         killer = Killer(cluster, seconds_of(duration)) if name == "failover" else None
         if killer:
@@ -199,13 +200,14 @@ def run_script(
         finally:
             if killer:
                 killer.finish()
-        if killer is None:
-            print(f"memory of the nodes, MiB: {before} before, {memory_mib(pids)} after")
-            print("".join(note + "\n" for note in run.notes()), end="")
-        else:
+        if killer is not None:
             print(killer.summary)
             if not killer.killed:
                 run = replace(run, passed=False)
+        else:
+            if CAN_MEASURE:
+                print(f"memory of the nodes, MiB: {before} before, {memory_mib(pids)} after")
+            print("".join(note + "\n" for note in run.notes()), end="")
         cluster.stop_all()
     print(f"{name}: {'passed' if run.passed else 'FAILED'}; {output / name}.txt, .json and .html")
     return 0 if run.passed else 1
@@ -287,7 +289,7 @@ def run_at_rate(system: System, rate: int, duration: str, output: Path, director
             "RATE": str(rate),
             "URLS": f"http://{system.address}",
         }
-        return run_k6("rate", variables, output, duration, system.pids, quiet=True)
+        return run_k6("rate", variables, output, duration, system.pids if CAN_MEASURE else [], quiet=True)
     finally:
         system.stop()
         shutil.rmtree(data_directory, ignore_errors=True)

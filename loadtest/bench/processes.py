@@ -1,6 +1,7 @@
 """Starts and stops a benchmark's child processes, and reads their CPU time and memory.
 
-A child is killed when the thread that started it exits for any reason, so no run leaves servers behind.
+On Linux, a child is killed when the thread that started it exits for any reason, so no run leaves servers
+behind. CPU time and memory are read in Linux's ways, so ask `CAN_MEASURE` first where macOS matters.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ END_TIMEOUT_SECONDS = 10.0
 PR_SET_PDEATHSIG = 1
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 libc = ctypes.CDLL(None, use_errno=True)
+CAN_MEASURE = hasattr(libc, "prctl")  # which only Linux has
 
 
 class StartFailed(Exception):
@@ -98,7 +100,8 @@ def die_with_parent(parent: int) -> Callable[[], None]:
     """Returns a `preexec_fn` that has the kernel kill the child when its parent thread exits."""
 
     def prepare() -> None:
-        libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        if hasattr(libc, "prctl"):
+            libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         if os.getppid() != parent:  # the parent died before the prctl
             os._exit(1)
 

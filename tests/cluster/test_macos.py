@@ -49,6 +49,15 @@ def test_cluster_runs_without_linux_only_features(tmp_path: Path, monkeypatch: p
         assert up.interrupt() == 0
 
 
+def test_the_load_test_runs_without_linux_only_features(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", f"{ROOT / 'tests' / 'cluster' / 'macos'}:{ROOT}")
+    monkeypatch.setenv("LATENCY_FACTOR", "off")
+    output = run("-m", "loadtest.bench.loadtest", "smoke", "--duration", "1s", "--output", str(tmp_path))
+    assert "smoke: passed" in output
+
+
 def run(*args: str) -> str:
     result = subprocess.run(
         [sys.executable, *args], env=os.environ, capture_output=True, text=True, check=False
