@@ -78,6 +78,9 @@ def lock(
     foreground of a terminal, its descendants may survive: they never get SIGKILL, and get SIGTERM only if
     raftkv is the first process of the shell's job.
     """
+    if name in ("list", "ls") and not command:
+        hint = "To see who holds a lock and who waits, run `raftkv kv list NAME/`"
+        click.echo(f"raftkv: taking the lock {name!r}. {hint}", err=True)
     sys.exit(_hold(client.lock(name, ttl_s=ttl_s, wait_s=wait_s), command))
 
 

@@ -695,3 +695,12 @@ def test_a_node_gets_as_long_for_its_status_as_the_user_asks(
     with node(Reply(404, b"")) as fake:
         run(*command.split(), *options.split(), "--endpoints", fake.url)
     assert timeouts == [expected_s]
+
+
+@pytest.mark.parametrize(
+    ("words", "hints"), [(["list"], True), (["list", "true"], False), (["lists"], False)]
+)
+def test_lock_list_says_that_it_takes_a_lock(words: list[str], hints: bool) -> None:
+    with node(problem(403, "forbidden")) as fake:
+        result = run("lock", "--endpoints", fake.url, "--timeout", "1", *words)
+    assert ("raftkv kv list NAME/" in result.stderr) == hints
