@@ -5,4 +5,6 @@ edit.py         `kv edit` and `kv diff`
 watch.py        `raftkv watch`
 export.py       `kv export`
 import_.py      the options of `kv import`; `import_file.py` and `import_etcd.py` do the work
+
+`key_completion.py` completes their arguments in the shell.
 """

@@ -18,6 +18,7 @@ import click
 
 from cluster.commands.arguments import bytes_of
 from cluster.commands.connection import with_client
+from cluster.commands.keys.key_completion import complete_key
 from cluster.commands.output import escaped, print_done
 from raftkv.client import NotFound, SyncClient
 
@@ -28,7 +29,7 @@ Examples:
   raftkv kv edit config
   EDITOR='code --wait' raftkv kv edit app/settings.json"""
 )
-@click.argument("key")
+@click.argument("key", shell_complete=complete_key)
 @with_client
 def edit(key: str, client: SyncClient) -> None:
     """Open the value of KEY in your editor, and save it only if the key has not changed meanwhile.
@@ -112,7 +113,7 @@ Examples:
 
 Exit code 0 if both are the same, 1 if they differ."""
 )
-@click.argument("key")
+@click.argument("key", shell_complete=complete_key)
 @click.argument("value", callback=bytes_of, required=False)
 @click.option("--revision", type=click.IntRange(0), help="Show what has changed since this revision.")
 @with_client

@@ -24,6 +24,7 @@ from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_PRECONDITION
 from cluster.commands.group import Group
+from cluster.commands.keys.key_completion import complete_key
 from cluster.commands.output import (
     STDOUT,
     large_value,
@@ -100,7 +101,7 @@ _TTL = click.option(
     help="Delete the key after this time, unless it is written again.",
 )
 _LEASE = click.option("--lease", metavar="ID", help="Delete the key when this lease ends.")
-_KEY = click.argument("key")
+_KEY = click.argument("key", shell_complete=complete_key)
 _STALE = click.option("--stale", is_flag=True, help="Read one node's local state, which may be stale.")
 
 
@@ -112,7 +113,7 @@ Examples:
   raftkv kv get config --revision 57
   raftkv kv get models/large --file model.bin"""
 )
-@click.argument("key", required=False)
+@click.argument("key", required=False, shell_complete=complete_key)
 @click.option("--prefix", help="Print every key with this prefix, and its value after a tab.")
 @_STALE
 @click.option("--min-revision", type=click.IntRange(0), help="Wait until the node has applied this revision.")
@@ -272,7 +273,7 @@ Examples:
   raftkv kv del hello
   raftkv kv del --prefix tmp/""",
 )
-@click.argument("key", required=False)
+@click.argument("key", required=False, shell_complete=complete_key)
 @click.option("--prefix", help="Delete every key with this prefix, 10,000 at a time. Asks for confirmation.")
 @click.option("--all", "everything", is_flag=True, help="Delete every key. Asks for confirmation.")
 @click.option("--if-revision", type=click.IntRange(1), help="Only if the key is at this revision.")
@@ -323,7 +324,7 @@ def _delete_prefix(client: SyncClient, prefix: str, lock: HeldLock | None, outpu
 
 
 @kv.command(name="list", epilog="Example: raftkv kv list app/ --limit 20")
-@click.argument("prefix", default="")
+@click.argument("prefix", default="", shell_complete=complete_key)
 @click.option("--prefix", "prefix_option", help="The same as PREFIX.")
 @click.option("--start", help="Start at this key.")
 @click.option("--end", help="Stop before this key.")
@@ -498,7 +499,7 @@ Examples:
   raftkv kv tree
   raftkv kv tree app/ --depth 2"""
 )
-@click.argument("prefix", default="")
+@click.argument("prefix", default="", shell_complete=complete_key)
 @click.option("--depth", type=click.IntRange(1), help="Count the keys below this level. [default: show all]")
 @with_client
 def tree(prefix: str, depth: int | None, client: SyncClient) -> None:

@@ -1,4 +1,4 @@
-"""`raftkv completion`: shell completion of commands and options."""
+"""`raftkv completion`: shell completion of commands, options and keys."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ For the current shell only: source <(raftkv completion bash). In zsh, use a dire
 )
 @click.argument("shell", type=click.Choice(list(_SHELLS)))
 def completion(shell: str) -> None:
-    """Print a script for SHELL (bash, zsh or fish) that completes commands and options on Tab."""
+    """Print a script for SHELL (bash, zsh or fish) that completes commands, options and keys on Tab."""
     complete = _SHELLS[shell]
     names = {"complete_func": f"_{PROGRAM}_completion", "complete_var": VARIABLE, "prog_name": PROGRAM}
     # `source()` would start bash to check its version, but the script may be for another machine.
