@@ -4,7 +4,7 @@ A survey does the requests, and pure functions judge its result, so that tests n
 
     survey.py           queries every node
     readings.py         rates and quantiles from a node's metrics
-    health.py           healthy, degraded or down: the verdict that all commands share
+    health.py           the nodes' verdict on the cluster, with what only a survey knows
     activity.py         the samples of `raftkv top`
     check.py            the result of a check of `raftkv doctor`
     cluster_checks.py   its checks of a running cluster

@@ -10,10 +10,11 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from cluster.diagnosis.health import State, assess_health, best_informed
+from cluster.diagnosis.health import assess_health, best_informed
 from cluster.diagnosis.readings import Delta, Readings
 from cluster.diagnosis.survey import Node, survey
 from raftkv.client import Client
+from raftkv.raft.health.verdict import State
 
 HISTORY_SAMPLES = 40  # the number of samples in the sparklines
 KEY_ROUTE = "/v1/kv/{key}"
@@ -68,6 +69,7 @@ class ClusterSample:
 
     state: State
     summary: str
+    problems: tuple[str, ...]
     cluster_id: str
     leader: str | None
     term: int
@@ -120,6 +122,7 @@ def cluster_now(nodes: Sequence[Node], before: Mapping[str, Readings]) -> Cluste
     return ClusterSample(
         state=health.state,
         summary=health.summary,
+        problems=health.problems,
         cluster_id="" if best is None else best.status["cluster_id"],
         leader=health.leader,
         term=health.term,

@@ -9,9 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from cluster.diagnosis.check import SYNC_S_P99_MAX, Check, gib
-from cluster.diagnosis.health import access_problems, assess_health, backup_problem, store_of
+from cluster.diagnosis.health import assess_health, records_of, store_of, unreached_by
 from cluster.diagnosis.readings import Delta, Readings, quantile
 from cluster.diagnosis.survey import Node
+from raftkv.raft.health.verdict import mismatched_settings
 
 CLOCK_S_MAX = 1.0  # between the clocks of two nodes
 ROOM_ALARMS = ("no_room", "disk_low", "quota_near")
@@ -32,6 +33,7 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
     reachable = [node for node in nodes if node.responded]
     if not reachable:
         return
+    yield from health_checks(nodes)
     yield members_check(nodes)
     yield versions_check(reachable)
     yield clocks_check(reachable)
@@ -41,7 +43,9 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
     keeps_values_in_store = any(node.status.get("scrub") for node in reachable)
     if keeps_values_in_store:
         yield values_check(reachable)
-    yield from (Check("access", "fail", problem) for problem in access_problems(reachable))
+    for flag, problem in mismatched_settings(records_of(reachable)).items():
+        if flag != "--snapshots":
+            yield Check("access", "fail", problem)
     for node in reachable:
         yield from (Check(f"{node.name}: alarm", "fail", alarm["detail"]) for alarm in alarms_of(node))
         if node.readings is not None:
@@ -75,12 +79,20 @@ def link_check(node: Node) -> Check:
     if not node.responded:
         return Check("node", "fail", f"{node.name or node.url}: {node.error}")
     label = f"{node.name} at {node.url}"
-    unreachable = [peer["name"] for peer in node.status["peers"] if not peer["reachable"]]
+    unreachable = unreached_by(node)
     if not node.serves:
         return Check("node", "fail", f"{label}: {node.why_not_ready}")
     if unreachable:
         return Check("node", "warn", f"{label} can't reach {', '.join(unreachable)} at their raft addresses")
     return Check("node", "ok", f"{label}: {node.status['role']}, reaches every member")
+
+
+def health_checks(nodes: Sequence[Node]) -> Iterator[Check]:
+    """Yields the verdict that all commands share, unless it is "healthy". Other checks add the remedies."""
+    health = assess_health(nodes)
+    if health.state != "healthy":
+        detail = f"{health.state}: {'; '.join(health.problems) or health.summary}"
+        yield Check("health", "fail" if health.state == "down" else "warn", detail)
 
 
 def members_check(nodes: Sequence[Node]) -> Check:
@@ -110,7 +122,7 @@ def secret_check(nodes: Sequence[Node]) -> Check:
     peers = [peer for node in nodes for peer in node.status["peers"]]
     rotating = [node.name for node in nodes if node.status.get("cluster_secrets", 1) > 1]
     on_old_secret = sorted({peer["name"] for peer in peers if peer.get("old_secret")})
-    unreachable = sorted({peer["name"] for peer in peers if not peer["reachable"]})
+    unreachable = sorted({name for node in nodes for name in unreached_by(node)})
     cut_off = [node.name for node in nodes if node.name in unreachable]  # Yet they responded to the survey.
     if on_old_secret:
         detail = (
@@ -156,7 +168,7 @@ def disk_key_check(nodes: Sequence[Node]) -> Check:
 
 
 def backup_check(nodes: Sequence[Node]) -> Check:
-    problem = backup_problem(nodes)
+    problem = mismatched_settings(records_of(nodes)).get("--snapshots")
     if problem:
         return Check("backup", "warn", problem)
     return Check("backup", "ok", store_of(nodes[0]) or "off")

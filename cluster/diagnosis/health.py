@@ -1,84 +1,126 @@
-"""Derives a cluster's health from the status of its nodes. PURE.
+"""The health that `raftkv status`, `member list`, `cluster health`, `doctor` and `top` report. PURE.
 
-`raftkv status`, `member list`, `cluster health`, `doctor` and `top` all report the result of `assess_health`.
-Of these, only `cluster health` tries a linearizable read. The others trust a node that says it is ready.
+The verdict is the one that the nodes serve (`raftkv/raft/health/verdict.py`), from the records of the best
+informed node. A voter that only this machine can't reach, as behind a port forward, still counts. This module
+adds what only a survey knows:
 
-The count of responding voters is the cluster's own (`raftkv/raft/core/quorum.py`), because a voter that only
-this machine can't reach, as behind a port forward, still votes.
-
-- healthy: every member serves linearizable reads, all peer links are up, and no alarm is raised.
-- degraded: the cluster works, but is not healthy.
-- down: no node serves linearizable reads, because there is no quorum or it is unreachable from here.
+- which endpoints fail, and whether the nodes belong to one cluster;
+- whether a linearizable read succeeds, which only `cluster health` tries;
+- what each node says about itself, which is newer than its last report to the others, and which a node before
+  0.5.0 does not report at all.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
-from typing import Any, Literal
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
+from typing import Any
+
+import msgspec
 
 from cluster.diagnosis.survey import Node
+from raftkv.raft.health.records import Alarm, MemberRecord, shared_settings
+from raftkv.raft.health.verdict import ClusterHealth, State, judge
 
-LAG_ENTRIES_MAX = 10_000  # a follower beyond this would take seconds to take over
-State = Literal["healthy", "degraded", "down"]
+LAG_ENTRIES_MAX = (
+    10_000  # A leader before 0.5.0 reports no lag in seconds, so this many entries are too many.
+)
 EXIT_CODES: dict[State, int] = {"healthy": 0, "degraded": 1, "down": 2}
 
 
-@dataclass(frozen=True, slots=True)
-class Health:
-    """The verdict on a cluster. If no node responded, the fields after `problems` keep their defaults."""
-
-    state: State
-    summary: str  # one line
-    problems: tuple[str, ...]
-    leader: str | None = None
-    term: int = 0
-    voters: int = 0
-    quorum: int = 0  # how many voters must respond
-    reachable: int = 0  # how many do
-    failures_tolerated: int = 0  # how many more may fail; never negative
-
-
-def assess_health(nodes: Sequence[Node]) -> Health:
-    problems = tuple(_problems(nodes))
+def assess_health(nodes: Sequence[Node]) -> ClusterHealth:
+    """If no node responded, the fields after `problems` keep their defaults."""
+    found = tuple(_survey_problems(nodes))
     best = best_informed(nodes)
     if best is None:
-        return Health("down", _why_nothing_is_known(nodes), problems)
-    leader, term = best.status.get("leader"), int(best.status["term"])
-    quorum = _reported_quorum(best)
-    voters, reachable = len(quorum["voters"]), quorum["reachable"]
-    tolerated = max(0, quorum["tolerance"])
-    state: State
-    if any(node.serves for node in nodes):
-        state = "degraded" if problems else "healthy"
-        led = f"{leader} leads in term {term}" if leader else "no leader"
-        tolerance = f"{tolerated} more may fail" if tolerated else "none may fail"
-        summary = f"{reachable} of {voters} voters respond, {led}, {tolerance}"
-    else:
-        state, summary = "down", best.why_not_ready
-    return Health(
-        state,
-        summary,
-        problems,
-        leader=leader,
-        term=term,
-        voters=voters,
-        quorum=quorum["quorum"],
-        reachable=reachable,
-        failures_tolerated=tolerated,
+        return ClusterHealth("down", _why_nothing_is_known(nodes), found)
+    health = judge(
+        records_of(nodes),
+        leader=best.status.get("leader"),
+        term=int(best.status["term"]),
+        addresses={peer["name"]: peer["peer"] for peer in best.status["peers"]},
+        known_down={node.name for node in nodes if not node.responded},
     )
+    health = replace(health, problems=(*found, *health.problems))
+    if not any(node.serves for node in nodes):
+        return replace(health, state="down", summary=best.why_not_ready, failures_tolerated=0)
+    return replace(health, state="degraded") if found and health.state == "healthy" else health
+
+
+def records_of(nodes: Sequence[Node]) -> list[MemberRecord]:
+    """Returns the members' records, and one without a vote for any other node that responded."""
+    best = best_informed(nodes)
+    records = {} if best is None else _records_at(best)
+    for node in nodes:
+        if node.responded:
+            record = records.get(node.name) or MemberRecord(node.name, is_voter=False)
+            records[node.name] = _with_own_words(record, node)
+    return list(records.values())
+
+
+def _records_at(node: Node) -> dict[str, MemberRecord]:
+    """Returns the records that the node keeps, by name. One before 0.5.0 only says whom it reaches."""
+    if "members" in node.status:
+        records = msgspec.convert(node.status["members"], list[MemberRecord])
+    else:
+        records = [
+            MemberRecord(
+                peer["name"], peer["role"] != "learner", peer["reachable"], unfit=tuple(peer.get("unfit", ()))
+            )
+            for peer in node.status["peers"]
+        ]
+    return {record.name: record for record in records}
+
+
+def _with_own_words(record: MemberRecord, node: Node) -> MemberRecord:
+    """Whether the member responds and has caught up is for the leader to say, and the rest for itself."""
+    own = _records_at(node).get(node.name) if "members" in node.status else _older_record(node)
+    return replace(
+        own or record,
+        is_voter=record.is_voter,
+        responds=record.responds,
+        behind_s=record.behind_s,
+        not_ready="" if node.serves else node.why_not_ready,
+        unreached=unreached_by(node),
+    )
+
+
+def _older_record(node: Node) -> MemberRecord:
+    """Returns the record that a node before 0.5.0 would have of itself."""
+    status, security = node.status, node.status.get("security") or {}
+    settings = shared_settings(
+        store=store_of(node),
+        requires_token=security.get("auth") == "tokens",
+        has_client_ca=any(each["use"] == "client_ca" for each in security.get("certificates", ())),
+    )
+    return MemberRecord(
+        node.name,
+        stalled=node.why_not_ready if "the journal waits" in node.why_not_ready else "",
+        lacks_disk="disk" in (status.get("room") or {}).get("refusing", ()),
+        unfit=tuple(defect["reason"] for defect in status.get("unfit", ())),
+        alarms=tuple(Alarm(alarm["name"], alarm["detail"]) for alarm in status.get("alarms", ())),
+        settings=settings,
+    )
+
+
+def unreached_by(node: Node) -> tuple[str, ...]:
+    """Returns the members that the node itself can't reach.
+
+    A follower also lists a member as unreachable if that is silent to the leader, although its own link to it
+    may work. Then its record says which is the case. Before 0.5.0, a measured round trip does.
+    """
+    own = _records_at(node).get(node.name)
+    listed = [peer for peer in node.status["peers"] if not peer["reachable"]]
+    if own is not None and own.unreached is not None:
+        return tuple(peer["name"] for peer in listed if peer["name"] in own.unreached)
+    follows = node.status["leader"] not in (None, node.name)
+    return tuple(peer["name"] for peer in listed if not follows or peer.get("round_trip_ms") is None)
 
 
 def _why_nothing_is_known(nodes: Sequence[Node]) -> str:
     if any(node.access_denied for node in nodes):
         return "nothing is known: the nodes require a token with permission for this; give --token-file"
     return f"none of {len(nodes)} nodes can be reached"
-
-
-def _reported_quorum(node: Node | None) -> Mapping[str, Any]:
-    """Returns the `Quorum` of `raft/core/quorum.py` from a node's status, or an empty one without it."""
-    status = {} if node is None else node.status
-    return status.get("quorum") or {"voters": [], "quorum": 0, "reachable": 0, "tolerance": 0}
 
 
 def best_informed(nodes: Sequence[Node]) -> Node | None:
@@ -89,47 +131,16 @@ def best_informed(nodes: Sequence[Node]) -> Node | None:
     )
 
 
-def _problems(nodes: Sequence[Node]) -> Iterator[str]:
+def _survey_problems(nodes: Sequence[Node]) -> Iterator[str]:
     clusters = {node.status["cluster_id"] for node in nodes if node.status.get("cluster_id")}
     if len(clusters) > 1:
         yield f"the nodes belong to {len(clusters)} different clusters: {', '.join(sorted(clusters))}"
-    if backup := backup_problem(nodes):
-        yield backup
-    yield from access_problems(nodes)
-    down = {node.name for node in nodes if not node.responded}
     for node in nodes:
-        yield from _problems_of(node, down)
-
-
-def backup_problem(nodes: Sequence[Node]) -> str | None:
-    """Describes a mismatch between the backup stores of the responding nodes, if there is one."""
-    names: dict[str, list[str]] = {}
-    for node in nodes:
-        if node.responded:
-            names.setdefault(store_of(node), []).append(node.name)
-    if len(names) < 2:
-        return None
-    summary = ", ".join(f"{' and '.join(members)} {url or 'none'}" for url, members in sorted(names.items()))
-    return (
-        f"the members have different --snapshots: {summary}. Only the leader sends backups, so all need the "
-        "same"
-    )
-
-
-def access_problems(nodes: Sequence[Node]) -> Iterator[str]:
-    """Reports members that admit clients by different rules: the most lenient one lets everybody in."""
-    security = {node.name: node.status["security"] for node in nodes if "security" in node.status}
-    enabled_by_flag = {
-        "--auth": {name: settings["auth"] == "tokens" for name, settings in security.items()},
-        "--tls-client-ca": {
-            name: any(certificate["use"] == "client_ca" for certificate in settings["certificates"])
-            for name, settings in security.items()
-        },
-    }
-    for flag, enabled in enabled_by_flag.items():
-        lenient = [name for name, is_on in enabled.items() if not is_on]
-        if 0 < len(lenient) < len(enabled):
-            yield f"the members have different {flag}: it is off on {', '.join(lenient)}. Set it on all"
+        if not node.responded:
+            yield f"{node.name or node.url} can't be reached: {node.error}"
+        elif "members" not in node.status:
+            behind = (peer for peer in node.status["peers"] if (peer["lag"] or 0) > LAG_ENTRIES_MAX)
+            yield from (f"{peer['name']} is {peer['lag']} entries behind its leader" for peer in behind)
 
 
 def store_of(node: Node) -> str:
@@ -137,26 +148,9 @@ def store_of(node: Node) -> str:
     return str((node.status.get("archive") or {}).get("store", ""))
 
 
-def _problems_of(node: Node, down: set[str]) -> Iterator[str]:
-    label = node.name or node.url
-    if not node.responded:
-        yield f"{label} can't be reached: {node.error}"
-        return
-    if not node.serves:
-        yield f"{label} is not ready: {node.why_not_ready}"
-    for peer in node.status["peers"]:
-        if not peer["reachable"] and peer["name"] not in down:  # a node that is down is reported already
-            yield f"{label} can't reach {peer['name']} at its raft address {peer['peer']}"
-        if (peer["lag"] or 0) > LAG_ENTRIES_MAX:
-            yield f"{peer['name']} is {peer['lag']} entries behind its leader"
-    for alarm in node.status.get("alarms", ()):
-        if alarm["name"] != "no_leader":  # reported already, as "not ready"
-            yield f"{label} raises {alarm['name']}: {alarm['detail']}"
-
-
-def document(health: Health, nodes: Sequence[Node]) -> dict[str, Any]:
+def document(health: ClusterHealth, nodes: Sequence[Node]) -> dict[str, Any]:
     """Returns the JSON output. `ready` counts the voters that serve clients."""
-    voters = _reported_quorum(best_informed(nodes))["voters"]
+    voters = {record.name for record in records_of(nodes) if record.is_voter}
     return {
         **asdict(health),
         "ready": len({node.name for node in nodes if node.serves and node.name in voters}),

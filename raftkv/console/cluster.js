@@ -10,6 +10,7 @@ import { bytes, count, counted, moment, rate, seconds } from './units.js';
 
 const SNAPSHOTS_SHOWN = 10;
 const SNAPSHOTS_EVERY_MS = 30_000;
+const BACKUP_ALARMS = /archive|^backup_/;
 const POLL_MS = 500; // while a snapshot is being taken
 
 const points = []; // The charts' data, which is kept while other views are open.
@@ -42,18 +43,16 @@ class ClusterView extends Part {
     const cluster = (await Promise.resolve(fromLeader).catch(() => null)) || pulse.cluster;
     fill(
       this.members,
-      cluster.members.map((member) => memberRow(member, pulse.status.name)),
+      cluster.members.map((member) => memberRow(member, pulse.status)),
     );
     await this.measure(signal).catch(() => signal.aborted || points.push(null));
     this.refreshing = false;
   }
 
   showStatus(status) {
-    const alarms = status.alarms.map(({ name, detail }) =>
-      make('li', {}, make('b', {}, name.replaceAll('_', ' ')), ` ${detail}`),
-    );
+    const problems = status.health.problems.map((problem) => make('li', {}, problem));
     this.alarms.replaceChildren(
-      ...(alarms.length ? alarms : [make('li', { class: 'quiet' }, `${status.name} has no alarms.`)]),
+      ...(problems.length ? problems : [make('li', { class: 'quiet' }, 'The cluster has no alarms.')]),
     );
     this.node.textContent = `This node, ${status.name}`;
     this.facts.replaceChildren(
@@ -87,20 +86,27 @@ class ClusterView extends Part {
   }
 }
 
-function memberRow(member, own) {
+function memberRow(member, { name: own, members }) {
   const unreachable =
     member.last_contact_ms === null
       ? 'no contact since startup'
       : `no contact for ${seconds(member.last_contact_ms / 1000)}`;
+  const defect = member.reachable ? defectOf(members.find(({ name }) => name === member.name)) : unreachable;
   const linked = /^https?:/.test(member.client_url) && member.name !== own;
   return [
     member.name,
     make('b', {}, member.name),
     member.role,
-    make('span', { class: member.reachable ? 'good' : 'bad' }, member.reachable ? 'reachable' : unreachable),
+    make('span', { class: defect ? 'bad' : 'good' }, defect || 'reachable'),
     member.lag === null ? '–' : member.lag ? counted(member.lag, 'entry', 'entries') : 'none',
     linked ? make('a', { href: member.client_url }, member.client_url) : `${member.client_url} (this node)`,
   ];
+}
+
+/** Returns why a member that responds can't be counted on, or '' if it can. */
+function defectOf(record) {
+  if (record?.stalled) return 'stores nothing';
+  return record?.behind_s == null ? '' : `behind for ${seconds(record.behind_s)}`;
 }
 
 function factsOf({ keys, bytes: size, revision, room, journal, version, term, values }) {
@@ -146,21 +152,20 @@ class SnapshotList extends Part {
     this.replaceChildren(make('h2', {}, 'Backups'), this.state, this.table, take, this.note);
     const timer = setInterval(() => document.hidden || this.load(signal), SNAPSHOTS_EVERY_MS);
     signal.addEventListener('abort', () => clearInterval(timer));
+    pulse.addEventListener('poll', () => this.showState(), { signal });
+    this.showState();
     this.load(signal);
   }
 
-  async load(signal) {
-    const { archive, log_archive: log } = pulse.status ?? {};
-    const lag =
-      log &&
-      (log.state === 'failing'
-        ? `The log can't be sent there: ${log.error}.`
-        : `It has the log up to ${seconds(log.lag_s)} ago.`);
-    const since = archive?.restorable_since; // Only the leader knows this.
-    const past = since ? `Every moment since ${moment(since * 1000)} can be restored.` : '';
-    this.state.textContent = archive
-      ? `Snapshots go to ${archive.store}. ${archive.error} ${lag ?? ''} ${past}`
+  showState() {
+    const { status } = pulse;
+    if (!status) return;
+    this.state.textContent = status.archive
+      ? `Snapshots go to ${status.archive.store}. ${describeBackup(status)}`
       : 'No store is set, so these snapshots are only on this node\'s disk.';
+  }
+
+  async load(signal) {
     try {
       const { snapshots } = await read('/v1/snapshots', {}, signal);
       const rows = snapshots.slice(0, SNAPSHOTS_SHOWN);
@@ -194,6 +199,16 @@ class SnapshotList extends Part {
       this.note.textContent = `No snapshot was taken: ${problem.message}`;
     }
   }
+}
+
+/** Only the leader sends backups, so another node knows just the alarms that it raises. */
+function describeBackup({ archive, log_archive: log, members }) {
+  const failures = members.flatMap(({ alarms }) => alarms).filter(({ name }) => BACKUP_ALARMS.test(name));
+  if (failures.length) return `Backups are failing: ${[...new Set(failures.map(({ detail }) => detail))].join('; ')}.`;
+  if (archive.state === 'standby') return 'The leader sends them, and its console shows how recent they are.';
+  const since = archive.restorable_since;
+  const past = since ? `Every moment since ${moment(since * 1000)} can be restored.` : '';
+  return `${log ? `It has the log up to ${seconds(log.lag_s)} ago.` : ''} ${past}`;
 }
 
 customElements.define('snapshot-list', SnapshotList);

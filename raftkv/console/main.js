@@ -49,7 +49,7 @@ function show() {
   if (chosen === 'keys') main.firstElementChild.show(target);
 }
 
-/** Shows whether the cluster has a quorum, and how many more members may fail. */
+/** Shows the node's verdict on the cluster, and how many more members may fail. */
 function showHealth() {
   const { cluster, status, responding } = pulse;
   warning.hidden = responding;
@@ -69,11 +69,11 @@ function showHealth() {
     return;
   }
   if (!cluster) return;
-  const { reachable, voters, quorum, failures_tolerated: spare } = cluster;
-  const works = cluster.leader && reachable >= quorum;
-  health.className = works ? (spare ? 'good' : 'tight') : 'bad';
+  const { state, summary, problems, reachable, voters, failures_tolerated: spare } = status.health;
+  health.className = { healthy: spare ? 'good' : 'tight', degraded: 'tight', down: 'bad' }[state];
+  health.title = problems.join('\n');
   const line = `${reachable} of ${voters} members reachable; ${spare || 'none'} may fail`;
-  const text = works ? line : status.ready_reason || 'No leader is known';
+  const text = { healthy: line, degraded: `Degraded: ${line}`, down: summary }[state];
   if (health.textContent !== text) health.textContent = text;
 }
 

@@ -608,7 +608,8 @@ class RaftNode:
         if engine.core.is_leader:
             raise TransferFailed(engine.transfer.why_failed(to))
 
-    def status(self) -> NodeStatus:
+    def status(self, *, measure_disk: bool = True) -> NodeStatus:
+        """Without `measure_disk`, the free space is unknown, and a hung file system can't block the call."""
         why_not_ready = self._why_not_ready()
         if not why_not_ready:
             # `wait_ready` only polls. Without this, a status could say "ready" but not yet "started".
@@ -621,6 +622,7 @@ class RaftNode:
             why_not_ready=why_not_ready,
             client_url_error=self.client_url_error,
             draining=self._phase is not _Phase.SERVING,
+            measure_disk=measure_disk,
         )
         if self._stores is not None:
             report = self._stores.add_status(report)

@@ -31,6 +31,7 @@ def node_status(
     why_not_ready: str,
     client_url_error: str,
     draining: bool,
+    measure_disk: bool,
 ) -> NodeStatus:
     """Returns what any node can report. The two strings are empty if nothing is wrong."""
     peers = tuple(
@@ -49,7 +50,7 @@ def node_status(
         leader_url=leadership.leader_url,
         commit_index=0,
         applied_index=0,
-        journal=_journal_status(wal, settings.data_dir),
+        journal=_journal_status(wal, settings.data_dir if measure_disk else None),
         snapshot=SnapshotStatus(
             id=None, index=0, term=0, bytes=0, store=str(settings.data_dir / "snapshots")
         ),
@@ -111,8 +112,8 @@ def leadership_of(engine: Engine, links: Links) -> Leadership:
     )
 
 
-def _journal_status(wal: Wal, data_dir: Path) -> JournalStatus:
-    free, total = measures.disk_room(data_dir)
+def _journal_status(wal: Wal, data_dir: Path | None) -> JournalStatus:
+    free, total = (None, None) if data_dir is None else measures.disk_room(data_dir)
     first = last = term = 0
     if len(wal):
         first = wal.base_index

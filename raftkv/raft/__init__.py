@@ -18,7 +18,7 @@ that is given to `Ports.run` runs on an executor thread, and its result returns 
     core/                   the Raft algorithm: elections, replication and commits
     requests/               clients' writes and reads, and the timers that end leases
     snapshots/              keeps the log short, and brings a follower that is far behind up to date
-    health/                 which member should lead, and whether all have the same state
+    health/                 what each member can do, which should lead, and whether the cluster is healthy
 
     engine.py               passes each input to these parts, and then does what has become possible
     engine_setup.py         the engine's settings, and the state from which it starts

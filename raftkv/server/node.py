@@ -28,6 +28,8 @@ from msgspec import structs
 from raftkv.access.audit import Audit
 from raftkv.access.bootstrap import make_first_token
 from raftkv.access.sign_ins import SignIns
+from raftkv.api.telemetry.alarms import alarms
+from raftkv.api.telemetry.health import settings_of
 from raftkv.backup.expiry.restorable import Restorable
 from raftkv.config.load import Config
 from raftkv.errors import Fatal
@@ -64,6 +66,7 @@ LEAVE_S = 4.0  # to finish accepted writes and transfer leadership
 API_CLOSE_S = 2.0  # for clients to receive the responses that are on their way
 
 FIRST_TOKEN_POLL_S = 0.05
+SHARE_ALARMS_S = 0.5
 
 
 class NodeServer:
@@ -109,6 +112,8 @@ class NodeServer:
         self._service: KVService | None = None
         self._capacity: CapacityCheck | None = None
         self._api: ApiServer | None = None
+        self._alarms: tuple[tuple[str, str], ...] = ()  # `_share_alarms` updates these two.
+        self._shared_settings: dict[str, str] = {}
         self._ending = asyncio.Event()  # set by `stop`, and by a fatal error
         self._failure: Fatal | None = None  # the first fatal error, which `run` raises
         self._removal: Fatal | None = None  # It becomes the failure after an orderly shutdown.
@@ -172,11 +177,21 @@ class NodeServer:
     def _start_jobs(self, service: KVService, api: ApiServer, audit: Audit) -> None:
         config, raft = self.config, self.raft
         _start_moving_values(service, raft)
+        raft.supervisor.repeat("share_alarms", partial(self._share_alarms, service, audit))
         if config.route == "forward" and len(config.members) > 1:
             raft.supervisor.repeat("check_client_url", OwnUrl(raft, config.member, self.security.api).check)
         if config.bootstrap_token is not None:
             bootstrap = partial(_create_first_token, config.bootstrap_token, service, api, audit)
             raft.supervisor.repeat("create_first_token", bootstrap)
+
+    async def _share_alarms(self, service: KVService, audit: Audit) -> float:
+        """Notes what the node's next report tells the other members."""
+        status = self.raft.status(measure_disk=False)
+        self._alarms = tuple(
+            (each.name, each.detail) for each in alarms(service, status, self.security, audit)
+        )
+        self._shared_settings = settings_of(status, self.security)
+        return SHARE_ALARMS_S
 
     def _surroundings(self) -> Condition:
         if self._service is None or self._capacity is None:
@@ -185,6 +200,8 @@ class NodeServer:
             _condition_of(self._service, self.security),
             data_bytes_max=self._capacity.data_bytes_max,
             history_bytes_max=self._history_bytes_max,
+            alarms=self._alarms,
+            settings=self._shared_settings,
         )
 
     def _records_updated(self) -> None:

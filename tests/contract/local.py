@@ -225,7 +225,10 @@ class LocalConsensus:
         others = [
             replace(own_status, name=name, role="follower", reachable=name == "n2") for name in ("n2", "n3")
         ]
-        members = tuple(MemberRecord(peer.name, responds=peer.reachable) for peer in (own_status, *others))
+        members = tuple(
+            MemberRecord(peer.name, responds=peer.reachable, unreached=("n3",) if peer.reachable else None)
+            for peer in (own_status, *others)
+        )
         return NodeStatus(
             name=self.name,
             cluster_id="c" * 32,

@@ -11,9 +11,10 @@ from cluster.commands.connection import client_settings, connection_options, tim
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.failures import advise
 from cluster.commands.output import output_option, print_json, print_table
-from cluster.diagnosis.health import EXIT_CODES, Health, assess_health, document
+from cluster.diagnosis.health import EXIT_CODES, assess_health, document
 from cluster.diagnosis.survey import NODE_SECONDS, Node, survey
 from raftkv.client import Client
+from raftkv.raft.health.verdict import ClusterHealth
 
 # The timeout for the status request, and again for the read. It is long so that a slow node on a busy machine
 # isn't reported as down.
@@ -38,7 +39,7 @@ async def _survey(
         return await survey(client, timeout_s=node_timeout_s, ready=ready)
 
 
-def report_health(health: Health) -> None:
+def report_health(health: ClusterHealth) -> None:
     """Prints the health summary on stderr, and exits if the cluster is down."""
     click.echo(f"{health.state}: {health.summary}", err=True)
     for problem in health.problems:
@@ -48,7 +49,7 @@ def report_health(health: Health) -> None:
         sys.exit(EXIT_UNAVAILABLE)
 
 
-def _advise(health: Health) -> None:
+def _advise(health: ClusterHealth) -> None:
     if not health.voters:  # no node responded
         advise("\n".join(health.problems))
 
@@ -80,7 +81,7 @@ def health(as_json: bool, quiet: bool, output: str, endpoints: tuple[str, ...], 
     sys.exit(EXIT_CODES[result.state])
 
 
-def _print_report(result: Health, nodes: list[Node], *, as_json: bool) -> None:
+def _print_report(result: ClusterHealth, nodes: list[Node], *, as_json: bool) -> None:
     if as_json:
         print_json(document(result, nodes))
         return

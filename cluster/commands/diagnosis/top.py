@@ -140,9 +140,8 @@ def _heading(cluster: ClusterSample) -> Text:
     if cluster.failures >= FAILURES_PER_S:
         text.append(f"   {count(cluster.failures)} failures/s", "bold red")
     text.append("   " + time.strftime("%H:%M:%S", time.localtime(cluster.time)), "dim")
-    for node in cluster.nodes:
-        for alarm in node.alarms:
-            text.append(f"\n{node.name}: {alarm}", "bold red")
+    for problem in cluster.problems:
+        text.append(f"\n{problem}", "bold red")
     return text
 
 

@@ -4,6 +4,9 @@
 # A cluster is one scrape job. The first rule detects missing nodes, so it needs the job's name: change
 # job=~".*raftkv.*" if yours does not contain raftkv. The chart restricts all rules to its own release.
 #
+# The nodes judge the cluster's health, and export it as raftkv_health and raftkv_member_dependable. Rules that
+# use these keep a second condition for nodes before 0.5.0, or for when no node can be scraped.
+#
 # critical pages: clients are affected, or soon will be, and an operator must act. It never fires for a
 # rolling restart or drain. warning can wait until the morning, and info needs no action.
 groups:
@@ -12,7 +15,8 @@ groups:
       # --- availability ----------------------------------------------------------------------------------
       - alert: RaftkvUnavailable
         expr: >-
-          max by (namespace, job) (raftkv_is_leader) == 0
+          min by (namespace, job) (raftkv_health{state="down"}) == 1
+          or max by (namespace, job) (raftkv_is_leader) == 0
           or sum by (namespace, job) (up{job=~".*raftkv.*"})
           < floor(max by (namespace, job) (raftkv_members{role="voter"}) / 2) + 1
           or sum by (namespace, job) (up{job=~".*raftkv.*"}) == 0
@@ -23,7 +27,7 @@ groups:
         annotations:
           summary: "raftkv {{ $labels.job }} is down"
           description: >-
-            There is no leader, or fewer than a majority of the members respond. Writes and linearizable reads
+            There is no leader, or fewer than a majority of the members respond and store entries. Writes
             fail.
           runbook: docs/operations.md#alert-raftkvunavailable
 
@@ -37,8 +41,19 @@ groups:
         annotations:
           summary: "{{ $labels.job }} can't lose another node"
           description: >-
-            Two or more voting members of {{ $labels.job }} are unreachable. Losing one more stops it.
+            Two or more voting members of {{ $labels.job }} are unreachable, behind or unable to store entries.
+            Losing one more stops it.
           runbook: docs/operations.md#alert-raftkvquorumatrisk
+
+      - alert: RaftkvDegraded
+        expr: min by (namespace, job) (raftkv_health{state="healthy"}) == 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} is not healthy"
+          description: It has had problems for 30 minutes. `raftkv status` lists them.
+          runbook: docs/operations.md#alert-raftkvdegraded
 
       - alert: RaftkvMemberAway
         expr: max by (namespace, job, peer) (raftkv_peer_reachable) == 0
@@ -136,16 +151,16 @@ groups:
 
       - alert: RaftkvFollowerLagging
         expr: >-
-          max by (namespace, job, peer) (raftkv_peer_lag) > 1000
+          (min by (namespace, job, peer) (raftkv_member_dependable) == 0
+          or max by (namespace, job, peer) (raftkv_peer_lag) > 1000
+          unless on (namespace, job) raftkv_member_dependable)
           and max by (namespace, job, peer) (raftkv_peer_reachable) == 1
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.peer }} is behind"
-          description: >-
-            {{ $labels.peer }} is {{ $value }} entries behind its leader, and has been more than 1000 behind for five
-            minutes.
+          description: "{{ $labels.peer }} responds, but has been behind its leader or stored nothing for five minutes."
           runbook: docs/operations.md#alert-raftkvfollowerlagging
 
       - alert: RaftkvStateDiverged

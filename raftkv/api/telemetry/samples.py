@@ -10,14 +10,16 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Iterable, Mapping
-from typing import Protocol
+from typing import Protocol, get_args
 
 from raftkv.access.audit import Audit
 from raftkv.api.telemetry.alarms import ALARMS, alarms
+from raftkv.api.telemetry.health import health_of, with_own_findings
 from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.backup.status import ArchiveStatus, DrillStatus, LogArchiveStatus, ScrubStatus
 from raftkv.metrics import Sample
 from raftkv.net.tls.credentials import Security
+from raftkv.raft.health.verdict import State
 from raftkv.raft.status import NodeStatus
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
@@ -72,7 +74,9 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
         help = "1 if tls, peer_tls or auth is on."
         yield _gauge("security_on", help, kind not in security.off, what=kind)
     yield from _capacity_samples(service.capacity, service.capacity.refusing(machine.bytes))
-    raised = {alarm.name for alarm in alarms(service, status, security, audit)}
+    active = list(alarms(service, status, security, audit))
+    yield from _health_samples(with_own_findings(status, active, security))
+    raised = {alarm.name for alarm in active}
     for name in ALARMS:
         help = "1 while this alarm is raised."
         yield _gauge("alarm", help, name in raised, alarm=name)
@@ -80,6 +84,16 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     yield _counter("state_hash_checks", help, status.agreement.checks)
     help = "Comparisons in which the state hashes differed. This must be 0."
     yield _counter("state_hash_mismatches", help, status.agreement.mismatches)
+
+
+def _health_samples(status: NodeStatus) -> Iterable[Sample]:
+    health = health_of(status)
+    for state in get_args(State):
+        help = "1 for the state of the whole cluster: healthy, degraded or down."
+        yield _gauge("health", help, state == health.state, state=state)
+    for member in status.members:
+        help = "1 if the member responds, stores entries and has caught up."
+        yield _gauge("member_dependable", help, member.is_dependable, peer=member.name)
 
 
 def _state_samples(service: KVService, status: NodeStatus) -> Iterable[Sample]:

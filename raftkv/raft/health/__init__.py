@@ -5,6 +5,7 @@ Raft itself replaces only a leader that is dead. Nothing here affects which entr
     fitness.py           the rule that says whether a node is fit to lead
     fitness_monitor.py   members exchange reports, keep a record of each other, and compare their fitness
     records.py           that record, and how many failures the cluster tolerates
+    verdict.py           the cluster's health, from the records
     transfer.py          hands leadership over, on request or to a fitter voter
     agreement.py         checks that all members have the same state
 """

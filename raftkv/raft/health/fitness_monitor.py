@@ -288,7 +288,7 @@ def _is_news(report: FitnessReport, sent: FitnessReport) -> bool:
     def gist(report: FitnessReport) -> tuple[object, ...]:
         problems = (bool(report.stalled), bool(report.not_ready), [name for name, _ in report.alarms])
         links = (report.unreached, list(report.behind_ms))
-        return report.reasons, report.symptoms, report.low_room_bytes, problems, links
+        return report.reasons, report.symptoms, report.low_room_bytes, report.settings, problems, links
 
     def has_moved(now: int | None, before: int | None) -> bool:
         return abs((now or 0) - (before or 0)) > abs(before or 0) // ROOM_CHANGE_DIVISOR

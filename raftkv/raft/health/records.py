@@ -35,7 +35,7 @@ class Alarm:
 
 @dataclass(frozen=True, slots=True)
 class MemberRecord:
-    """What a member can do for the cluster. One that doesn't respond has only the first three fields set."""
+    """What a member can do for the cluster. If it doesn't respond, nothing else is known."""
 
     name: str
     """The member's name."""
@@ -63,6 +63,11 @@ class MemberRecord:
     """The flags that must be the same on all members. An empty value means that the flag is not set."""
 
     @property
+    def has_reported(self) -> bool:
+        """Whether its readiness, links and alarms are known. A node before level 8 does not share them."""
+        return self.unreached is not None
+
+    @property
     def stores(self) -> bool:
         """Whether it acknowledges entries, however late."""
         return self.responds and not self.stalled
@@ -86,6 +91,15 @@ class MemberRecord:
         if self.behind_s is not None:
             return f"{self.name} has been behind its leader for {self.behind_s:.0f} s"
         return "" if self.is_dependable else f"{self.name} is stopping"
+
+
+def shared_settings(*, store: str, requires_token: bool, has_client_ca: bool) -> dict[str, str]:
+    """Returns a member's `settings`. `store` is the URL of its backup store, or empty."""
+    return {
+        "--snapshots": store,
+        "--auth": "on" if requires_token else "",
+        "--tls-client-ca": "on" if has_client_ca else "",
+    }
 
 
 def quorum_of(records: Sequence[MemberRecord]) -> Quorum:

@@ -17,6 +17,7 @@ import msgspec
 
 from raftkv.api.request import Request
 from raftkv.api.telemetry.alarms import alarms
+from raftkv.api.telemetry.health import health_of, with_own_findings
 from raftkv.config.limits import LIMITS
 from raftkv.metrics import CONTENT_TYPE, Metrics
 from raftkv.net.tls.credentials import Security, time_text
@@ -101,11 +102,14 @@ class NodeHandlers:
     async def status(self, request: Request) -> Response:
         service = request.service
         node_status = service.consensus.status()
+        raised = list(alarms(service, node_status, self._security, request.admission.audit))
+        node_status = with_own_findings(node_status, raised, self._security)
         machine = service.machine
         capacity, refusing = service.capacity, service.capacity.refusing(machine.bytes)
         body: schemas.ServiceStatus = {
             "time": time.time(),
-            "alarms": list(alarms(service, node_status, self._security, request.admission.audit)),
+            "alarms": raised,
+            "health": health_of(node_status),
             "room": {
                 "refusing": list(cast(Iterable[schemas.Resource], refusing)),
                 "quota_bytes": capacity.quota.limit_bytes,

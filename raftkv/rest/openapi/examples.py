@@ -11,6 +11,7 @@ import msgspec
 
 from raftkv.api.routes import POSTED
 from raftkv.raft.core.quorum import Quorum
+from raftkv.raft.health.verdict import ClusterHealth
 from raftkv.raft.status import NodeStatus, PeerStatus
 from raftkv.rest.admin.access import CreateBody, RoleBody
 from raftkv.rest.admin.members import MemberBody, TransferBody
@@ -101,6 +102,17 @@ _PEER: Final = {
 EXAMPLES: Final[dict[type, Any]] = {
     Quorum: _QUORUM,
     PeerStatus: _PEER,
+    ClusterHealth: {
+        "state": "healthy",
+        "summary": "3 of 3 voters respond, n1 leads in term 3, 1 more may fail",
+        "problems": [],
+        "leader": "n1",
+        "term": 3,
+        "voters": 3,
+        "quorum": 2,
+        "reachable": 3,
+        "failures_tolerated": 1,
+    },
     NodeStatus: {
         "name": "n1",
         "cluster_id": "2f5d1edc0f5be9a6f8b7b0ce59a1dc6e",

@@ -4,6 +4,7 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 
 from raftkv.raft.core.quorum import Quorum
 from raftkv.raft.health.records import Alarm
+from raftkv.raft.health.verdict import ClusterHealth
 from raftkv.raft.status import PeerStatus
 from raftkv.rest.schemas.fields import ClusterId, Count, doc, example
 from raftkv.system.build import Build
@@ -61,6 +62,7 @@ class ServiceStatus(TypedDict):
         float, doc("This node's clock, in Unix seconds. No guarantee depends on it.", 1763920702.4)
     ]
     alarms: Annotated[list[Alarm], doc("There is one entry per raised alarm.", [])]
+    health: Annotated[ClusterHealth, doc("Absent before 0.5.0.")]
     room: Room
     security: Security
     keys: Annotated[Count, doc("The number of keys.", 50)]

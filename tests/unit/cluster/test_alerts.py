@@ -121,6 +121,27 @@ CASES = [
         minutes=3,
     ),
     Case(
+        "RaftkvUnavailable",  # all respond, but a majority stores nothing
+        bad={**per_node("raftkv_health", *[steady(1)] * 3, state="down"), **UP, **VOTERS, **ONE_LEADER},
+        good={**per_node("raftkv_health", steady(0), steady(1), state="down"), **UP, **VOTERS, **ONE_LEADER},
+        minutes=3,
+    ),
+    Case(
+        "RaftkvDegraded",
+        bad=per_node("raftkv_health", steady(0), steady(0), state="healthy"),
+        good=per_node("raftkv_health", "0x40 1x400", "0x40 1x400", state="healthy"),  # a rolling restart
+        minutes=40,
+    ),
+    Case(
+        "RaftkvFollowerLagging",
+        bad={**per_node("raftkv_member_dependable", steady(0), peer="n2"), **REACHABLE},
+        good={  # a distant member of a busy cluster
+            **per_node("raftkv_member_dependable", steady(1), peer="n2"),
+            **per_node("raftkv_peer_lag", steady(5000), peer="n2"),
+            **REACHABLE,
+        },
+    ),
+    Case(
         "RaftkvQuorumAtRisk",
         bad={
             **per_node(

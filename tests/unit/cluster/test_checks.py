@@ -23,7 +23,7 @@ from cluster.diagnosis.machine_checks import file_system_check, files_check, roo
 from cluster.diagnosis.readings import Readings
 from cluster.diagnosis.survey import Node
 from raftkv.metrics import SHORT_BUCKETS, Distribution, Histogram, Metrics, Sample
-from tests.unit.cluster.test_health import node, peers, quorum, unreachable_node
+from tests.unit.cluster.test_health import node, peers, unreachable_node
 
 LIMITS = {"limits": [{"name": "connections_max", "value": 10_000}]}
 HEALTHY: Mapping[str, float] = {
@@ -123,7 +123,12 @@ def test_secret_rotation_steps_are_reported() -> None:
         nodes = [node(number, cluster_secrets=count) for number, count in enumerate(secrets, 1)]
         for member in nodes:
             member.status["peers"] = [
-                {"name": name, "reachable": name != unreachable, "old_secret": name == old}
+                {
+                    "name": name,
+                    "role": "follower",
+                    "reachable": name != unreachable,
+                    "old_secret": name == old,
+                }
                 for name in ("n1", "n2")
             ]
         check = secret_check(nodes)
@@ -164,8 +169,8 @@ def test_clock_skew_beyond_network_latency_is_reported() -> None:
 
 def test_even_and_single_member_clusters_are_reported() -> None:
     assert members_check([node(1), node(2), node(3)]).state == "ok"
-    assert "odd" in members_check([node(1, quorum=quorum(4, 4))]).detail
-    assert members_check([node(1, quorum=quorum(1, 1))]).state == "warn"
+    assert "odd" in members_check([node(1, peers=peers(*[True] * 4))]).detail
+    assert members_check([node(1, peers=peers(True))]).state == "warn"
 
 
 def test_unreachable_unready_and_alarmed_nodes_are_reported() -> None:

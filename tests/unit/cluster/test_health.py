@@ -109,6 +109,31 @@ def test_a_voter_that_only_the_command_cannot_reach_still_counts() -> None:
     assert (verdict.reachable, verdict.failures_tolerated) == (3, 1)
 
 
+def test_a_follower_of_an_older_release_is_not_blamed_for_the_leaders_broken_link() -> None:
+    seen = peers(True, True, False)
+    connected = [peer | {"round_trip_ms": 0.2} for peer in seen]
+    verdict = assess_health([node(1, leads=True, peers=seen), node(2, peers=connected), node(3)])
+    assert verdict.problems == ("n1 can't reach n3 at its raft address h3:8401",)
+
+
+def test_a_voter_of_an_older_release_whose_journal_waits_is_not_spare() -> None:
+    reason = "the disk is full, and the journal waits for space"
+    verdict = assess_health([node(1, leads=True), node(2), node(3, ready=False, ready_reason=reason)])
+    assert (verdict.reachable, verdict.failures_tolerated) == (3, 0)
+
+
+def test_the_leaders_records_are_completed_by_what_each_node_says() -> None:
+    """The leader has yet to learn that n2's alarm has ended. n3 runs an older release."""
+    members = [{"name": name, "unreached": []} for name in ("n1", "n2")] + [{"name": "n3", "behind_s": 20}]
+    alarms = [{"name": "disk_low", "detail": "3 bytes"}]
+    outdated = [members[0], members[1] | {"alarms": alarms}, members[2]]
+    nodes = [node(1, leads=True, members=outdated), node(2, members=members), node(3, alarms=alarms)]
+    assert assess_health(nodes).problems == (
+        "n3 has been behind its leader for 20 s",
+        "n3 raises disk_low: 3 bytes",
+    )
+
+
 def test_cluster_that_serves_no_read_is_down() -> None:
     message = "NO QUORUM: n2, n3 silent for 58 s; 2 of 3 needed"
     verdict = assess_health(

@@ -1,0 +1,42 @@
+"""The cluster's health as this node serves it, and what the node contributes to the others' verdicts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from raftkv.net.tls.credentials import Security
+from raftkv.raft.health.records import Alarm, shared_settings
+from raftkv.raft.health.verdict import ClusterHealth, judge
+from raftkv.raft.status import NodeStatus
+
+
+def settings_of(status: NodeStatus, security: Security) -> dict[str, str]:
+    """Returns this node's `MemberRecord.settings`."""
+    uses = {certificate.use for port in security.ports for certificate in port.certificates}
+    return shared_settings(
+        store="" if status.archive is None else status.archive.store,
+        requires_token=security.auth == "tokens",
+        has_client_ca="client_ca" in uses,
+    )
+
+
+def with_own_findings(status: NodeStatus, alarms: Iterable[Alarm], security: Security) -> NodeStatus:
+    """Updates the node's own record, which is otherwise as old as its last report to the other members."""
+    members = (
+        replace(
+            member,
+            not_ready=status.ready_reason,
+            alarms=tuple(alarms),
+            settings=settings_of(status, security),
+        )
+        if member.name == status.name
+        else member
+        for member in status.members
+    )
+    return replace(status, members=tuple(members))
+
+
+def health_of(status: NodeStatus) -> ClusterHealth:
+    addresses = {peer.name: peer.peer for peer in status.peers}
+    return judge(status.members, leader=status.leader, term=status.term, addresses=addresses)

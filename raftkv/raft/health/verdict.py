@@ -1,0 +1,133 @@
+"""The cluster's health, from the records of its members. Pure.
+
+    healthy    every member responds, has caught up, is ready, reaches the others and raises no alarm
+    degraded   the cluster works, but is not healthy
+    down       no member serves linearizable reads, or too few voters store entries to commit a write
+
+Every node serves the result of `judge` in its status and its metrics, which the console and the alert rules
+present. The command line calls it with the same records, after adding what each node has told it directly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from raftkv.raft.health.records import MemberRecord, quorum_of
+
+State = Literal["healthy", "degraded", "down"]
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterHealth:
+    """The verdict on the whole cluster."""
+
+    state: State
+    """`healthy`, `degraded` if it works but has a problem, or `down`."""
+    summary: str
+    """The state of the quorum, in one line."""
+    problems: tuple[str, ...]
+    """What is wrong, one sentence for each problem."""
+    leader: str | None = None
+    """The leader's name, or None if unknown."""
+    term: int = 0
+    """The Raft term."""
+    voters: int = 0
+    """The number of voters."""
+    quorum: int = 0
+    """How many voters must respond."""
+    reachable: int = 0
+    """How many voters do respond."""
+    failures_tolerated: int = 0
+    """How many more voters may fail, whichever they are. It is never negative."""
+
+
+def judge(
+    members: Sequence[MemberRecord],
+    *,
+    leader: str | None,
+    term: int,
+    addresses: Mapping[str, str],
+    known_down: Collection[str] = (),
+) -> ClusterHealth:
+    """`addresses` are the members' Raft addresses. The caller reports those in `known_down` itself."""
+    quorum = quorum_of(members)
+    problems = (
+        *mismatched_settings(members).values(),
+        *_broken_links(members, addresses, known_down),
+        *(problem for member in members for problem in _problems_of(member)),
+    )
+    tolerated = max(0, quorum.tolerance)
+    led = f"{leader} leads in term {term}" if leader else "no leader"
+    summary = f"{quorum.reachable} of {len(quorum.voters)} voters respond, {led}, "
+    summary += f"{tolerated} more may fail" if tolerated else "none may fail"
+    state: State = "degraded" if problems else "healthy"
+    if not any(map(_serves, members)):
+        state, summary = "down", next((member.not_ready for member in members if member.not_ready), summary)
+    elif quorum.tolerance < 0:
+        failed = [member.name for member in members if member.is_voter and not member.stores]
+        needed = f"{quorum.quorum} of {len(quorum.voters)} needed"
+        state, summary = "down", f"NO QUORUM: no entries are stored by {', '.join(failed)}; {needed}"
+    return ClusterHealth(
+        state,
+        summary,
+        problems,
+        leader=leader,
+        term=term,
+        voters=len(quorum.voters),
+        quorum=quorum.quorum,
+        reachable=quorum.reachable,
+        failures_tolerated=0 if state == "down" else tolerated,
+    )
+
+
+def _serves(member: MemberRecord) -> bool:
+    return member.responds and member.has_reported and not member.not_ready
+
+
+def mismatched_settings(members: Sequence[MemberRecord]) -> dict[str, str]:
+    """Returns a problem for each flag in which the members differ."""
+    names: dict[str, dict[str, list[str]]] = {}  # by flag and value
+    for member in members:
+        for flag, value in member.settings.items():
+            names.setdefault(flag, {}).setdefault(value, []).append(member.name)
+    return {flag: _mismatch(flag, by_value) for flag, by_value in names.items() if len(by_value) > 1}
+
+
+def _mismatch(flag: str, names: Mapping[str, list[str]]) -> str:
+    if flag == "--snapshots":
+        stores = ", ".join(f"{' and '.join(each)} {url or 'none'}" for url, each in sorted(names.items()))
+        advice = f"{stores}. Only the leader sends backups, so all need the same"
+    else:  # The most lenient member lets everybody in.
+        advice = f"it is off on {', '.join(names.get('', ()))}. Set it on all"
+    return f"the members have different {flag}: {advice}"
+
+
+def _broken_links(
+    members: Sequence[MemberRecord], addresses: Mapping[str, str], known_down: Collection[str]
+) -> Iterator[str]:
+    """Blames a member if nobody reaches it, and otherwise the links that fail."""
+    for target in members:
+        if target.name in known_down:
+            continue
+        others = [other for other in members if other.has_reported and other is not target]
+        failing = [other.name for other in others if target.name in (other.unreached or ())]
+        is_alive = target.responds or target.has_reported or len(failing) < len(others)
+        if failing and is_alive:
+            address = addresses.get(target.name, "")
+            yield from (f"{name} can't reach {target.name} at its raft address {address}" for name in failing)
+        elif not target.responds:
+            yield target.why_undependable
+
+
+def _problems_of(member: MemberRecord) -> Iterator[str]:
+    if member.not_ready:
+        yield f"{member.name} is not ready: {member.not_ready}"
+    if member.stalled or member.behind_s is not None:
+        yield member.why_undependable
+    for alarm in member.alarms:
+        if alarm.name != "no_leader":  # reported already, as "not ready"
+            yield f"{member.name} raises {alarm.name}: {alarm.detail}"
+    if member.unfit and not member.has_reported:
+        yield f"{member.name} is unfit to lead: {', '.join(member.unfit)}"
