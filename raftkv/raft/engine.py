@@ -490,7 +490,7 @@ class Engine:
         self.changes.departures.tick()
         self.fitness.tick()
         self.transfer.hand_over_if_unfit()
-        if self.syncs.timer.needs_probe:
+        if self.syncs.timer.needs_probe(is_urgent=self.fitness.expects_handover):
             self.wal.repeat_term()  # a harmless write, whose sync shows whether a slow disk has recovered
 
     def _on_peer_connected(self, peer: str) -> None:

@@ -157,11 +157,12 @@ class SyncTimer:
         self.running = False
         now = self._clock()
         seconds = now - self._began_at
+        is_first = not self._slow_s  # One slow sync says little, so the first probe follows at once.
         if seconds > SLOW_S:
             self._slow_s += seconds
         if self._slow_s:
             self._fast_syncs = self._fast_syncs + 1 if seconds < FAST_S else 0
-            self._probe_at = now + min(PROBE_PAUSE_FACTOR * seconds, PROBE_PAUSE_S_MAX)
+            self._probe_at = now if is_first else now + min(PROBE_PAUSE_FACTOR * seconds, PROBE_PAUSE_S_MAX)
             if self._fast_syncs >= FAST_SYNCS_MIN:
                 self._slow_s = 0.0
 
@@ -182,7 +183,7 @@ class SyncTimer:
         running_s = self.running_s
         return self._slow_s + (running_s if running_s > SLOW_S else 0.0)
 
-    @property
-    def needs_probe(self) -> bool:
-        """Whether to sync although nothing was written. An idle node would never see its disk recover."""
-        return bool(self._slow_s) and not self.running and self._clock() >= self._probe_at
+    def needs_probe(self, *, is_urgent: bool) -> bool:
+        """Whether to sync although nothing was written. An idle node would never see its disk recover. An
+        urgent probe does not wait for its pause."""
+        return bool(self._slow_s) and not self.running and (is_urgent or self._clock() >= self._probe_at)

@@ -269,6 +269,11 @@ class FitnessMonitor:
         fitter = [peer for peer, fitter_since in self._fitter_since.items() if fitter_since <= since]
         return fitter if fitter and self._has_prompt_majority() else []
 
+    @property
+    def expects_handover(self) -> bool:
+        """Whether this leader will hand over unless it recovers. That must not rest on an old measurement."""
+        return bool(self._fitter_since) and self._has_prompt_majority()
+
     def _has_prompt_majority(self) -> bool:
         """Whether a majority has fast disks. Otherwise commits would be as slow under any leader. And if
         those disks hang, so would the election, whereas this leader still serves reads."""

@@ -13,7 +13,7 @@ def timer_after(clock: Clock, *syncs_s: float) -> SyncTimer:
     for seconds in syncs_s:
         timer.began()
         clock.now += seconds
-        assert not timer.needs_probe
+        assert not timer.needs_probe(is_urgent=False)
         timer.ended()
     return timer
 
@@ -35,8 +35,14 @@ def test_slow_syncs_add_up_until_the_disk_has_recovered(syncs_s: list[float], sl
 
 @pytest.mark.parametrize(("sync_s", "pause_s"), [(2, 20), (8, 30)])
 def test_probes_take_a_small_share_of_a_slow_disk(sync_s: float, pause_s: float) -> None:
-    timer = timer_after(clock := Clock(), sync_s)
+    timer = timer_after(clock := Clock(), sync_s, sync_s)
+    assert timer.needs_probe(is_urgent=True)
     clock.now += pause_s - 1
-    assert not timer.needs_probe
+    assert not timer.needs_probe(is_urgent=False)
     clock.now += 1
-    assert timer.needs_probe
+    assert timer.needs_probe(is_urgent=False)
+
+
+def test_a_first_slow_sync_is_checked_at_once_and_a_fast_disk_never() -> None:
+    assert timer_after(Clock(), 2).needs_probe(is_urgent=False)
+    assert not timer_after(Clock(), 0).needs_probe(is_urgent=True)

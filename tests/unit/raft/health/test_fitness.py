@@ -153,11 +153,20 @@ def test_a_leader_with_slow_syncs_hands_over_and_is_fit_again_without_writes(syn
     assert reasons(cluster.leader) == []
 
 
-def test_a_single_slow_sync_causes_no_election() -> None:
+@pytest.mark.parametrize(("sync_s", "syncs"), [(1.5, 1), (2.5, 1), (1.5, 2)])
+def test_a_disk_that_is_fast_again_causes_no_election(sync_s: float, syncs: int) -> None:
     cluster = Cluster()
-    cluster.write_with_slow_disks([cluster.leader], sync_s=1.5, syncs=1)
+    cluster.write_with_slow_disks([cluster.leader], sync_s=sync_s, syncs=syncs)
     cluster.wait(20)
     assert cluster.elections == 0
+
+
+def test_the_alarm_for_one_slow_sync_ends_with_it() -> None:
+    cluster = Cluster()
+    cluster.write_with_slow_disks([cluster.second], sync_s=2.5, syncs=1)
+    assert reasons(cluster.second) == ["disk_slow"]
+    cluster.wait(0.5)
+    assert reasons(cluster.second) == []
 
 
 @pytest.mark.parametrize("sync_s", [1.0, 8.0])
