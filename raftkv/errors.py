@@ -192,7 +192,7 @@ class Draining(Unavailable):
 
 
 class TooStale(Unavailable):
-    """The node has heard from no leader for longer than the read's `max_staleness_ms`."""
+    """The node's data may be older than the read's `max_staleness_ms`."""
 
     code = "too_stale"
 

@@ -15,7 +15,7 @@ CONSISTENCY = Parameter(
 )
 MIN_REVISION = Parameter("min_revision", "integer", "Wait until this node has applied this revision.")
 MAX_STALENESS = Parameter(
-    "max_staleness_ms", "integer", "Fail with 503 if this node has not heard from a leader within this time."
+    "max_staleness_ms", "integer", "Fail with 503 if this node's data may be older than this."
 )
 FRESHNESS = (CONSISTENCY, MIN_REVISION, MAX_STALENESS)
 IF_REVISION = Parameter(

@@ -67,8 +67,8 @@ class Reads(Mixin):
         True
 
         By default the read is linearizable: it reflects every write that was acknowledged before the call.
-        `stale=True` returns one node's local state at once. `max_staleness_ms` then limits the time since
-        that node last heard from a leader. `min_revision` waits until the node has that revision. `revision`
+        `stale=True` returns one node's local state at once. `max_staleness_ms` then limits how old that
+        state may be. `min_revision` waits until the node has that revision. `revision`
         returns the value as it was then, and raises Compacted if the history no longer has it.
 
         If the client has a cache, `max_staleness_ms` without `stale` allows a cached value up to that age.

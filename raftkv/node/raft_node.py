@@ -49,6 +49,7 @@ from raftkv.node.links import Links
 from raftkv.node.measures import Measures
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots import Snapshots
+from raftkv.node.staleness import Staleness
 from raftkv.node.store_duties import StoreDuties
 from raftkv.node.threads import Executors
 from raftkv.peers.transport import Transport
@@ -129,6 +130,7 @@ class RaftNode:
         # These are None while the node is forming, and the drills also if they are turned off.
         self.engine: Engine | None = None
         self.disk_space: DiskSpace | None = None
+        self._staleness: Staleness | None = None
         self._drills: Drills | None = None
         # Every request reads these two, so the engine's hooks keep them up to date here.
         self.machine = Machine()
@@ -148,7 +150,6 @@ class RaftNode:
 
         self._next_tick: asyncio.TimerHandle | None = None
         self._ticks = 0  # of the engine
-        self._led_until = -math.inf  # when a majority was last known to follow this node
         self._verifying_disk = False  # Only one check runs at a time, so that none queue up on a hung disk.
         self._wall_clock_offset_s = 0.0  # It changes when the system clock is set.
         self._was_ready = False  # It has been ready at some time, which the status calls "started".
@@ -222,6 +223,7 @@ class RaftNode:
         self.engine = engine = self._make_engine()
         self.machine = engine.machine
         self.disk_space = DiskSpace(engine, disk.journal, disk.reserve)
+        self._staleness = Staleness(engine)
         if self._phase is not _Phase.SERVING:  # The node began to stop while it was forming.
             engine.drain()
         if self._stores is not None:
@@ -289,8 +291,8 @@ class RaftNode:
         self._check_wall_clock(engine)
         engine.wal.allow_spaced_frames(engine.core.committed_membership.level >= WITH_SPACED_FRAMES)
         engine.tick()
-        if engine.core.is_leader:  # A leader without a majority steps down within an election timeout.
-            self._led_until = now_s() - engine.core.timing.election_timeout_s_max
+        if self._staleness is not None:
+            self._staleness.tick()
         self._ticks += 1
         if self._ticks % VERIFY_DISK_TICKS == 0:
             self._verify_disk(engine)
@@ -550,13 +552,7 @@ class RaftNode:
         return self._has_read and not self._why_not_ready()
 
     def staleness_ms(self) -> float:
-        """A leader returns 0, because it steps down when it loses its majority."""
-        if self.engine is None:
-            return math.inf
-        core = self.engine.core
-        if core.is_leader:
-            return 0.0
-        return (now_s() - max(core.liveness.last_leader_contact, self._led_until)) * 1000
+        return math.inf if self._staleness is None else self._staleness.seconds() * 1000
 
     def plan_membership(self, change: Change) -> MembershipPlan:
         engine = self._running_engine()

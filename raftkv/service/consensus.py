@@ -150,8 +150,7 @@ class Consensus(Protocol):
         ...
 
     def staleness_ms(self) -> float:
-        """Returns the time since this node last heard from a leader or was one, or infinity if it never
-        has."""
+        """Returns the time since this node last had every committed write, or infinity if it never has."""
         ...
 
     def drain(self) -> None: ...

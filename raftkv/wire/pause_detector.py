@@ -9,8 +9,7 @@ accepted. A reset is not a response: the client doesn't know whether its write h
 After a pause, either a timer or a socket event may run first, so both check here.
 
 Peer connections stay open. Old messages are harmless there, because each carries its term and read
-confirmations are numbered. Only `max_staleness_ms` may be wrong, for the few milliseconds until newer
-messages are read.
+confirmations are numbered.
 """
 
 from __future__ import annotations

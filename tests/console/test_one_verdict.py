@@ -98,11 +98,11 @@ FAULTS: dict[str, tuple[Fault, Verdict]] = {
     "dead majority": (killed(lambda _: ["n2", "n3"]), Verdict("down", 0, "{}")),
     "hung disk": (hung_disk, Verdict("degraded", 0, "{} stores no entries")),
     "full disk": (
-        restarted_with("--disk-free-bytes-min=900TiB"),
+        restarted_with("--disk-free-bytes-min=900000GiB"),
         Verdict("degraded", 0, "{} raises no_room"),
     ),
     "low memory": (
-        restarted_with("--memory-available-bytes-min=900TiB"),
+        restarted_with("--memory-available-bytes-min=900000GiB"),
         Verdict("degraded", 1, "the memory of {} is low"),
     ),
     "small quota": (restarted_with("--quota-bytes=10"), Verdict("degraded", 1, "{} raises no_room")),

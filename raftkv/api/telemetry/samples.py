@@ -144,7 +144,7 @@ def _state_samples(service: KVService, status: NodeStatus) -> Iterable[Sample]:
     yield _gauge("exports", "Exports in progress.", service.exports.count)
     yield _gauge(
         "staleness_seconds",
-        "Time since the last contact with a leader.",
+        "Time since this node last had every committed write.",
         service.consensus.staleness_ms() / 1000,
     )
 

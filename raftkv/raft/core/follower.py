@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import math
 
+import msgspec
+
 from raftkv.errors import older_copy
 from raftkv.raft.core import guards
 from raftkv.raft.core.state import Liveness, MemberState
@@ -19,6 +21,14 @@ from raftkv.raft.messages import AT_ONCE, NO_SEQUENCE, AppendEntries, AppendRepl
 # A follower that is catching up receives entries faster than it applies them. Beyond this backlog, it
 # acknowledges only what it has applied, so that the leader's flow control bounds its memory.
 UNAPPLIED_BYTES_MAX = 2 << 20
+
+
+class LeaderCommit(msgspec.Struct, frozen=True, gc=False):
+    """How far the leader of `term` had committed, according to one of its messages."""
+
+    term: int
+    commit_index: int
+    arrived_at: float
 
 
 class Follower:
@@ -31,6 +41,9 @@ class Follower:
         # None before the first match, after a mismatch, and after a disconnect.
         self.matched_term: int | None = None
         self._partial_message_at = -math.inf  # When a part of a message was last echoed.
+        # These two are for `node/staleness.py`.
+        self.leader_commit: LeaderCommit | None = None  # from the latest AppendEntries
+        self.silence_ended_at = -math.inf  # when a leader's message last came after a long gap
 
     def accept_leader(self, peer: str, term: int, sequence: int) -> bool:
         """Handles a leader's message that names no log position. Returns False if its term is stale."""
@@ -64,6 +77,7 @@ class Follower:
         if not self._heed_or_reject(peer, term, sequence) or result is None:
             return
         self._liveness.announced_ms = message.silent_ms
+        self.leader_commit = LeaderCommit(term, message.commit_index, self._liveness.last_leader_contact)
         success, index = result.success, result.index
         self.matched_term = term if success else None
         if message.echo:
@@ -100,6 +114,8 @@ class Follower:
             raft.send(peer, reply, AT_ONCE)
             return False
         now = raft.clock()
+        if -math.inf < self._liveness.last_leader_contact < now - raft.timing.election_timeout_s_min:
+            self.silence_ended_at = now
         self._liveness.last_leader, self._liveness.last_leader_contact = peer, now
         raft.timer.leader_heard(now)
         raft.report_role()

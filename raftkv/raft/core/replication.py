@@ -308,6 +308,11 @@ class Replication:
             lambda progress: progress.promise_ms if progress.echoed >= sequence else 0,
         )
 
+    def majority_heard_at(self) -> float:
+        """Returns the latest time since which a majority has responded."""
+        now_ms = math.ceil(self._raft.clock() * 1000)
+        return self._majority_reached(now_ms, lambda progress: int(progress.last_response * 1000)) / 1000
+
     def _majority_reached(self, own: int, peer_value: Callable[[Progress], int]) -> int:
         """Returns the highest value that a majority of the voters has reached. `own` is the leader's."""
         reached = []

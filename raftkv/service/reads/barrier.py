@@ -3,7 +3,7 @@
 Every read is served from the node's own memory, so consistency is only a question of when. A linearizable
 read waits until the node has applied all that the leader had committed when the read arrived
 (`raft/requests/read_index.py`), unless a read lease proves that it has. A stale read waits only if it
-demands a revision that the node has not applied yet. It can also demand recent contact with a leader.
+demands a revision that the node has not applied yet. It can also limit the age of the data.
 """
 
 from __future__ import annotations
@@ -122,6 +122,6 @@ class Reads:
         staleness_ms = self._consensus.staleness_ms()
         if staleness_ms > freshness.max_staleness_ms:
             raise TooStale(
-                f"this node last heard from a leader {staleness_ms:.0f} ms ago; "
+                f"this node last had all of a leader's writes {staleness_ms:.0f} ms ago; "
                 f"max_staleness_ms={freshness.max_staleness_ms} was requested"
             )

@@ -145,7 +145,7 @@ class Node:
             if self.raft.engine is not None:
                 self.raft.engine.stop()  # Closing its coroutines after the run must not drive the engine.
             # This frees the engine, whose queued work the garbage collector can't see.
-            self.raft.engine = self.raft.disk_space = self.raft._drills = None
+            self.raft.engine = self.raft.disk_space = self.raft._drills = self.raft._staleness = None
             self.raft = None
 
     def lose_disk(self) -> None:

@@ -1,0 +1,85 @@
+"""How old the data on this node may be, for reads with `max_staleness_ms`. No I/O.
+
+The data was *current* at a moment if it includes every write that was committed by then. Hearing from a
+leader does not show that, because a member that is catching up hears it all the time. Three things do:
+
+- The member has applied the commit index that a leader sent. The data was current when that message arrived.
+- A linearizable read has completed. The data was current when it began.
+- The member leads, and a majority has responded so recently that none can have elected another.
+
+The first assumes that the message was not old on arrival. After a silence it may be, since it may have waited
+behind a large one, in a partition, or while this process was paused. So then messages count again only once a
+linearizable read has made the round trip.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from contextlib import suppress
+from typing import Final
+
+from raftkv.errors import RaftkvError
+from raftkv.raft.core.follower import LeaderCommit
+from raftkv.raft.engine import Engine
+
+# A member that is further behind than this many ticks forgets the oldest, and so overstates its staleness.
+UNAPPLIED_MAX: Final = 1000
+READ_S_MAX: Final = 60.0  # Only a lost response takes this long.
+
+
+class Staleness:
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._core = engine.core
+        self._current_at = -math.inf
+        self._unapplied: deque[LeaderCommit] = deque(maxlen=UNAPPLIED_MAX)  # oldest first
+        self._read_began_at = -math.inf  # of the last linearizable read that has completed
+        self._is_reading = False
+
+    def seconds(self) -> float:
+        """Returns the time since the data was last known to be current, or infinity if it never was."""
+        now = self._core.clock()
+        self._update(now)
+        return now - self._current_at
+
+    def tick(self) -> None:
+        core = self._core
+        self._update(core.clock())
+        if self._doubts_messages and not self._is_reading and core.leader not in (None, core.name):
+            self._read()
+
+    @property
+    def _doubts_messages(self) -> bool:
+        return self._read_began_at < self._core.follower.silence_ended_at
+
+    def _update(self, now: float) -> None:
+        core, unapplied = self._core, self._unapplied
+        if core.leading:
+            unopposed_until = core.replication.majority_heard_at() + core.timing.election_timeout_s_min
+            self._was_current(min(now, unopposed_until))
+            return
+        latest = core.follower.leader_commit
+        if latest is not None and not self._doubts_messages and not (unapplied and unapplied[-1] is latest):
+            unapplied.append(latest)
+        while unapplied and unapplied[0].commit_index <= core.last_applied:
+            applied = unapplied.popleft()
+            # Until a new leader has committed an entry of its own term, its commit index may be too low.
+            if core.term_at(applied.commit_index) in (applied.term, None):
+                self._was_current(applied.arrived_at)
+
+    def _was_current(self, at: float) -> None:
+        self._current_at = max(self._current_at, at)
+
+    def _read(self) -> None:
+        began_at = self._core.clock()
+
+        def ended(error: RaftkvError | None) -> None:
+            self._is_reading = False
+            if error is None:
+                self._read_began_at = began_at
+                self._was_current(began_at)
+
+        with suppress(RaftkvError):  # The next tick tries again.
+            self._engine.read_index(ended, READ_S_MAX)
+            self._is_reading = True
