@@ -38,7 +38,7 @@ def assess_health(nodes: Sequence[Node]) -> ClusterHealth:
         records_of(nodes),
         leader=best.status.get("leader"),
         term=int(best.status["term"]),
-        addresses={peer["name"]: peer["peer"] for peer in best.status["peers"]},
+        addresses={peer["name"]: peer.get("peer", "") for peer in best.status["peers"]},
         known_down={node.name for node in nodes if not node.responded},
     )
     health = replace(health, problems=(*found, *health.problems))

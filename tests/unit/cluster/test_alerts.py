@@ -127,21 +127,6 @@ CASES = [
         minutes=3,
     ),
     Case(
-        "RaftkvDegraded",
-        bad=per_node("raftkv_health", steady(0), steady(0), state="healthy"),
-        good=per_node("raftkv_health", "0x40 1x400", "0x40 1x400", state="healthy"),  # a rolling restart
-        minutes=40,
-    ),
-    Case(
-        "RaftkvFollowerLagging",
-        bad={**per_node("raftkv_member_dependable", steady(0), peer="n2"), **REACHABLE},
-        good={  # a distant member of a busy cluster
-            **per_node("raftkv_member_dependable", steady(1), peer="n2"),
-            **per_node("raftkv_peer_lag", steady(5000), peer="n2"),
-            **REACHABLE,
-        },
-    ),
-    Case(
         "RaftkvQuorumAtRisk",
         bad={
             **per_node(
@@ -154,6 +139,12 @@ CASES = [
             **VOTERS,
         },
         minutes=30,
+    ),
+    Case(
+        "RaftkvDegraded",
+        bad=per_node("raftkv_health", steady(0), steady(0), state="healthy"),
+        good=per_node("raftkv_health", "0x40 1x400", "0x40 1x400", state="healthy"),  # a rolling restart
+        minutes=40,
     ),
     Case(
         "RaftkvMemberAway",
@@ -214,6 +205,15 @@ CASES = [
         "RaftkvPredecessorRunning",
         bad=per_node("raftkv_alarm", steady(0), steady(1), alarm="predecessor_running"),
         good=per_node("raftkv_alarm", steady(0), steady(0), alarm="predecessor_running"),
+    ),
+    Case(
+        "RaftkvFollowerLagging",
+        bad={**per_node("raftkv_member_dependable", steady(0), peer="n2"), **REACHABLE},
+        good={  # a distant member of a busy cluster
+            **per_node("raftkv_member_dependable", steady(1), peer="n2"),
+            **per_node("raftkv_peer_lag", steady(5000), peer="n2"),
+            **REACHABLE,
+        },
     ),
     Case(
         "RaftkvFollowerLagging",
