@@ -1,7 +1,7 @@
 """PySyncObj's replicated objects, on a raftkv cluster.
 
     counter = ReplCounter()
-    async with Replica(client, "shop", {"orders": counter}):
+    async with Replica(client, "shop", {"orders": counter}, hooks="declared"):
         print(await counter.inc())
 
 A call to a `@replicated` method is appended to a log under a key prefix. Every process watches that prefix
@@ -24,14 +24,45 @@ applied while the state is being captured.
     log.py                  the stored keys, and why a repeated append does no harm
     replication/            appends calls to the log, follows it, and writes its checkpoints
     applier.py              runs the calls of the log, and decides which exceptions stop the replica
-    hooks.py                what a change hook is, and how its calls take effect once
+    hooks.py                `hook`: declares a change hook; how its calls take effect once
     state/                  what an object's state is, and how it is saved, loaded and compared
-    older/                  guesses from stack frames and bytecode which calls come from hooks
+    older/                  guesses which calls come from hooks, for programs that declare none
     pysyncobj_adapter.py    what this package knows about PySyncObj
+    typed.py                PySyncObj's decorators and classes, with the types that they have in a replica
 """
 
+from raftkv.objects.hooks import hook
 from raftkv.objects.log import ReplicaError
+from raftkv.objects.older.rules import HookWarning
 from raftkv.objects.pysyncobj_adapter import CallFailed
 from raftkv.objects.replica import Replica
+from raftkv.objects.typed import (
+    ReplCounter,
+    ReplDict,
+    ReplList,
+    ReplLockManager,
+    ReplPriorityQueue,
+    ReplQueue,
+    ReplSet,
+    SyncObjConsumer,
+    replicated,
+    replicated_sync,
+)
 
-__all__ = ["CallFailed", "Replica", "ReplicaError"]
+__all__ = [
+    "CallFailed",
+    "HookWarning",
+    "ReplCounter",
+    "ReplDict",
+    "ReplList",
+    "ReplLockManager",
+    "ReplPriorityQueue",
+    "ReplQueue",
+    "ReplSet",
+    "Replica",
+    "ReplicaError",
+    "SyncObjConsumer",
+    "hook",
+    "replicated",
+    "replicated_sync",
+]

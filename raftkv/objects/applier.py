@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from raftkv.objects.calls import LoggedCall, decode_call, fits
 from raftkv.objects.hooks import Origins
-from raftkv.objects.log import ReplicaError
+from raftkv.objects.log import ReplicaError, Rule
 from raftkv.objects.pysyncobj_adapter import (
     Consumer,
     ReplicatedMethod,
@@ -63,7 +63,8 @@ class Applying:
 
     thread: int
     version: int  # for its nested calls
-    origins: Origins | None  # None if its entry has no hooks
+    origins: Origins | None  # None only if the rule is NESTED
+    rule: Rule
     is_replay: bool  # whether its entry is from before the replica started
     missing_version: ReplicaError | None = None  # kept here, because the method may catch it
 
@@ -91,17 +92,23 @@ class Applier:
         return self.current() is not None
 
     def apply(
-        self, encoded: bytes, version: int | None, origins: Origins | None = None, *, is_replay: bool = False
+        self,
+        encoded: bytes,
+        version: int | None,
+        origins: Origins | None = None,
+        rule: Rule = Rule.NESTED,
+        *,
+        is_replay: bool = False,
     ) -> CallOutcome:
         """Runs a call from an entry with that code version. Raises ReplicaError if the call can't be run.
 
-        `version` is None if the writer's release recorded none, and this process's own is assumed. Without
-        `origins`, all calls that the method makes are nested."""
+        `version` is None if the writer's release recorded none, and this process's own is assumed. `rule`
+        says which of the method's calls are those of hooks, and `origins` names them."""
         call = decode_call(self._codec, encoded)
         method = self._method_of(call)
         writer_version = self.version.chosen if version is None else version
         # Whatever was assumed, the writer had at least the version of the method that it called.
-        applying = Applying(threading.get_ident(), max(method.ver, writer_version), origins, is_replay)
+        applying = Applying(threading.get_ident(), max(method.ver, writer_version), origins, rule, is_replay)
         result, error = self._run(call, method, applying)
         if applying.missing_version is not None:
             raise applying.missing_version

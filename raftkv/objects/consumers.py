@@ -18,6 +18,7 @@ from raftkv.objects.applier import Applier, CodeVersion
 from raftkv.objects.calls import awaitable_lock_method
 from raftkv.objects.interceptor import Interceptor, Sender
 from raftkv.objects.older.nesting import HookGuesser
+from raftkv.objects.older.rules import HookRule
 from raftkv.objects.pysyncobj_adapter import (
     NOT_STARTED,
     CallFailed,  # noqa: F401 (its pickles name this module)
@@ -37,7 +38,9 @@ log = logging.getLogger("raftkv.objects")
 class Consumers:
     """The objects of one replica, by name. `version` is the newest version of a method that its calls use."""
 
-    def __init__(self, objects: Mapping[str, Any], codec: Codec, version: int) -> None:
+    def __init__(
+        self, objects: Mapping[str, Any], codec: Codec, version: int, hook_rule: HookRule | None = None
+    ) -> None:
         if not isinstance(objects, Mapping) or not all(isinstance(name, str) for name in objects):
             raise TypeError('objects must be a dict with a name for each, such as {"visits": ReplCounter()}')
         self._codec = codec
@@ -53,7 +56,7 @@ class Consumers:
         self._attributes = {
             name: attributes_of(name, consumer, codec) for name, consumer in self._consumers.items()
         }
-        self._guesser = HookGuesser((*kinds, *codec.types), self._applier)
+        self._guesser = HookGuesser((*kinds, *codec.types), self._applier, hook_rule or HookRule("", None))
         self.version = self._applier.version.chosen
         self.apply = self._applier.apply
         self.checkpoints = Checkpoints(self._attributes, codec)

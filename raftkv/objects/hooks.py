@@ -1,78 +1,93 @@
-"""Decides whether the calls that hooks make go through the log, and names those that do. No I/O.
+"""Declares hooks, and names their calls so that each takes effect as often as it should. No I/O.
 
-A *hook* is a function that a replicated method finds in a variable, and that only some processes may have:
+A *hook* is a function that a replicated method calls, and that only some processes may have:
 
-    settings.on_change = lambda name: jobs.put(name)  # `jobs` is replicated too
+    settings.on_change = hook("reindex")(lambda name: jobs.put(name))  # `jobs` is replicated too
 
 A method's own code runs in every process, so the replicated calls that it makes are applied on the spot, as
 *nested* calls. If `jobs.put` were applied like that, only the processes with the hook would have the job. So
-a hook's call goes through the log, which takes it once, however many processes make it. `older/` tells hooks
-from a method's own code, and `Origins` says when two calls are the same.
+a hook's call goes through the log. `Origins` says when the calls of two processes are the same.
 
-All processes must treat an entry alike, so its id says whether it *has hooks* (`Entry.has_hooks`). In an
-entry without hooks, all calls are nested. Release 0.2.0 wrote only such entries.
+Nothing at run time tells a hook from a handler that every process has, so the program declares its hooks. All
+processes must treat an entry alike, so each entry has the `Rule` of its writer. `older/` has the rules for
+programs that declare nothing.
 """
 
 from __future__ import annotations
 
-import logging
+import inspect
+import threading
+from collections.abc import Callable
+from functools import wraps
+from typing import Final, NamedTuple, ParamSpec, TypeVar
 
-from raftkv.client.compat import Compat
-from raftkv.objects.log import Entry
 from raftkv.objects.state.fingerprints import fingerprint
 
-log = logging.getLogger("raftkv.objects")
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
-class HookRule:
-    """Decides whether the entries that this process writes have hooks. The first of these applies:
+def hook(name: str, *, each_process: bool = False) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Declares a function as a hook, for a `Replica` with `hooks="declared"`.
 
-    1. The program's choice, which is the `hooks` argument of its Replica.
-    2. The last entry of the log. An upgraded program thus keeps its results, and agrees with older processes.
-    3. A new log has hooks, unless `RAFTKV_COMPAT` says that the program was written for release 0.2.0.
+        @hook("welcome")
+        def welcome(guest):
+            mail.put(f"Welcome, {guest}")
+
+    If a replicated method runs the function, its replicated calls go through the log and return futures. They
+    take effect once, however many processes have a hook with this `name`, and even if their code or their
+    arguments differ. With `each_process`, the calls of every process take effect.
+
+    Anywhere else, the function runs as if it had no decorator.
     """
+    if not isinstance(name, str) or not name:
+        raise TypeError(f'a hook needs a name, as in @hook("welcome"), not {name!r}')
+    declared = DeclaredHook(name, each_process)
 
-    def __init__(self, prefix: str, chosen: bool | None) -> None:
-        self._prefix = prefix
-        self._chosen = chosen  # None if the program has made no choice
-        self._log_has_hooks = not Compat.LIVE_RESULTS.enabled()  # the result of rules 2 and 3
-        # Whether any entry so far held a call that a hook made, which shows that the program uses hooks.
-        self._hooks_are_in_use = False
-        self._warned: set[str] = set()  # the log events, each of which is written once
+    def declare(function: Callable[P, T]) -> Callable[P, T]:
+        _check_runs_at_once(name, function)
 
-    @property
-    def has_hooks(self) -> bool:
-        return self._log_has_hooks if self._chosen is None else self._chosen
+        @wraps(function)
+        def run(*args: P.args, **kwargs: P.kwargs) -> T:
+            outer, _running.hook = _running.hook, declared
+            try:
+                return function(*args, **kwargs)
+            finally:
+                _running.hook = outer
 
-    def note_entry(self, entry: Entry) -> None:
-        """Call this for each entry, before it is applied."""
-        if entry.origins:
-            self._hooks_are_in_use = True
-        writer_lacks_hooks = entry.version is None  # Only release 0.2.0 writes no version.
-        if writer_lacks_hooks and self._hooks_are_in_use:
-            # The exception to rule 2: following this writer would make the processes with hooks diverge.
-            self._warn_of_old_writer()
-            return
-        self._log_has_hooks = entry.has_hooks
+        return run
 
-    def _warn_of_old_writer(self) -> None:
-        if "hooks_unsupported" not in self._warned:
-            self._warned.add("hooks_unsupported")
-            reason = (
-                "a process of 0.2.0 writes here, and repeats the calls of any hook that it has; upgrade it"
-            )
-            log.warning("hooks_unsupported prefix=%r reason=%s", self._prefix, reason)
+    return declare
 
-    def note_call_of_hook(self) -> None:
-        """Warns a program that has made no choice, because it may expect the call to be nested."""
-        if self._chosen is None and "call_deferred" not in self._warned:
-            self._warned.add("call_deferred")
-            advice = (
-                "a replicated method made a call through a hook, a table or an alias, so that call runs "
-                "afterwards and returns a future. Pass hooks=True to the Replica if that is meant, or "
-                "hooks=False to run it as part of the method"
-            )
-            log.warning("call_deferred prefix=%r advice=%s", self._prefix, advice)
+
+def _check_runs_at_once(name: str, function: Callable[..., object]) -> None:
+    if not callable(function):
+        raise TypeError(f"the hook {name!r} must be a function, not {function!r}")
+    is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+    if is_async or inspect.isgeneratorfunction(function):
+        raise TypeError(
+            f"the hook {name!r} would make its calls after the replicated method has ended. Write it with a "
+            "plain `def` and without `yield`"
+        )
+
+
+class DeclaredHook(NamedTuple):
+    name: str
+    each_process: bool
+
+
+class _Running(threading.local):
+    """A context variable would not do: any task that a hook starts would inherit it."""
+
+    hook: DeclaredHook | None = None
+
+
+_running: Final = _Running()
+
+
+def running_hook() -> DeclaredHook | None:
+    """Returns the innermost declared hook that this thread is running, if any."""
+    return _running.hook
 
 
 class Origins:
@@ -82,8 +97,8 @@ class Origins:
     same origin if all of these are the same:
 
         the cause        the entry, and the call in it, that ran the hook
-        the hook         its identity
-        the call         its object, method and arguments
+        the hook         its name, and with `each_process` also the process
+        the call         its object and method; for a guessed hook, which has no name, also its arguments
         the repetition   how many such calls the process has made before
     """
 
@@ -93,9 +108,10 @@ class Origins:
         self._counts: dict[str, int] = {}  # how often each call was made, by its digest
 
     def next_for(self, hook: object, call: object) -> str:
-        """Returns the origin of a call. `hook` is plain data that identifies the hook in every process.
+        """Returns the origin of a call. `hook` and `call` are plain data that identifies them.
 
-        Only equal calls are numbered, because others may come from hooks that some processes lack.
+        Only equal calls are numbered. Others may come from hooks that some processes lack, or from a line
+        that only the newer version of a hook has.
         """
         digest = fingerprint((*self._cause, hook, call)).removeprefix("#")
         self._counts[digest] = self._counts.get(digest, 0) + 1

@@ -16,12 +16,15 @@ overrides each replicated method. The original classes are not modified, and sti
 from __future__ import annotations
 
 import logging
+import secrets
 from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from raftkv.objects.applier import Applier, Applying
 from raftkv.objects.calls import Call, Callback, encode_call
+from raftkv.objects.hooks import DeclaredHook, running_hook
+from raftkv.objects.log import Rule
 from raftkv.objects.older.definitions import GuessedHook
 from raftkv.objects.older.nesting import HookGuesser
 from raftkv.objects.pysyncobj_adapter import (
@@ -91,6 +94,7 @@ class Interceptor:
         self._sender = sender
         self._applier = applier
         self._guesser = guesser
+        self._process = secrets.token_hex(8)  # sets this replica's calls apart where each process counts
 
     def subclass_for(self, name: str, kind: type, descriptors: Mapping[str, object]) -> type:
         """Returns the class for the object `name`. Its MRO has overrides in front of each class with
@@ -117,7 +121,7 @@ class Interceptor:
     def _override(
         self, name: str, kind: type, method: ReplicatedMethod, *, is_hook: bool = False
     ) -> Callable[..., Any]:
-        """With `is_hook`, the override itself counts as a hook if a replicated method calls it."""
+        """With `is_hook`, the override itself is guessed to be a hook if a replicated method calls it."""
         versions = Versions(kind, method)
         chosen = versions.at(self._applier.version.chosen)
         sync_by_default = is_sync_by_default(method)
@@ -130,11 +134,15 @@ class Interceptor:
                 if options.runs_on_the_spot:
                     return body_of(chosen)(consumer, *args, **kwargs)
                 return self._send(_Request(name, chosen, args, kwargs, options))
-            # An entry without hooks has no `origins`, and all of its calls are nested.
-            if applying.origins is not None and not options.runs_on_the_spot:
-                hook = self._guesser.running_hook(is_hook=is_hook)
-                if hook is not None:
-                    return self._send_for_hook(_Request(name, chosen, args, kwargs, options), applying, hook)
+            hook: DeclaredHook | GuessedHook | None
+            if options.runs_on_the_spot or applying.rule is Rule.NESTED:
+                hook = None
+            elif applying.rule is Rule.DECLARED:
+                hook = running_hook()
+            else:
+                hook = self._guesser.running_hook(f"{name}.{method.origName}", applying.rule, is_hook=is_hook)
+            if hook is not None:
+                return self._send_for_hook(_Request(name, chosen, args, kwargs, options), applying, hook)
             return body_of(self._applier.nested_method(applying, name, versions))(consumer, *args, **kwargs)
 
         return override
@@ -147,17 +155,25 @@ class Interceptor:
         self._sender.submit(encoded, call, None)
         return call.result() if request.options.waits else call
 
-    def _send_for_hook(self, request: _Request, applying: Applying, hook: GuessedHook) -> Call:
+    def _send_for_hook(self, request: _Request, applying: Applying, hook: DeclaredHook | GuessedHook) -> Call:
         """Ignores `sync=True`. A hook can't wait, and an error would cut the method short here only."""
-        assert applying.origins is not None
         encoded, call = self._prepare(request)
         if applying.is_replay:
             call.discard("a hook made this call for a change from before the start")
         else:
-            # This leaves out the method's version, which each process chooses for itself.
-            content = (request.name, request.method.origName, request.args, request.kwargs)
-            self._sender.submit(encoded, call, applying.origins.next_for(hook.identity(), content))
+            self._sender.submit(encoded, call, self._origin_of(request, applying, hook))
         return call
+
+    def _origin_of(self, request: _Request, applying: Applying, hook: DeclaredHook | GuessedHook) -> str:
+        assert applying.origins is not None
+        # This leaves out the method's version, which each process chooses for itself.
+        target = (request.name, request.method.origName)
+        if isinstance(hook, DeclaredHook):
+            return applying.origins.next_for(
+                (hook.name, self._process if hook.each_process else None), target
+            )
+        identity = self._process if applying.rule is Rule.GUESSED_EACH else hook.identity()
+        return applying.origins.next_for(identity, (*target, request.args, request.kwargs))
 
     def _prepare(self, request: _Request) -> tuple[bytes, Call]:
         name, method, args, kwargs, options = request

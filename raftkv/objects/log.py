@@ -10,9 +10,10 @@ for appends. A checkpoint replaces whole segments.
     PREFIX/checkpoints/000000000007/2-of-3      a chunk of the state as it was before segment 7
     PREFIX/checkpoints/000000000007/disputed    exists if a process had another state at that position
 
-An ID is a random token, any marks, and the code version of its writer, as in `h3Yq0c~no-hooks.1`. Release
+An ID is a random token, any marks, and the code version of its writer, as in `h3Yq0c~declared.1`. Release
 0.2.0 wrote only the token, and 0.3.0 no marks. Both ignore marks and origins, and delete origins together
-with their segment. So processes of all releases can share a log.
+with their segment. So processes of all releases can share a log, until one of them declares its hooks.
+Earlier releases would misapply its entries, so those have a header at which they stop.
 
 The order is stored rather than derived from revisions, so the log survives an export and an import. Writers
 don't compete for positions: the cluster orders their appends.
@@ -37,6 +38,7 @@ import secrets
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import Final, NamedTuple
 
 from raftkv.client import Append, Change, Client, Compare, Put
@@ -51,13 +53,13 @@ DISPUTED_SEGMENTS_MAX: Final = 32  # in one transaction
 APPEND_OPERATIONS: Final = 5  # the comparisons and writes of an append
 ORIGIN_OPERATIONS: Final = 2  # Each origin adds a comparison and a write.
 
-NO_HOOKS: Final = "~no-hooks"  # marks an entry whose methods run all their calls on the spot
 # Announces a checkpoint in place of the header, so that processes of release 0.3.0 don't compare it.
 QUIET_CHECKPOINT: Final = "~checkpoint"
 
-# The first line of an entry. The second form announces that its writer is taking a checkpoint.
+# The first line of an entry is one of these two. A suffix announces that its writer is taking a checkpoint.
 HEADER: Final = b"calls/1"
-CHECKPOINT_HEADER: Final = b"calls/1 checkpoint"
+DECLARED_HEADER: Final = b"declared-calls/1"
+CHECKPOINT_SUFFIX: Final = b" checkpoint"
 
 _ENTRY: Final = re.compile(r"log/(?P<segment>\d{12})/(?P<id>.+)")
 _IN_SEGMENT: Final = re.compile(r"log/(?P<segment>\d{12})([/+].+)?")  # its ids, an entry or an origin
@@ -69,6 +71,15 @@ _DISPUTE: Final = re.compile(r"checkpoints/(?P<segment>\d{12})/disputed")
 class ReplicaError(Exception):
     """A replica can't follow the log, and has stopped. Skipping the cause would make it diverge from the
     other replicas. The stored data is unchanged."""
+
+
+class Rule(Enum):
+    """Which of the calls that an entry's methods make are those of hooks. The value is the entry's mark."""
+
+    DECLARED = "~declared"  # those of declared hooks
+    NESTED = "~no-hooks"  # none
+    GUESSED_ONCE = "~once"  # those that `older/` finds; equal ones of several processes count as one
+    GUESSED_EACH = "~each"  # the same, but they count for each process
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,9 +99,11 @@ class Entry:
         return token
 
     @property
-    def has_hooks(self) -> bool:
-        """Whether its writer told hooks from nested calls. Release 0.2.0 did not."""
-        return self.version is not None and NO_HOOKS not in self.id
+    def rule(self) -> Rule | None:
+        """None for the guesses of releases 0.3.0 and 0.4.0, which have no mark."""
+        if self.version is None:
+            return Rule.NESTED
+        return next((rule for rule in Rule if rule.value in self.id), None)
 
     @property
     def version(self) -> int | None:
@@ -99,12 +112,14 @@ class Entry:
         return int(version) if version.isdecimal() else None
 
     def encode(self) -> bytes:
-        announces_in_header = self.starts_checkpoint and QUIET_CHECKPOINT not in self.id
-        return b"\n".join((CHECKPOINT_HEADER if announces_in_header else HEADER, *self.calls))
+        header = DECLARED_HEADER if self.rule is Rule.DECLARED else HEADER
+        if self.starts_checkpoint and QUIET_CHECKPOINT not in self.id:
+            header += CHECKPOINT_SUFFIX
+        return b"\n".join((header, *self.calls))
 
 
-def entry_id(token: str, version: int, *, has_hooks: bool, is_quiet_checkpoint: bool) -> str:
-    marks = "" if has_hooks else NO_HOOKS
+def entry_id(token: str, version: int, *, rule: Rule, is_quiet_checkpoint: bool) -> str:
+    marks = rule.value
     if is_quiet_checkpoint:
         marks += QUIET_CHECKPOINT
     return f"{token}{marks}.{version}"
@@ -323,9 +338,9 @@ class LogParser:
 
     def _entry(self, segment: int, id: str, value: bytes, origins: Mapping[str, Mapping[int, str]]) -> Entry:
         header, *calls = value.split(b"\n")
-        if header not in (HEADER, CHECKPOINT_HEADER):
+        if header.removesuffix(CHECKPOINT_SUFFIX) not in (HEADER, DECLARED_HEADER):
             raise _damaged(self._prefix, f"entry {id} of segment {segment} has an unknown format")
-        starts_checkpoint = header == CHECKPOINT_HEADER or QUIET_CHECKPOINT in id
+        starts_checkpoint = header.endswith(CHECKPOINT_SUFFIX) or QUIET_CHECKPOINT in id
         return Entry(segment, id, calls, starts_checkpoint, origins.get(id, {}))
 
     def _rewritten(self) -> ReplicaError:

@@ -15,6 +15,7 @@ import inspect
 from collections.abc import Iterator
 from typing import Any, Final, NoReturn, TypeAlias
 
+import pysyncobj
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConsumer, SyncObjException
 from pysyncobj.batteries import ReplList, ReplLockManager, ReplSet
 
@@ -23,6 +24,7 @@ from raftkv.errors import Outcome, reduce_error
 # PySyncObj has no type annotations.
 Consumer: TypeAlias = Any
 ReplicatedMethod: TypeAlias = Any
+PYSYNCOBJ: Final[Any] = pysyncobj  # for `typed.py`
 
 SUCCESS: Final[int] = FAIL_REASON.SUCCESS
 QUEUE_FULL: Final[int] = FAIL_REASON.QUEUE_FULL

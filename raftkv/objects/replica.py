@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self
 
 from raftkv.client import Client, SyncClient
 from raftkv.client.transport.requests import requests_of
@@ -18,8 +18,8 @@ from raftkv.client.watching import follow
 from raftkv.client.wrappers import thread_of
 from raftkv.objects.calls import Call
 from raftkv.objects.consumers import Consumers
-from raftkv.objects.hooks import HookRule
 from raftkv.objects.log import Log, Sizes
+from raftkv.objects.older.rules import HookRule
 from raftkv.objects.replication.replicator import Replicator, Timing
 from raftkv.objects.results import Home, Result
 from raftkv.objects.state.codec import Codec
@@ -58,17 +58,19 @@ class Replica:
         *,
         types: Iterable[type] = (),
         version: int = 0,
-        hooks: bool | None = None,
+        hooks: Literal["declared"] | bool | None = None,
     ) -> None:
         """Every process must pass the same `objects` by name, in the same initial state. `types` are the
         classes that arguments and state may contain besides plain data. `version` selects among methods with
         `@replicated(ver=N)` for this process's calls, like PySyncObj's `setCodeVersion`.
 
-        With `hooks=False`, every call that a replicated method makes is part of it, however it is reached.
-        With True, the calls of change hooks go through the log. The default is the choice that the log
-        remembers. For a new log it is True, unless `RAFTKV_COMPAT` is set. Without hooks, an attribute that
-        is set before `super().__init__()` stays local if it can't be saved, or if processes start with
-        different values in it.
+        Pass `hooks="declared"`. Every call that a replicated method makes is then part of it, except for the
+        calls of functions with the decorator `hook`, which go through the log.
+
+        The other values serve programs of earlier releases. True guesses which functions are hooks, with a
+        HookWarning. False means that none is. An attribute that is set before `super().__init__()` then stays
+        local if it can't be saved, or if processes start with different values in it. The default is the
+        choice that the log remembers. For a new log it is True, unless `RAFTKV_COMPAT` is set.
         """
         if not prefix.strip("/"):
             raise ValueError("prefix must not be empty")
@@ -80,9 +82,9 @@ class Replica:
             client = self._thread.client
         self._client = client
         self._log = Log(self._client, prefix)
-        self._consumers = Consumers(objects, Codec(types), version)
-        self._requests = requests_of(client)
         self._hook_rule = HookRule(self._log.prefix, hooks)
+        self._consumers = Consumers(objects, Codec(types), version, self._hook_rule)
+        self._requests = requests_of(client)
         self._replicator: Replicator | None = None  # from the start on, even after it has stopped
         self._block = ExitStack()  # cancels the body of `async with` if the replica fails
 
@@ -171,3 +173,5 @@ class Replica:
         """Raises the replica's error, unless the block already does, or ends by an exit or a cancellation."""
         if isinstance(block_error, Exception | None) and block_error is not self.stopped.exception():
             self.stopped.result()
+        if block_error is None and self._hook_rule.raised_warning is not None:
+            raise self._hook_rule.raised_warning

@@ -559,6 +559,7 @@ class Settings(Bag):
             listener(self, key)
 
 
+@pytest.mark.filterwarnings("ignore::raftkv.objects.HookWarning")
 async def test_the_call_of_a_hook_goes_through_the_log_once(client: Client, monkeypatch) -> None:
     def scheduler() -> dict:
         jobs = ReplQueue()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dis
 import linecache
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import takewhile
 from pathlib import Path
@@ -26,7 +26,7 @@ _COMPREHENSIONS: Final = frozenset(("<listcomp>", "<dictcomp>", "<setcomp>"))
 class GuessedHook:
     """A hook that is making a replicated call. `frames` is the stack from the hook to that call."""
 
-    def __init__(self, frames: Iterable[FrameType]) -> None:
+    def __init__(self, frames: Sequence[FrameType]) -> None:
         self._frames = frames
 
     def identity(self) -> list[str]:

@@ -13,12 +13,15 @@ from __future__ import annotations
 import dis
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
+from raftkv.objects import hooks
 from raftkv.objects.applier import Applier
+from raftkv.objects.log import Rule
 from raftkv.objects.older.definitions import GuessedHook
+from raftkv.objects.older.rules import HookRule, Place
 
 # Their frames only pass a call on, as `contextlib`'s do.
 _TRANSPARENT: Final = sys.stdlib_module_names | {"raftkv", "pysyncobj"}
@@ -27,8 +30,9 @@ _TRANSPARENT: Final = sys.stdlib_module_names | {"raftkv", "pysyncobj"}
 class HookGuesser:
     """Finds the hooks of one replica. `classes` are the replicated and the registered ones."""
 
-    def __init__(self, classes: Iterable[type], applier: Applier) -> None:
+    def __init__(self, classes: Iterable[type], applier: Applier, hook_rule: HookRule) -> None:
         self._applier = applier
+        self._hook_rule = hook_rule
         bases = {base for kind in classes for base in kind.__mro__}
         self._classes = {_name_of(base) for base in bases}
         # A decorator's wrapper is defined outside of the class.
@@ -44,21 +48,31 @@ class HookGuesser:
         """
         return _Method(inside, outside, self._is_inside)
 
-    def running_hook(self, *, is_hook: bool) -> GuessedHook | None:
-        """Returns the hook that is making the current call, or None if the call is nested. Only an override
-        may call this, and only directly, while a call from the log is being applied."""
+    def running_hook(self, method: str, rule: Rule, *, is_hook: bool) -> GuessedHook | None:
+        """Returns the hook that is calling `method`, or None if the call is nested. Only an override may call
+        this, and only directly, while an entry with that `rule` is being applied."""
+        warn = partial(self._hook_rule.warn_of_guess, rule=rule, is_declared=hooks.running_hook() is not None)
         frames = _application_frames(Applier.apply.__code__)
         for depth in range(1, len(frames)):  # The first frame is that of the method itself.
             frame, callers = frames[depth], frames[:depth]
             is_own = self._is_in_class(frame) or any(_refers_to(caller, frame) for caller in callers)
             if not is_own:
+                warn(_place_of(frame), is_hook=True)
                 return GuessedHook(frames[depth:])
-        # If the override is itself the hook, its caller's frame identifies the call.
-        return GuessedHook([sys._getframe(2)]) if is_hook else None
+        caller = _outside_declarations(sys._getframe(2))
+        if is_hook:  # The override is itself the hook, so its caller's frame identifies the call.
+            warn(_place_of(caller)._replace(name=method), is_hook=True)
+            return GuessedHook([caller])
+        if hooks.running_hook() is not None:
+            warn(_place_of(caller), is_hook=False)
+        return None
 
-    def _is_inside(self, frame: FrameType) -> bool:
-        """Whether a method is looked up during a replicated call, or by the code of the objects' classes."""
-        return self._applier.is_applying() or self._is_in_class(frame)
+    def _is_inside(self) -> bool:
+        """Whether a method is looked up during a replicated call, or by the code of the objects' classes.
+        Only `_Method.__get__` may call this."""
+        if self._applier.is_applying():
+            return True
+        return self._hook_rule.may_guess and self._is_in_class(sys._getframe(2))
 
     def _is_in_class(self, frame: FrameType) -> bool:
         """Returns whether the frame runs code of a replicated or registered class."""
@@ -67,7 +81,7 @@ class HookGuesser:
 
 class _Method:
     def __init__(
-        self, inside: Callable[..., Any], outside: Callable[..., Any], is_inside: Callable[[FrameType], bool]
+        self, inside: Callable[..., Any], outside: Callable[..., Any], is_inside: Callable[[], bool]
     ) -> None:
         self._inside = inside
         self._outside = outside
@@ -76,7 +90,7 @@ class _Method:
     def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Any]:
         if instance is None:
             return self._inside
-        return MethodType(self._inside if self._is_inside(sys._getframe(1)) else self._outside, instance)
+        return MethodType(self._inside if self._is_inside() else self._outside, instance)
 
 
 def _application_frames(outermost: CodeType) -> list[FrameType]:
@@ -89,6 +103,18 @@ def _application_frames(outermost: CodeType) -> list[FrameType]:
             frames.append(frame)
         frame = frame.f_back
     return frames[::-1]
+
+
+def _outside_declarations(frame: FrameType) -> FrameType:
+    """Passes over the wrappers of `@hook`, which must not change a guess."""
+    while frame.f_globals is vars(hooks) and frame.f_back is not None:
+        frame = frame.f_back
+    return frame
+
+
+def _place_of(frame: FrameType) -> Place:
+    code = frame.f_code
+    return Place(code.co_qualname.replace("<locals>.", ""), code.co_filename, code.co_firstlineno)
 
 
 def _refers_to(caller: FrameType, callee: FrameType) -> bool:

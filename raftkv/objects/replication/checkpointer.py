@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.client import ClientError
-from raftkv.objects.hooks import HookRule
-from raftkv.objects.log import Chunk, Contents, Dispute, Log, ReplicaError, Sizes, join_chunks
+from raftkv.objects.log import Chunk, Contents, Dispute, Log, ReplicaError, Rule, Sizes, join_chunks
+from raftkv.objects.older.rules import HookRule
 from raftkv.objects.replication.monitor import Monitor
 from raftkv.objects.state.checkpoint_format import Capture
 from raftkv.objects.state.checkpoints import Checkpoints
@@ -33,7 +33,10 @@ _ADVICE: Final = (
     "Replicated methods must be deterministic, nothing else may change the objects, and every process must "
     "start with the same ones. List the attributes that belong to one process in `local_attributes`"
 )
-_HOOKS_ADVICE: Final = ". If only some processes have a hook that makes replicated calls, pass hooks=True"
+_HOOKS_ADVICE: Final = (
+    ". If only some processes have a function that makes replicated calls, declare it with @hook, and pass "
+    'hooks="declared"'
+)
 
 
 class Checkpointer:
@@ -73,7 +76,7 @@ class Checkpointer:
     def restore(self, contents: Contents, *, is_disputed: bool) -> None:
         """Puts the objects into the state before the first stored entry."""
         # That entry is from the checkpoint's writer, and so shows which rules the writer followed.
-        keeps_individual = bool(contents.entries) and not contents.entries[0].has_hooks
+        keeps_individual = bool(contents.entries) and contents.entries[0].rule is Rule.NESTED
         self._checkpoints.restore(contents.checkpoint, keeps_individual=keeps_individual)
         self._comparisons.clear()
         self._own_checkpoint = None if is_disputed else contents.first_segment
@@ -143,7 +146,8 @@ class Checkpointer:
                 await self._log.dispute(self._dispute.segment, self._dispute.reason)
 
     def _diverged(self, reason: str) -> ReplicaError:
-        advice = _ADVICE if self._hook_rule.has_hooks else _ADVICE + _HOOKS_ADVICE
+        nests_by_default = self._hook_rule.for_writes in (Rule.DECLARED, Rule.NESTED)
+        advice = _ADVICE + _HOOKS_ADVICE if nests_by_default else _ADVICE
         return ReplicaError(
             f"this process and another one have diverged under {self._log.prefix!r}: {reason}. {advice}"
         )

@@ -14,8 +14,9 @@ from typing import Final
 from raftkv.client.compat import Compat
 from raftkv.client.watching import Update
 from raftkv.objects.consumers import Consumers
-from raftkv.objects.hooks import HookRule, Origins
-from raftkv.objects.log import NO_SEGMENT, VALUE_BYTES, Contents, Entry, LogParser, Sizes
+from raftkv.objects.hooks import Origins
+from raftkv.objects.log import NO_SEGMENT, VALUE_BYTES, Contents, Entry, LogParser, Rule, Sizes
+from raftkv.objects.older.rules import HookRule
 from raftkv.objects.replication.checkpointer import Checkpointer
 from raftkv.objects.replication.outbox import Applied, Outbox
 
@@ -131,14 +132,14 @@ class Player:
     def _apply(self, entry: Entry, *, compares: bool = True) -> None:
         """Applies an entry. If it announces a checkpoint, the state is captured first: to save it if the
         entry is this process's, and otherwise, with `compares`, to compare it with the writer's."""
-        self._hook_rule.note_entry(entry)
+        rule = self._hook_rule.note_entry(entry)
         is_own = self._outbox.is_own(entry)
         if entry.starts_checkpoint and is_own:
             self._checkpointer.begin_checkpoint(entry.segment)
         elif compares and entry.starts_checkpoint:
             self._checkpointer.begin_comparison(entry.segment)
         self._advance_past(entry)
-        self._run_calls(entry)
+        self._run_calls(entry, rule)
 
     def _advance_past(self, entry: Entry) -> None:
         if entry.segment != self.segment.number:
@@ -149,16 +150,16 @@ class Player:
         self._log_bytes += size
         self._last_entry = entry.id
 
-    def _run_calls(self, entry: Entry) -> None:
+    def _run_calls(self, entry: Entry, rule: Rule) -> None:
         """Runs the entry's calls, and passes on the outcomes of those that this process waits for."""
-        version, has_hooks = entry.version, entry.has_hooks
+        version = entry.version
         for number, encoded in enumerate(entry.calls):
             origins = Origins(entry.id, number)
             result, error = self._consumers.apply(
-                encoded, version, origins if has_hooks else None, is_replay=not self.is_loaded
+                encoded, version, origins, rule, is_replay=not self.is_loaded
             )
             if origins.given:
-                self._hook_rule.note_call_of_hook()
+                self._hook_rule.note_call_of_hook(rule)
             if (call := self._outbox.call_at(entry, number)) is not None:
                 result = self._consumers.copy_of(result) if self._copies_results else result
                 applied = Applied(result, error, origins.given)

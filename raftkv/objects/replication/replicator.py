@@ -22,8 +22,8 @@ from raftkv.client.transport.requests import Requests
 from raftkv.client.watching import Update
 from raftkv.objects.calls import Call
 from raftkv.objects.consumers import Consumers
-from raftkv.objects.hooks import HookRule
 from raftkv.objects.log import NO_SEGMENT, Entry, Log, LogParser, ReplicaError, Sizes, entry_id
+from raftkv.objects.older.rules import HookRule
 from raftkv.objects.pysyncobj_adapter import DISCARDED, REQUEST_DENIED, UNKNOWN_OUTCOME, CallFailed
 from raftkv.objects.replication.checkpointer import Checkpointer
 from raftkv.objects.replication.monitor import Monitor
@@ -233,7 +233,7 @@ class Replicator:
             id=entry_id(
                 batch.token,
                 self._consumers.version,
-                has_hooks=self._hook_rule.has_hooks,
+                rule=self._hook_rule.for_writes,
                 is_quiet_checkpoint=is_quiet,
             ),
             calls=[each.encoded for each in batch.calls],

@@ -132,6 +132,8 @@ _original_import, builtins.__import__ = builtins.__import__, _import
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     for item in items:
         test = item.nodeid.removeprefix("tests/")
+        # A release's tests make warnings errors, but a new warning is no break.
+        item.add_marker(pytest.mark.filterwarnings("ignore::raftkv.objects.HookWarning"))
         if item.get_closest_marker("soak"):  # `-m` would fail where the marker doesn't exist yet.
             item.add_marker(pytest.mark.skip(reason="a soak test"))
         elif reason := excuse("tests", test) or excuse("tests", test.partition("[")[0]):

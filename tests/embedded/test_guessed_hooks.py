@@ -1,9 +1,10 @@
-"""A call that is made during a replicated method takes effect once, however many processes make it."""
+"""Programs that declare no hooks keep the results of their release. Their hooks are guessed."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import warnings
 from collections import Counter
 from contextlib import AsyncExitStack
 from random import Random
@@ -13,10 +14,12 @@ from pysyncobj import SyncObjConsumer, replicated
 
 from raftkv.client import Client
 from raftkv.client.responses import Unavailable, transient
-from raftkv.objects import Replica, replica
+from raftkv.objects import HookWarning, Replica, hook, replica
 from raftkv.objects.log import Entry, Log
 from tests.embedded.memory_store import MemoryStore
 from tests.seeds import seeds
+
+pytestmark = pytest.mark.filterwarnings("ignore::raftkv.objects.HookWarning")
 
 
 class Board(SyncObjConsumer):
@@ -31,7 +34,11 @@ class Board(SyncObjConsumer):
 
     @replicated
     def announce(self, news: object) -> list:
-        return [result for hook in self.hooks if isinstance(result := hook(news), int)]
+        return [result for each in self.hooks if isinstance(result := each(news), int)]
+
+    @replicated
+    def announce_nothing(self) -> None:
+        """A process's calls are applied in order, so this one follows those of its hooks."""
 
     @replicated
     def dispatch(self, name: str) -> int:
@@ -43,17 +50,8 @@ class Board(SyncObjConsumer):
         return len(self.notes)
 
 
-@pytest.fixture
-def store(monkeypatch: pytest.MonkeyPatch) -> MemoryStore:
-    store = MemoryStore()
-    monkeypatch.setattr(replica, "follow", store.follow)
-    monkeypatch.setattr(replica, "DISPUTE_S", 0)
-    monkeypatch.setattr(replica, "RETRY_S", 0)
-    return store
-
-
 async def run_random_hooks(client: Client, random: Random) -> None:
-    def hook(board: Board, label: str, news: int) -> None:
+    def note(board: Board, label: str, news: int) -> None:
         results.append((board.note(label, news), (label, news)))
 
     async def announce(board: Board, news: int) -> None:
@@ -69,7 +67,7 @@ async def run_random_hooks(client: Client, random: Random) -> None:
     async with AsyncExitStack() as stack:
         replicas = [await stack.enter_async_context(Replica(client, "app", {"it": each})) for each in labels]
         for board, own in labels.items():
-            board.hooks += [functools.partial(hook, board, label) for label in own]
+            board.hooks += [functools.partial(note, board, label) for label in own]
             expected |= Counter((label, news) for label in own for news in range(8))
         await asyncio.gather(*(announce(random.choice(list(labels)), news) for news in range(8)))
         for each in replicas:
@@ -138,8 +136,8 @@ async def test_a_log_keeps_its_rule_for_hooks_until_a_writer_chooses_another(sto
 
 @pytest.mark.parametrize(("other", "count"), [("mail", 1), ("text", 2)])
 async def test_hooks_that_share_a_helper_and_a_decorator_are_told_apart(store, other, count) -> None:
-    def decorated(hook, board):
-        return lambda news: hook(board)
+    def decorated(function, board):
+        return lambda news: function(board)
 
     def note_sent(board) -> None:
         board.note("sent")
@@ -173,16 +171,14 @@ async def test_equal_calls_of_different_hooks_both_take_effect(store) -> None:
     assert two.notes == [("sent",), ("sent",)]
 
 
-@pytest.mark.parametrize(("hooks", "warnings"), [(None, 1), (True, 0), (False, 0)])
-async def test_a_deferred_call_warns_once_unless_the_program_has_chosen(
-    store, caplog, hooks, warnings
-) -> None:
+@pytest.mark.parametrize(("hooks", "count"), [(None, 1), (True, 0), (False, 0)])
+async def test_a_deferred_call_warns_once_unless_the_program_has_chosen(store, caplog, hooks, count) -> None:
     async with Replica(store, "app", {"it": (board := Board())}, hooks=hooks):
         await board.dispatch("note")
         assert "call_deferred" not in caplog.text
         board.hooks.append(lambda news: board.note(news))
         await asyncio.gather(board.announce(1), board.announce(2))
-    assert caplog.text.count("call_deferred") == warnings
+    assert caplog.text.count("call_deferred") == count
 
 
 async def test_a_write_of_0_2_0_does_not_turn_off_hooks_that_are_in_use(store, caplog) -> None:
@@ -218,3 +214,99 @@ async def test_a_hook_that_was_looked_up_too_early_is_reported_where_it_fails(st
         await one.announce(1)
         await second.refresh()
     assert "call_failed method=note" in caplog.text
+
+
+def listener(board: Board):
+    def deliver(news: object) -> None:
+        board.note("sent")
+
+    return deliver
+
+
+async def deliveries(store: MemoryStore, *, hooks=None, declare=lambda function: function) -> int:
+    """Returns how many calls one announcement causes in two processes. `declare` edits the second."""
+    one, two = Board(), Board()
+    one.hooks, two.hooks = [listener(one)], [declare(listener(two))]
+    async with (
+        Replica(store, "app", {"it": one}, hooks=hooks),
+        Replica(store, "app", {"it": two}, hooks=hooks) as second,
+    ):
+        before = len(two.notes)
+        await one.announce(1)
+        await second.refresh()
+        await two.announce_nothing()
+    return len(two.notes) - before
+
+
+@pytest.mark.parametrize(
+    ("entry", "hooks", "count"),
+    [
+        (Entry(1, "token.0", []), None, 2),
+        (Entry(1, "token.0", []), True, 1),
+        (Entry(1, "token.0", [], origins={0: "origin"}), None, 1),
+        (Entry(1, "token~checkpoint.0", []), None, 1),
+    ],
+    ids=["0.3.0", "chosen", "0.4.0 with an origin", "0.4.0 with a checkpoint"],
+)
+async def test_a_prefix_keeps_counting_as_its_release_did(store, monkeypatch, entry, hooks, count) -> None:
+    monkeypatch.setattr(replica, "SEGMENT_ENTRIES_MAX", 2)
+    monkeypatch.setattr(replica, "ENTRY_OVERHEAD_BYTES", 5000)  # so that each segment has a checkpoint
+    await Log(store, "app").append(entry, 0)
+    assert await deliveries(store, hooks=hooks) == count
+    assert [await deliveries(store) for _ in range(3)] == [count] * 3
+    assert await store.get("app/log/000000000001") is None, "the rule has outlived the release's entries"
+
+
+async def test_a_guess_warns_once_with_the_function_and_the_line_to_add(store) -> None:
+    async with Replica(store, "app", {"it": (board := Board())}):
+        board.hooks.append(listener(board))
+        with pytest.warns(HookWarning, match=r'listener.deliver is a hook.*Add hooks="declared"') as caught:
+            await asyncio.gather(board.announce(1), board.announce(2), board.dispatch("note"))
+    (warning,) = caught
+    assert (warning.filename, warning.lineno) == (__file__, board.hooks[0].__code__.co_firstlineno)
+
+
+async def test_a_warning_that_is_an_error_waits_for_the_end_of_the_block(store) -> None:
+    """Inside the method, it would make this process diverge."""
+
+    async def program() -> None:
+        async with Replica(store, "app", {"it": board}):
+            board.hooks += [listener(board), listener(board)]
+            await board.announce(1)
+
+    board = Board()
+    with warnings.catch_warnings(action="error"), pytest.raises(HookWarning):
+        await program()
+    assert board.notes == [("sent",)] * 2
+
+
+async def test_declarations_can_be_deployed_before_the_switch_to_them(store) -> None:
+    with pytest.warns(HookWarning) as caught:
+        assert await deliveries(store, declare=hook("deliver")) == 1
+    assert ["@hook has no effect" in str(each.message) for each in caught].count(True) == 1
+
+    one, two = Board(), Board()
+    await store.delete_prefix("app/")
+    async with Replica(store, "app", {"it": one}), Replica(store, "app", {"it": two}) as second:
+        one.hooks, two.hooks = [one.note], [hook("note")(two.note)]
+        await one.announce(1)
+        await second.refresh()
+        await two.announce_nothing()
+    assert two.notes == [(1,)]
+
+
+async def test_a_declared_hook_that_is_guessed_to_be_nested_warns_too(store) -> None:
+    async with Replica(store, "app", {"it": (board := Board())}):
+        board.hooks.append(hook("note")(board.table["note"]))
+        with pytest.warns(HookWarning, match="is part of a replicated method.*@hook has no effect"):
+            assert await board.announce(1) == [1]
+
+
+async def test_a_program_that_declares_replays_older_entries_by_their_own_rule(store) -> None:
+    assert await deliveries(store) == 1
+    for notes in (2, 3):  # The handler is not declared, so it is nested from now on.
+        (board := Board()).hooks.append(listener(board))
+        with warnings.catch_warnings(action="error"):
+            async with Replica(store, "app", {"it": board}, hooks="declared"):
+                await board.announce(1)
+        assert len(board.notes) == notes
