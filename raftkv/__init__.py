@@ -25,7 +25,7 @@ Each package's `__init__.py` explains its purpose, its design, and where to star
     net/                  addresses, name resolution and TLS
     system/               the clock, control groups, threads, and files that people edit
     client/               the Python client
-    embedded/             a node inside an application; `testing.py` makes it a pytest fixture
+    embedded/             a node inside an application
     objects/              PySyncObj's replicated objects, on top of the client
 
     model.py, errors.py   the values and errors that all layers share
@@ -33,10 +33,12 @@ Each package's `__init__.py` explains its purpose, its design, and where to star
     budget.py             connection slots and memory, with a share for each caller
     encryption.py         encrypts backups and data directories
     metrics.py            counters and histograms, and their Prometheus export
+    testing.py            an embedded node as a pytest fixture
 
-Imports point one way: http -> {rest, etcd} -> api -> service -> raft -> {journal, snapshot} -> kv, and
-node -> peers -> raft. Both service and node use disk -> raft. `server/` sees everything. The command
-line is in `cluster/`, outside of this package.
+Imports point one way: {http -> rest, etcd} -> api -> service -> raft -> {journal, snapshot} -> kv, and
+node -> peers -> raft. Both service and node use disk -> raft. `server/` sees everything. Two imports may
+surprise: `api/relay/` uses the client, to pass a request on to the leader, and a node's status in `raft/`
+includes that of its backups. The command line is in `cluster/`, outside of this package.
 
 One asyncio event loop owns a node's state, so that state needs no locks. Blocking work, such as compression,
 runs on an executor thread and returns to the loop as a callback. On Linux, most journal syncs need no thread,
@@ -44,7 +46,7 @@ because the kernel notifies the loop when they are done.
 
 Life of a PUT
     1. http/ parses the request, and rest/ or etcd/ decodes it to an operation (`kv/operations/`). The
-       pipeline (`api/pipeline.py`) authenticates and authorizes it.
+       pipeline (`api/pipeline.py`) authenticates it, and `access/caller.py` decides what its token may do.
     2. service/ admits or rejects it at once. If its idempotency key is known, the response comes from memory.
        A follower forwards it to the leader, and responds once it has applied it
        (`raft/requests/forwarding.py`).
@@ -60,7 +62,7 @@ Life of a GET
     1. The request passes through the same pipeline, and waits for a read barrier (`service/reads/`).
     2. The leader confirms that a majority still follows it, and notes its commit index
        (`raft/requests/read_index.py`). A follower requests that index from the leader. Concurrent reads
-       share a round.
+       share a round. With `--read-lease`, a recent round is enough.
     3. Once this node has applied that index, it responds from its own memory. A cold value comes from its
        cache or from the store (`values/resolver.py`).
     With `consistency=stale` it responds at once, and reports the revision that it has applied.
