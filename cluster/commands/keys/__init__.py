@@ -4,7 +4,8 @@ kv.py           `raftkv kv`: get, put, del, list and the other commands that mus
 edit.py         `kv edit` and `kv diff`
 watch.py        `raftkv watch`
 export.py       `kv export`
-import_.py      the options of `kv import`; `import_file.py` and `import_etcd.py` do the work
+import_.py      the options of `kv import`; `import_file.py` and `import_etcd.py` do the work, and
+                `import_dry_run.py` shows what it would change
 
 `key_completion.py` completes their arguments in the shell.
 """

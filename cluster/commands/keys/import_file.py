@@ -12,33 +12,29 @@ A batch is not atomic, so after a failure the message says how much may have bee
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import threading
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_UNKNOWN, EXIT_USAGE
 from cluster.commands.failures import describe, exit_code_of, report_retries
-from cluster.commands.output import PREVIEW_CHARACTERS, escaped, preview, print_json, print_table
+from cluster.commands.keys.import_dry_run import DryRun
+from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress, upload_progress
 from cluster.formats.records import (
-    FILE_BYTES_MAX,
     Damaged,
     Doubt,
     FormatError,
     Record,
     Warn,
-    as_text,
-    decode_base64,
     is_claim,
 )
 from raftkv.client import (
@@ -51,9 +47,7 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.compat import Compat
-from raftkv.client.encoding import bytes_of, fields_of_key, fields_of_value, json_bytes
 from raftkv.config.limits import LIMIT_BY_NAME
-from raftkv.model import DEFAULT_CONTENT_TYPE
 
 if TYPE_CHECKING:
     from cluster.formats.source import Source
@@ -66,7 +60,6 @@ UNREACHABLE_REVISION = 2**53 - 1  # no key ever has it, so a write that requires
 
 _Line = dict[str, Any]  # of `POST /v1/batch`
 
-_CONTEXT_CHARACTERS = PREVIEW_CHARACTERS // 3  # shown before the first difference
 
 MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
 
@@ -323,137 +316,6 @@ async def _next_in_thread(groups: Iterator[Iterable[Record]]) -> Iterable[Record
 
     threading.Thread(target=advance, name="raftkv-import", daemon=True).start()
     return await asyncio.wrap_future(future)
-
-
-class _Value(NamedTuple):
-    """A long value is represented by its digest, and `data` is empty."""
-
-    data: bytes
-    content_type: str
-    sha256: str | None = None
-
-    @classmethod
-    def of_digest(cls, sha256: str, content_type: str) -> _Value:
-        return cls(data=b"", content_type=content_type, sha256=sha256)
-
-
-class _Change(NamedTuple):
-    kind: str  # "created", "changed", "deleted", or the name of another operation, such as "incr"
-    key: str
-    old: _Value | None  # None if the key does not exist
-    new: _Value | None  # None unless the record is a put
-
-
-class DryRun:
-    """Collects the effect of each record, in the order of the file.
-
-    Operations other than put and delete are only listed by name, and conditions are not evaluated.
-    """
-
-    def __init__(self) -> None:
-        self._changes: list[_Change] = []
-        self._planned: dict[str, _Value | None] = {}  # what earlier records would leave; None is deleted
-        self._counts = Counter(created=0, changed=0, unchanged=0)
-
-    def add(self, record: Record, stored: Mapping[str, Any] | None) -> None:
-        """`stored` is the key's current item, or None if it doesn't exist."""
-        key = record.key
-        kind = str(record.operation.get("op", "put"))
-        new = None
-        old = self._planned.get(key, _stored_value(stored) if stored else None)
-        if kind in ("put", "delete"):
-            new = _new_value(record) if kind == "put" else None
-            kind = _kind_of_change(record, old, new)
-        self._counts[kind] += 1
-        if kind in ("created", "changed", "deleted"):
-            self._planned[key] = new
-        if kind not in ("unchanged", "get"):
-            self._changes.append(_Change(kind, key, old, new))
-
-    def show(self, *, as_json: bool) -> None:
-        if as_json:
-            for kind, key, old, new in self._changes:
-                print_json({"change": kind, **fields_of_key(key), "old": _fields(old), "new": _fields(new)})
-        elif self._changes:
-            print_table(("change", "key", "old", "new"), map(_row, self._changes))
-        counts = ", ".join(f"{count} {kind}" for kind, count in self._counts.items())
-        click.echo(f"dry run, nothing was written: {counts}", err=True)
-
-
-def _kind_of_change(record: Record, old: _Value | None, new: _Value | None) -> str:
-    if new == old:
-        return "unchanged"
-    if old is None:
-        return "created"
-    if new is None:
-        return "deleted"
-    # A value that was put without a content type still matches its file.
-    matches = record.type_is_inferred and old == new._replace(content_type=DEFAULT_CONTENT_TYPE)
-    return "unchanged" if matches else "changed"
-
-
-def _stored_value(stored: Mapping[str, Any]) -> _Value:
-    if "sha256" in stored:
-        return _Value.of_digest(stored["sha256"], stored["content_type"])
-    return _value(stored["value"], stored["content_type"])
-
-
-def _value(data: bytes, content_type: str) -> _Value:
-    if len(data) > FILE_BYTES_MAX:
-        return _Value.of_digest(hashlib.sha256(data).hexdigest(), content_type)
-    return _Value(data, content_type)
-
-
-def _new_value(record: Record) -> _Value:
-    """Raises FormatError."""
-    operation = record.operation
-    content_type = DEFAULT_CONTENT_TYPE
-    if record.file is not None:
-        with record.file.open("rb") as file:
-            return _Value.of_digest(
-                hashlib.file_digest(file, "sha256").hexdigest(), operation["content_type"]
-            )
-    if "value" in operation:
-        data = bytes_of(operation["value"])
-    elif "json" in operation:
-        data, content_type = json_bytes(operation["json"]), "application/json"
-    elif "base64" in operation:
-        data = decode_base64(operation["base64"], f"the value in {record.location}")
-    else:
-        raise FormatError(f"{record.location} has no value")
-    return _value(data, operation.get("content_type") or content_type)
-
-
-def _fields(value: _Value | None) -> dict[str, Any] | None:
-    if value is None:
-        return None
-    content = fields_of_value(value.data) if value.sha256 is None else {"sha256": value.sha256}
-    return {**content, "content_type": value.content_type}
-
-
-def _preview(value: _Value | None) -> str:
-    if value is None:
-        return ""
-    return preview(value.data) if value.sha256 is None else f"<sha256 {value.sha256}>"
-
-
-def _row(change: _Change) -> tuple[str, ...]:
-    """Shows the part of a long value where it begins to differ."""
-    kind, key, old, new = change
-    if old is None or new is None or old.sha256 != new.sha256:
-        return kind, key, _preview(old), _preview(new)
-    if old.data == new.data:
-        return kind, key, f"<{old.content_type}>", f"<{new.content_type}>"
-    before, after = as_text(old.data) or "", as_text(new.data) or ""
-    start = _common_length(before, after) - _CONTEXT_CHARACTERS
-    if start < _CONTEXT_CHARACTERS:  # The usual preview reaches the difference.
-        return kind, key, preview(old.data), preview(new.data)
-    return kind, key, *(preview(f"…{text[start:]}".encode()) for text in (before, after))
-
-
-def _common_length(one: str, other: str) -> int:
-    shorter = min(len(one), len(other))
-    return next((at for at in range(shorter) if one[at] != other[at]), shorter)
 
 
 class ImportFailed(Exception):
