@@ -67,6 +67,7 @@ nav:
       - containers.md
       - kubernetes.md
       - security.md
+      - teams.md
       - sizing.md
   - Operate it:
       - operations.md

@@ -34,6 +34,7 @@ _SECTIONS = {
     "See how it is doing": {
         "status": "Show each node's state, and any problems. Start here.",
         "top": "Show rates, latencies and lag as they change.",
+        "usage": "Show who uses what: keys by prefix, and load by token.",
         "doctor": "Check the nodes, a store or this machine, and suggest fixes.",
     },
     "Start a cluster": {
@@ -47,6 +48,7 @@ _SECTIONS = {
         "member": "List, add, remove and replace members, or move leadership.",
         "token": "Create, list and revoke the tokens of clients.",
         "role": "Define grants that several tokens share.",
+        "quota": "Limit the keys of a prefix, or a token's leases and watches.",
         "cluster": "Check health from a script, or recover from a lost majority.",
     },
     "Less often": {
@@ -80,6 +82,7 @@ _MODULES = {
     "member": "members.member",
     "probe": "diagnosis.probe",
     "queue": "coordination.queue",
+    "quota": "access.quota",
     "restore": "backups.restore",
     "role": "access.role",
     "serve": "setup.serve",
@@ -88,6 +91,7 @@ _MODULES = {
     "token": "access.token",
     "top": "diagnosis.top",
     "up": "setup.up",
+    "usage": "diagnosis.usage",
     "watch": "keys.watch",
 }
 

@@ -277,6 +277,29 @@ class TooManyRoles(RaftkvError):
     code = "too_many_roles"
 
 
+class OverQuota(RaftkvError):
+    """The request would take a prefix or a token beyond its quota. `quota` says which one.
+
+    It is not QuotaExceeded, which concerns the whole cluster. Other clients are not affected, so a proxy or
+    an alert must not take it for a failure of the node."""
+
+    code = "over_quota"
+
+    def __init__(self, message: str, *, quota: str, limit: int, size: int) -> None:
+        super().__init__(message)
+        self.quota = quota
+        self.limit = limit
+        self.size = size
+
+
+class NoSuchQuota(RaftkvError):
+    code = "quota_not_found"
+
+
+class TooManyQuotas(RaftkvError):
+    code = "too_many_quotas"
+
+
 class ChangeInFlight(Unavailable):
     """The last change of membership is not committed yet, and only one may be in progress."""
 

@@ -48,3 +48,4 @@ WITH_PINGS: Final = 7  # pings between members, as soon as both ends support the
 WITH_STORE_LIST: Final = 7  # the list of stores, agreed retention, and log patches (`backup.stores`)
 
 WITH_PREDECESSORS: Final = 8  # a restored cluster names those that it came from (`node.succession`)
+WITH_QUOTAS: Final = 8  # quotas, and grants of leases that name their token (`kv.quotas`)

@@ -32,12 +32,14 @@ from raftkv.client import (
     LockLost,
     NotFound,
     OutcomeUnknown,
+    OverQuota,
     PreconditionFailed,
     Unavailable,
 )
 
 _EXIT_CODES: dict[type[ClientError], int] = {
     BadRequest: EXIT_USAGE,
+    OverQuota: EXIT_USAGE,
     NotFound: EXIT_NOT_FOUND,
     PreconditionFailed: EXIT_PRECONDITION,
     Unavailable: EXIT_UNAVAILABLE,

@@ -10,7 +10,7 @@
 | a fenced write | that write, and `read` or `write` on the lock's keys |
 | tokens: create, list, revoke | `admin`; only tokens within its own prefixes, lifetime and rate |
 | operations: members, leadership, taking and verifying snapshots | `operator`, or `admin` of every key |
-| other cluster administration: roles, and snapshot contents, which hold every key | `admin` of every key |
+| other cluster administration: roles, quotas, and the contents of snapshots | `admin` of every key |
 
 `admin` of a prefix includes `read` and `write` on it. Everything else is denied. A custom role stands for its
 grants and key ranges. A user has only roles, and `root` is `admin` of every key.
@@ -190,10 +190,13 @@ class Caller:
                 f"token {self.who} is not an administrator of every key: that needs admin with prefix ''"
             )
 
+    @property
+    def is_operator(self) -> bool:
+        return EVERY_KEY in self.admins or any(grant.role == OPERATOR for grant in self.grants)
+
     def check_operator(self) -> None:
         """Raises Forbidden."""
-        is_operator = any(grant.role == OPERATOR for grant in self.grants)
-        if not is_operator and EVERY_KEY not in self.admins:
+        if not self.is_operator:
             raise Forbidden(
                 f"token {self.who} may not operate the cluster: that needs the role operator, or admin with "
                 "prefix ''"

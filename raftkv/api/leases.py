@@ -13,7 +13,7 @@ from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
 from raftkv.api.writes import write
 from raftkv.kv.leases import Lease
-from raftkv.kv.operations import EndLease, Fenced, GrantLease, Put
+from raftkv.kv.operations import EndLease, Fenced, GrantLease, GrantOwnedLease, Put
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.kv.record import Key
 from raftkv.service.locks import Acquired, LockRequest, WaitingClient, acquire
@@ -28,7 +28,9 @@ def random_lease_id() -> int:
 
 async def grant(request: Request, ttl_ms: int, requested_id: int) -> LeaseGranted:
     """Grants a lease, with a random id if `requested_id` is 0."""
-    command = GrantLease(ttl_ms, requested_id or random_lease_id())
+    lease, owner = requested_id or random_lease_id(), request.caller.id
+    has_owner = owner and request.service.leadership.level >= GrantOwnedLease.since
+    command = GrantOwnedLease(ttl_ms, lease, owner=owner) if has_owner else GrantLease(ttl_ms, lease)
     result = await write(request, command, requested=GrantLease(ttl_ms, requested_id))
     assert isinstance(result, LeaseGranted)
     return result

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
@@ -27,6 +27,7 @@ from typing import Final
 from raftkv.budget import CONNECTION, STREAM, Budget, Holder, Part
 from raftkv.config.limits import Limits, watch_bytes_max
 from raftkv.errors import Overloaded
+from raftkv.kv.quotas import BeyondQuota
 from raftkv.net.throttled_log import ThrottledLog
 from raftkv.service.watch_feeds import Range
 
@@ -106,9 +107,11 @@ class WatchCharge:
     """The watches of one connection or stream, which is their `holder`. If another owner needs their room,
     the holder is evicted with all of them. Call `release` when it ends."""
 
-    __slots__ = ("_bytes", "_count", "_ledger", "_memory", "_owner", "_slots")
+    __slots__ = ("_bytes", "_count", "_ledger", "_memory", "_owner", "_quota", "_slots")
 
-    def __init__(self, ledger: Ledger, owner: str, holder: Holder) -> None:
+    def __init__(self, ledger: Ledger, owner: str, holder: Holder, quota: Callable[[], int | None]) -> None:
+        """`quota` returns how many watches the owner may have on this node now, or None for any number."""
+        self._quota = quota
         self._ledger = ledger
         self._owner = owner
         self._count = 0
@@ -117,8 +120,12 @@ class WatchCharge:
         self._slots = Part(ledger.slots, owner, holder)  # besides the holder's own
 
     def add(self, ranges: Iterable[Range]) -> None:
-        """Charges for one more watch, on these ranges. Raises Overloaded, and has then charged nothing."""
+        """Charges for one more watch, on these ranges. Raises OverQuota or Overloaded, and has then charged
+        nothing."""
         ledger, size = self._ledger, _bytes_of(ranges)
+        limit, count = self._quota(), ledger.watches_of(self._owner) + 1
+        if limit is not None and count > limit:
+            raise BeyondQuota(self._owner, "watches", limit, count).error()
         if not self._slots.resize(self._count // WATCHES_PER_SLOT):
             raise self._no_room(
                 f"{ledger.slots.capacity} connections are open, where {WATCHES_PER_SLOT} watches count as "

@@ -415,7 +415,10 @@ class Request:
 
     def watch_charge(self, holder: Holder) -> WatchCharge:
         """Returns the charge for the watches that this request opens on `holder`."""
-        return WatchCharge(self.pipeline.ledger, self.client, holder)
+        service, client = self.service, self.client  # The charge must not keep the request.
+        return WatchCharge(
+            self.pipeline.ledger, client, holder, lambda: service.machine.quotas.of_token(client).watches
+        )
 
     @property
     def log_name(self) -> str:

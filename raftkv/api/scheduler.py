@@ -26,6 +26,8 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from heapq import nlargest
+from operator import itemgetter
 from typing import Final
 
 from raftkv.system.futures import wake
@@ -34,6 +36,7 @@ ROUND_S: Final = 0.005
 LONG_S: Final = 0.002  # shorter requests cause no throttling
 THROTTLE_FACTOR: Final = 3
 THROTTLED_MAX: Final = 256  # at this many throttled callers, expired entries are dropped
+ACCOUNTED_MAX: Final = 4_096  # at this many callers in `spent_s`, the cheaper half is forgotten
 OTHERS_S: Final = 0.1  # how long other callers count as active after a short request
 
 
@@ -54,6 +57,7 @@ class Scheduler:
         soon: Callable[[Callable[[], None]], object],
         later: Callable[[float, Callable[[], None]], object],
     ) -> None:
+        self.spent_s: dict[str, float] = {}  # the sum of `spent` for each caller, for `raftkv usage`
         self._shared = shared
         self._last_caller = last_caller
         self._clock = clock
@@ -91,6 +95,9 @@ class Scheduler:
         """Charges the caller for blocking the loop for `seconds`."""
         if seconds < LONG_S:
             return
+        if len(self.spent_s) >= ACCOUNTED_MAX:
+            self.spent_s = dict(nlargest(ACCOUNTED_MAX // 2, self.spent_s.items(), key=itemgetter(1)))
+        self.spent_s[caller] = self.spent_s.get(caller, 0.0) + seconds
         now = self._clock()
         if len(self._throttled_until) >= THROTTLED_MAX:
             self._throttled_until = {

@@ -23,6 +23,7 @@ error's `outcome` says whether the write may have been applied.
       coordination.py    leases, locks and elections
       queues.py          job queues
       administration.py  nodes, members, tokens and snapshots
+      quotas.py          who uses what, and quotas
       deprecated.py      methods of earlier releases
     synchronous.py     `SyncClient`, which consists of:
       wrappers.py        the blocking form of each kind of method
@@ -55,6 +56,7 @@ from raftkv.client.responses import (
     NotARaftkv,
     NotFound,
     OutcomeUnknown,
+    OverQuota,
     PreconditionFailed,
     Problem,
     QueueEmpty,
@@ -105,6 +107,7 @@ __all__ = [
     "NotARaftkv",
     "NotFound",
     "OutcomeUnknown",
+    "OverQuota",
     "PreconditionFailed",
     "Problem",
     "Put",

@@ -170,8 +170,8 @@ class ClientError(Exception):
 
 
 class NotFound(ClientError):
-    """The key, lease, token, role, snapshot or member doesn't exist. `revision` is that of the store at the
-    time, or 0 if the response didn't say."""
+    """The key, lease, token, role, quota, snapshot or member doesn't exist. `revision` is that of the store
+    at the time, or 0 if the response didn't say."""
 
     def __init__(self, problem: Problem, revision: int = 0) -> None:
         super().__init__(problem)
@@ -205,6 +205,10 @@ class QueueEmpty(ClientError, TimeoutError):
 
 class BadRequest(ClientError):
     """The request is invalid, for example malformed, too large or forbidden. A retry would fail too."""
+
+
+class OverQuota(BadRequest):
+    """The request would exceed the quota of a prefix or a token. `problem.fields["quota"]` names it."""
 
 
 class Unavailable(ClientError):
@@ -297,13 +301,19 @@ def _describe_foreign_response(response: Response) -> str:
     return description if not text or text.startswith("<") else f"{description}: {text}"
 
 
-_ERROR_BY_CODE: Final = {"compacted": Compacted, "lock_held": LockHeld, "lock_lost": LockLost}
+_ERROR_BY_CODE: Final = {
+    "compacted": Compacted,
+    "lock_held": LockHeld,
+    "lock_lost": LockLost,
+    "over_quota": OverQuota,
+}
 _NOT_FOUND_CODES: Final = frozenset(
     {
         "key_not_found",
         "lease_not_found",
         "token_not_found",
         "role_not_found",
+        "quota_not_found",
         "snapshot_missing",
         "no_such_member",
         "no_such_operation",

@@ -165,6 +165,14 @@ class SyncClient(Synchronous):
     set_role = writing(Client.set_role)
     delete_role = writing(Client.delete_role)
 
+    usage = reading(Client.usage)
+    client_usage = reading(Client.client_usage)
+    quotas = reading(Client.quotas)
+    set_prefix_quota = writing(Client.set_prefix_quota)
+    delete_prefix_quota = writing(Client.delete_prefix_quota)
+    set_token_quota = writing(Client.set_token_quota)
+    delete_token_quota = writing(Client.delete_token_quota)
+
     snapshots = reading(Client.snapshots)
     create_snapshot = writing(Client.create_snapshot)
     start_snapshot = writing(Client.start_snapshot)

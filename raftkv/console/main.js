@@ -6,6 +6,7 @@
 //   changes.js    the changes view, and the history of one key
 //   cluster.js    the cluster view, with metrics.js and charts.js
 //   locks.js      the view of locks and leases    tokens.js      the tokens view
+//   usage.js      the view of who uses what, and of quotas
 //   elements.js   creates elements and tables     dialogs.js     modal dialogs
 //   values.js     bytes as text, hex and Base64   difference.js  diffs of values
 //   syntax.js     checks and highlights values    yaml.js        the YAML scanner
@@ -24,7 +25,7 @@ import { moment } from './units.js';
 import './keys.js';
 
 const RETRY_MS = 1000;
-const VIEWS = { keys: 'Keys', changes: 'Changes', locks: 'Locks', cluster: 'Cluster', tokens: 'Tokens' };
+const VIEWS = { keys: 'Keys', changes: 'Changes', locks: 'Locks', usage: 'Usage', cluster: 'Cluster', tokens: 'Tokens' };
 
 const main = document.querySelector('main');
 const health = document.querySelector('#health');

@@ -12,6 +12,7 @@ const utf8 = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 export function parsed(json) {
   return JSON.parse(json, (_, value) => {
     if (value?.key_base64) value.key = fromBase64(value.key_base64);
+    if (value?.prefix_base64) value.prefix = fromBase64(value.prefix_base64);
     for (const name of ['keys', 'prefixes']) value?.[`${name}_base64`]?.forEach((encoded) => value[name].push(fromBase64(encoded)));
     return value;
   });

@@ -182,6 +182,8 @@ _CODES: Final[dict[str, Code]] = {
     "too_many_leases": Code.RESOURCE_EXHAUSTED,
     "too_many_tokens": Code.RESOURCE_EXHAUSTED,
     "too_many_roles": Code.RESOURCE_EXHAUSTED,
+    # etcd's "database space exceeded" would send the operator looking for the cluster's alarm NOSPACE.
+    "over_quota": Code.RESOURCE_EXHAUSTED,
     "lock_held": Code.DEADLINE_EXCEEDED,
     "not_implemented": Code.UNIMPLEMENTED,
     "no_such_route": Code.UNIMPLEMENTED,

@@ -29,6 +29,7 @@ from raftkv.api.router import OtherApi, Router
 from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.api.telemetry.samples import access_samples, http_samples, samples, tls_samples
+from raftkv.api.telemetry.usage import usage_samples
 from raftkv.budget import Budget
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady
@@ -392,6 +393,7 @@ def _register_metrics(server: ApiServer, node_samples: Source) -> None:
     metrics.source(lambda: values_samples(service.machine, service.resolver.cache))
     metrics.source(lambda: http_samples(server))
     metrics.source(server.pipeline.causes.samples)
+    metrics.source(lambda: usage_samples(service.machine, server.ledger, server.pipeline.turns))
     metrics.source(lambda: tls_samples(server.security))
     metrics.source(lambda: access_samples(audit, service.machine.tokens.count))
 

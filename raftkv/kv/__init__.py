@@ -8,8 +8,7 @@ Time comes with the entries. Commands run one at a time, so a command's cost mus
 
     machine.py       applies the log, and commits or rolls back transactions
     operations/      one file per operation: its encoding, its effect, and who may request it
-    command.py       the format of log entries
-    work.py          counts the keys that a transaction would visit
+    command.py       the format of log entries; `work.py` counts the keys that a transaction would visit
 
 The parts of the state:
 
@@ -18,6 +17,7 @@ The parts of the state:
     leases.py        keys that expire together, and the holders of locks
     idempotency.py   stored outcomes, so that a retried write is applied once
     tokens.py        tokens, users and roles
+    quotas.py        limits for a prefix or a token; `usage.py` measures what a prefix holds
     objects.py       the objects in the store that hold values
     image.py         a point-in-time view of all parts, which stays valid while writes continue
     state_hash.py    a hash of every change, which nodes compare to detect divergence
@@ -26,8 +26,7 @@ What they are built from:
 
     table.py         an ordered table, stored in small blocks; `block_slices.py` reads its ranges
     prefixes.py      converts between prefixes and ranges of keys
-    glob.py          matches keys against patterns such as `services/*/leader`
-    sorting.py       orders a range by key, value or revision
+    sorting.py       orders a range by key, value or revision; `glob.py` matches keys against patterns
     collector.py     keeps Python's garbage collector away from the data
 
 **Concepts.**

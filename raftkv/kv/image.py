@@ -39,6 +39,8 @@ class Section(IntEnum):
     LEASES = 9
     LEASE_KEYS = 10
     OBJECTS = 11
+    QUOTAS = 12
+    LEASE_OWNERS = 13
 
 
 class Layout(Enum):

@@ -6,9 +6,15 @@ each lease's last renewal. The leader's timers (`raft/requests/lease_deadlines.p
     leases      id u64 big endian       -> ttl_ms u64 | granted u64 | keys u32 | own u8       little endian
                                            | renewed_ms u64, if it was granted or renewed at level 5
     lease_keys  id u64 big endian | key -> "k", or the id of the request that waits for this lock key
+    owners      id u64 big endian       -> the id of the token whose quota it counts towards
 
 `granted` is the index of the log entry that created the lease. An `own` lease was made for a key with a time
 to live, and is deleted with its last key.
+
+A lease's *owner* is the token that it was granted to. That is only for accounting, and gives no rights. If
+the token has a quota of leases, the lease is *charged* to it, which is replicated. Otherwise the owner is
+only *noted* in memory, so that a cluster without quotas has the same state as under earlier releases. A node
+does not know the noted owners of the leases that it has loaded from a snapshot.
 
 A lock is a prefix. Each client that wants it creates a *claim*: a key with that prefix and a lease. The
 oldest claim holds the lock, and its create revision is the *fencing token*.
@@ -18,6 +24,7 @@ from __future__ import annotations
 
 import struct
 import sys
+from collections import Counter
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
 from typing import Final, NamedTuple
@@ -66,15 +73,56 @@ def is_id(lease: int) -> bool:
     return 0 < lease < _IDS_END
 
 
+class Owners:
+    """The tokens that own some of the leases. `counts` has the number of leases of each, and no zeros."""
+
+    __slots__ = ("counts", "table")
+
+    def __init__(self, changes: list[bytes] | None = None) -> None:
+        self.table = Table(changes)
+        self.counts: Counter[str] = Counter()
+
+    def add(self, packed_id: bytes, token_id: str) -> None:
+        """The lease must have no owner here."""
+        self.table.set(packed_id, token_id.encode())
+        self.counts[token_id] += 1
+
+    def discard(self, packed_id: bytes) -> None:
+        if self.counts and (owner := self.table.delete(packed_id)) is not None:
+            token_id = owner.decode()
+            self.counts[token_id] -= 1
+            if not self.counts[token_id]:
+                del self.counts[token_id]
+
+    def leases_of(self, token_id: str) -> Iterator[int]:
+        """Reads every row, so call it on a `copy` in another thread."""
+        wanted = token_id.encode()
+        for block in self.table.blocks(b"", None):
+            yield from [_ID.unpack(packed_id)[0] for packed_id, owner in block.items() if owner == wanted]
+
+    def load(self) -> None:
+        """Counts the rows after the table was filled. Raises ValueError if one is invalid."""
+        for block in self.table.blocks(b"", None):
+            self.counts.update(map(bytes.decode, block.values()))
+
+    def copy(self) -> Owners:
+        clone = Owners()
+        clone.table.copy_from(self.table)
+        clone.counts = self.counts.copy()
+        return clone
+
+
 class LeaseTable:
     """The leases and their keys. A lease's count of keys equals its number of rows in `keys`."""
 
-    __slots__ = ("_drawn_index", "_drawn_number", "keys", "leases", "news")
+    __slots__ = ("_drawn_index", "_drawn_number", "charged", "keys", "leases", "news", "noted")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         self.leases = Table(changes)
         self.keys = Table(changes)
+        self.charged = Owners(changes)
         # The rest is local to this node.
+        self.noted = Owners()
         self.news: list[TimerUpdate] = []  # a queue for this node's timers, which empty it
         self._drawn_index = 0  # the log entry for which an id was last generated
         self._drawn_number = 0  # that id's number within the entry
@@ -136,6 +184,24 @@ class LeaseTable:
         self.leases.set(_ID.pack(lease), _LEASE.pack(ttl_ms, index, 0, own) + renewed)
         self.news.append(TimerUpdate(lease, ttl_ms))
 
+    def set_owner(self, lease: int, token_id: str, *, charged: bool) -> None:
+        """Does nothing if the lease has ended, or is charged already."""
+        if not token_id or self.get(lease) is None:
+            return
+        packed_id = _ID.pack(lease)
+        if self.charged.table.get(packed_id) is None:
+            self.noted.discard(packed_id)
+            (self.charged if charged else self.noted).add(packed_id, token_id)
+
+    def counts_by_owner(self) -> Counter[str]:
+        """Returns the number of leases of each token, as far as this node knows."""
+        return self.charged.counts + self.noted.counts
+
+    def copy_owners(self, other: LeaseTable) -> None:
+        """Completes a copy of the other's replicated tables."""
+        self.charged.counts = other.charged.counts.copy()
+        self.noted = other.noted.copy()
+
     def renew(self, lease: int, now_ms: int) -> int:
         """Returns the lease's time to live in ms, or 0 if it does not exist."""
         encoded = self.leases.get(_ID.pack(lease)) if is_id(lease) else None
@@ -171,8 +237,17 @@ class LeaseTable:
 
     def remove(self, lease: int) -> None:
         """The lease must have no keys."""
-        self.leases.delete(_ID.pack(lease))
+        packed_id = _ID.pack(lease)
+        self.leases.delete(packed_id)
+        self.charged.discard(packed_id)
+        self.noted.discard(packed_id)
         self.news.append(TimerUpdate(lease, remaining_ms=0))
+
+    def remove_if_unused(self, lease: int) -> None:
+        """Removes an own lease whose key was never attached."""
+        entry = self.get(lease)
+        if entry is not None and entry.own and not entry.keys:
+            self.remove(lease)
 
     def move(self, key: bytes, before: int, after: int) -> None:
         """Moves the key from one lease to another. Either may be `NO_LEASE`."""

@@ -1,4 +1,4 @@
-"""The replicated state machine: items in key order, their history, leases, stored outcomes, and tokens.
+"""The replicated state machine: items in key order, their history, leases, stored outcomes, tokens, quotas.
 
 - It is deterministic: no clock, no randomness, nothing that depends on hash order. Time comes with the
   entries.
@@ -43,6 +43,7 @@ from raftkv.kv.image import Image, Layout, MachineState, Page, Section, load_pag
 from raftkv.kv.leases import LOCK_KEYS_MAX, NO_LEASE, Lease, LeaseTable, LockHolders
 from raftkv.kv.objects import Mode, ObjectTable
 from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.quotas import QuotaTable, WriteRefused
 from raftkv.kv.record import Key, Record, Value
 from raftkv.kv.state_hash import GENESIS, Hash, HashChain
 from raftkv.kv.table import Block, Table, TableView
@@ -79,6 +80,7 @@ class Machine:
         "log_time_ms",
         "objects",
         "open_history",
+        "quotas",
         "revision",
         "tokens",
     )
@@ -92,6 +94,7 @@ class Machine:
         self.tokens = TokenTable(self._hashes.changes)
         self.leases = LeaseTable(self._hashes.changes)
         self.objects = ObjectTable(self._hashes.changes)
+        self.quotas = QuotaTable(self._hashes.changes)
         # The history, whether or not the last entry is sealed. Its `window` is None until `keep_history`.
         self.open_history = History(self._hashes.changes)
         self.revision = 0  # of the latest write
@@ -196,7 +199,14 @@ class Machine:
         In a transaction, the change goes to the undo log, which passes it on at the commit. Otherwise it goes
         to the history and the leases at once, if a history is kept. `remove` repeats these branches, because
         every put would pay for the call of a shared method.
+
+        Raises WriteRefused if the write exceeds a quota. A transaction is checked as a whole, at its commit.
         """
+        if self.quotas.accounts and self._undo is None:
+            refused = self.quotas.charge(key, old, new)
+            if refused is not None:
+                self.leases.remove_if_unused(lease_of(new))
+                raise WriteRefused(refused)
         if self._undo is not None:
             self._undo.changes.singles.append((revision, key, old, new))
         elif self.open_history.window is not None:
@@ -209,6 +219,8 @@ class Machine:
     def remove(self, key: Key, revision: int, tombstone: Record = DELETED) -> None:
         """Deletes a key that exists. `tombstone` tells the history why."""
         old = self.items.delete(key)
+        if self.quotas.accounts and self._undo is None:
+            self.quotas.charge(key, old, DELETED)
         if self._undo is not None:
             self._undo.changes.singles.append((revision, key, old, tombstone))
         elif self.open_history.window is not None:
@@ -226,6 +238,7 @@ class Machine:
             if self._undo is not None:
                 self._undo.changes.add_run(run)
                 continue
+            self.quotas.release_run(run)
             if self.open_history.window is not None:
                 self.open_history.new.add_run(run)
             if self.leases.keys.count:
@@ -277,11 +290,14 @@ class Machine:
         self.items.set_extra_bytes(record.cold_bytes)
 
     def atomically(self, work: Callable[[], Result]) -> Result:
-        """Runs `work`, and rolls back its changes if it returns `Refused`. Calls must not be nested."""
+        """Runs `work`, and rolls back its changes if it returns `Refused` or exceeds a quota. Calls must not
+        be nested."""
         revision_before = self.revision
         undo = self._undo = _UndoLog()
         result = work()
         self._undo = None
+        if self.quotas.accounts and not isinstance(result, Refused):
+            result = self.quotas.charge_all(undo.changes) or result
         if isinstance(result, Refused):
             undo.roll_back(self.items, self.leases)
             self.revision = revision_before
@@ -379,6 +395,8 @@ class Machine:
         machine.log_time_ms = state.log_time_ms
         machine.idempotency.load(state.sequence)
         machine.tokens.load()
+        machine.leases.charged.load()
+        machine.quotas.load(machine.items)
         machine.objects.load()
         if machine.objects.is_configured:
             machine.items.set_extra_bytes(record.cold_bytes)
@@ -397,6 +415,8 @@ class Machine:
         clone.log_time_ms = self.log_time_ms
         clone.idempotency.copy_counters(self.idempotency)
         clone.tokens.copy_derived(self.tokens)
+        clone.leases.copy_owners(self.leases)
+        clone.quotas.copy_derived(self.quotas)
         clone.objects.copy_totals(self.objects)
         return clone
 
@@ -435,6 +455,8 @@ class Machine:
             Section.LEASES: self.leases.leases,
             Section.LEASE_KEYS: self.leases.keys,
             Section.OBJECTS: self.objects.table,
+            Section.QUOTAS: self.quotas.table,
+            Section.LEASE_OWNERS: self.leases.charged.table,
         }
 
 
@@ -442,8 +464,8 @@ class _UndoLog:
     """What one transaction has done so far, so that it can be rolled back.
 
     A transaction writes to the items at once, so that each of its operations sees the effects of the earlier
-    ones. The history and the leases learn of those writes only at the commit. So a rollback has just two
-    things to undo: the writes to the items, and the leases that were created for keys with a time to live.
+    ones. The history, the leases and the quotas learn of those writes only at the commit. So a rollback has
+    just two things to undo: the writes to the items, and the leases that were made for a key's time to live.
     """
 
     __slots__ = ("changes", "created_leases")
@@ -469,9 +491,7 @@ class _UndoLog:
         if leases.count:
             leases.move_all(changes.lease_moves())
         for lease_id in self.created_leases:
-            lease = leases.get(lease_id)
-            if lease is not None and not lease.keys:  # A later operation has replaced or deleted its key.
-                leases.remove(lease_id)
+            leases.remove_if_unused(lease_id)  # A later operation may have replaced or deleted its key.
 
 
 class DiscardedTable(Table):

@@ -20,7 +20,7 @@ import hashlib
 import struct
 import sys
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Final, Literal, get_args, overload
 
@@ -149,11 +149,19 @@ def has_value(record: Record, expected: bytes) -> bool:
 
 def value_length(record: Record) -> int:
     """Returns the value's length, wherever it is."""
+    extras: int = unpack_head(record)[3]
+    if extras < _IN_STORE:
+        return len(record) - HEAD_BYTES - extras
     stored_at = reference(record)
-    if stored_at is not None:
-        return stored_at.length
-    _, _, _, extras = unpack_head(record)
-    return len(record) - _tail_at(extras)
+    return len(record) - _tail_at(extras) if stored_at is None else stored_at.length
+
+
+def total_value_length(records: Collection[Record]) -> int:
+    """Returns the sum of `value_length`. It needs no call for each record unless one has a flag."""
+    extras = Heads(records).extras()
+    if max(extras, default=0) >= _IN_STORE:
+        return sum(map(value_length, records))
+    return sum(map(len, records)) - HEAD_BYTES * len(records) - sum(extras)
 
 
 def without_value(record: Record) -> Record:
@@ -260,11 +268,18 @@ class Heads:
             numbers.byteswap()
         return numbers
 
+    def extras(self) -> array[int]:
+        """Like `column`, for the length of the content type with its flags."""
+        words = array("I", self._rows)
+        numbers = words[_EXTRAS_AT // words.itemsize :: _ROW_BYTES // words.itemsize]
+        if sys.byteorder == "big":
+            numbers.byteswap()
+        return numbers
+
     @property
     def are_plain(self) -> bool:
         """Whether no record has a content type, a lease or a reference."""
-        words = array("I", self._rows)
-        return not any(words[_EXTRAS_AT // words.itemsize :: _ROW_BYTES // words.itemsize])
+        return not any(self.extras())
 
 
 class Items(Sequence[Item]):

@@ -6,7 +6,7 @@
                 of the next log entry that changed anything; little endian
 
 `parts` are the keys and new values of every change in the entry, in order: items, outcomes under idempotency
-keys, tokens, leases and objects. An empty value is a deletion. Of the history's bounds, only a
+keys, tokens, leases, objects and quotas. An empty value is a deletion. Of the history's bounds, only a
 rise of the floor is hashed. Equal hashes at the same index mean the same changes in the same order, so the
 same data. A snapshot has the hash at its index, and a node that loads it continues from there.
 

@@ -45,6 +45,7 @@ from raftkv.levels import (
     WITH_HISTORY,
     WITH_OWNED_KEYS,
     WITH_PREDECESSORS,
+    WITH_QUOTAS,
     WITH_ROLES,
     WITH_SHORT_REVISIONS,
 )
@@ -152,6 +153,8 @@ def membership_of(cluster: str, members: Sequence[Member], level: int = FIRST_LE
 def level_of(machine: Machine) -> int:
     """Returns the lowest protocol level that can read this state. From level 5 on, the state records its
     level. For the data of earlier releases, the features in use tell."""
+    if machine.quotas.table.count or machine.leases.charged.counts:
+        return WITH_QUOTAS
     if machine.tokens.state != AuthState():  # the newest users, even with data from before level 5
         return max(machine.level, AuthCommand.since)
     if machine.history.window is None:

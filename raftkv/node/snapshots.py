@@ -127,9 +127,10 @@ class Snapshots:
         reader = self._reader()
         if format_max < NEWEST_FORMAT:
             stored = await self.manifest(name)
-            if _needs_conversion(stored, format_max) and number < len(stored.chunks):
+            if _needs_conversion(stored, format_max):
                 conversion = await self._converter.convert(reader, stored)
-                return await self._executors.call_store(lambda: conversion.chunk(number))
+                if number < len(conversion.manifest.chunks):
+                    return await self._executors.call_store(lambda: conversion.chunk(number))
         return await self._executors.call_store(lambda: stored_chunk(reader, name, number))
 
     async def verify(self, name: str) -> Manifest:

@@ -6,7 +6,7 @@ from functools import partial
 
 from raftkv.api.request import Handler
 from raftkv.rest import console
-from raftkv.rest.admin import access, health, members, node, snapshots, values
+from raftkv.rest.admin import access, health, members, node, quotas, snapshots, values
 from raftkv.rest.keyspace import batch, history, keys, leases, locks, ranges, transactions, watch
 
 
@@ -54,6 +54,13 @@ def handlers(
         "list_roles": access.list_roles,
         "set_role": access.set_role,
         "delete_role": access.delete_role,
+        "get_usage": quotas.get_usage,
+        "get_client_usage": quotas.get_client_usage,
+        "list_quotas": quotas.list_quotas,
+        "set_prefix_quota": quotas.set_prefix_quota,
+        "delete_prefix_quota": quotas.delete_prefix_quota,
+        "set_token_quota": quotas.set_token_quota,
+        "delete_token_quota": quotas.delete_token_quota,
         "livez": health.livez,
         "readyz": health.readyz,
         "startupz": health.startupz,

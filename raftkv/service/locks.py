@@ -38,6 +38,7 @@ from raftkv.errors import (
     NotLeader,
     NotReady,
     Overloaded,
+    OverQuota,
     RaftkvError,
     StoreUnavailable,
     TooManyLeases,
@@ -55,11 +56,13 @@ from raftkv.kv.operations import (
     EndLease,
     GrantLease,
     LeasedPut,
+    OwnedClaim,
     RepeatableClaim,
     Transaction,
 )
 from raftkv.kv.operations.leases import LeaseRefused
 from raftkv.kv.operations.put import Written
+from raftkv.kv.quotas import BeyondQuota
 from raftkv.kv.record import Key, Record
 from raftkv.levels import WITH_LOCK_CLAIMS, WITH_REPEATABLE_CLAIMS
 from raftkv.model import Applied, Item, Result
@@ -158,7 +161,7 @@ def _comes_back(comeback: Comeback, error: BaseException) -> bool:
     """Whether another request will take over the claim after this error."""
     if comeback is Comeback.ALWAYS or isinstance(error, NotLeader):
         return True
-    if comeback is Comeback.NEVER or isinstance(error, LockHeld | Unauthenticated):  # These are final.
+    if comeback is Comeback.NEVER or isinstance(error, LockHeld | OverQuota | Unauthenticated):  # final
         return False
     return isinstance(error, RaftkvError | ConnectionError)
 
@@ -386,9 +389,12 @@ class Claim:
             ).wait()
 
     async def _write(self) -> Result | None:
-        return await self._send(self._command(RepeatableClaim))
+        owner = self._request.owner
+        has_owner = owner and self._service.leadership.level >= OwnedClaim.since
+        kind = partial(OwnedClaim, owner=owner) if has_owner else RepeatableClaim
+        return await self._send(self._command(kind))
 
-    def _command(self, kind: type[ClaimLock]) -> Command:
+    def _command(self, kind: Callable[..., ClaimLock]) -> Command:
         request = self._request
         return kind(
             request.key,
@@ -425,6 +431,8 @@ class Claim:
             raise
         if applied.result == LeaseRefused("too_many"):
             raise TooManyLeases("the cluster has too many leases, or this lease has too many keys")
+        if isinstance(applied.result, BeyondQuota):
+            raise applied.result.error()
         return applied.result
 
     def _lease_ended(self) -> NoSuchLease:

@@ -18,8 +18,8 @@ wherever they have equal records, even if records before them were added or dele
 chunk only once. A reader accepts any chunk boundaries.
 
 Sections are in the order of their numbers. A recently written record belongs to two of them: the items and
-the history. Format 6 stores such a *shared* record only in the history. `older_formats.py` lists the other
-formats.
+the history. Format 6 stores such a *shared* record only in the history. Format 7 adds the sections of
+quotas, and is written only if they have records. `older_formats.py` lists the other formats.
 
 The manifest has the sha256 of each stored chunk, and one of all raw bytes in order. Nodes at the same index
 produce the same raw bytes if their `cutting` and `format` agree, so they can compare this hash.
@@ -53,7 +53,9 @@ from raftkv.model import Membership
 from raftkv.snapshot.older_formats import FIRST_FORMAT
 
 FORMAT_WITH_SHARED_RECORDS: Final = 6
-FORMATS: Final = range(FIRST_FORMAT, FORMAT_WITH_SHARED_RECORDS + 1)
+FORMAT_WITH_QUOTAS: Final = 7
+FORMATS: Final = range(FIRST_FORMAT, FORMAT_WITH_QUOTAS + 1)
+QUOTA_SECTIONS: Final = (Section.QUOTAS, Section.LEASE_OWNERS)
 CHUNK_RAW_BYTES: Final = 1 << 20  # the average size of a chunk
 CUTTING: Final = 2  # the version of the rule for chunk and page boundaries that `chunk_ends` implements
 CHUNK_AVERAGES_MAX: Final = 4  # a chunk is closed at this multiple of the average

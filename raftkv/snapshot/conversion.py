@@ -1,12 +1,14 @@
-"""Converts a snapshot from format 6 to format 5, for the downloads of older clients. Every function blocks.
+"""Converts a snapshot from format 6 or 7 to format 5, for the downloads of older clients. Everything blocks.
 
 In format 6, the items leave out the records that they share with the history (`kv/history/format_6.py`). The
-conversion fills those in, and encodes the history in the older way. All other pages stay as they are.
+conversion fills those in, and encodes the history in the older way. It leaves out the quotas, because a
+client that met them would reject the whole backup. All other pages stay as they are.
 
 A node has no room for a second copy of its state, in memory or on disk. So the snapshot is converted once to
 compute the manifest, and each chunk again when it is requested. Only the shared records stay in memory.
 
 The result has as many chunks as the original, because a client may take that number from `/v1/snapshots/ID`.
+Only if the last ones held nothing but quotas may it have fewer.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from raftkv.kv.image import Page, Section
 from raftkv.kv.record import Key, Record
 from raftkv.snapshot.codec import (
     PAGE_BYTES,
+    QUOTA_SECTIONS,
     Chunk,
     Manifest,
     chunk_name,
@@ -140,7 +143,7 @@ class Conversion:
             yield Page(page.section, *zip(*pairs, strict=True))
         elif page.section is Section.ITEMS and not all(page.records):
             yield from self._filled(page)
-        else:
+        elif page.section not in QUOTA_SECTIONS:
             yield page
 
     def _filled(self, page: Page) -> Iterator[Page]:

@@ -22,9 +22,11 @@ from raftkv.kv.operations.history import NotInHistory
 from raftkv.kv.operations.increment import NotANumber
 from raftkv.kv.operations.leases import LeaseRefused
 from raftkv.kv.operations.operation import PreconditionFailed
+from raftkv.kv.operations.quotas import QuotaRefused
 from raftkv.kv.operations.tokens import RoleRefused, TokenRefused
 from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.kv.operations.values import ReservationLost
+from raftkv.kv.quotas import PREFIX_QUOTAS_MAX, BeyondQuota
 from raftkv.kv.tokens import ROLES_MAX, TOKENS_MAX
 from raftkv.model import Cold, IdempotencyExpired, IdempotencyMismatch, Result
 
@@ -151,6 +153,7 @@ TABLE: dict[type[RaftkvError], Status] = {
     errors.NoSuchMember: Status(404, "No such member"),
     errors.NoSuchToken: Status(404, "No such token"),
     errors.NoSuchRole: Status(404, "No such role"),
+    errors.NoSuchQuota: Status(404, "No such quota"),
     errors.NoSuchLease: Status(404, "No such lease"),
     errors.SnapshotMissing: Status(404, "No such snapshot"),
     MethodNotAllowed: Status(405, "The method is not allowed here"),
@@ -170,6 +173,8 @@ TABLE: dict[type[RaftkvError], Status] = {
     errors.TokenExists: Status(409, "The identity already has a token"),
     errors.TooManyTokens: Status(409, "The limit of tokens is reached"),
     errors.TooManyRoles: Status(409, "The limit of roles is reached"),
+    errors.TooManyQuotas: Status(409, "The limit of quotas is reached"),
+    errors.OverQuota: Status(409, "The quota of a prefix or a token is reached"),
     errors.Compacted: Status(410, "This revision is too old"),
     errors.LockLost: Status(412, "The lock is lost"),
     ConditionFailed: Status(412, "The condition does not hold"),
@@ -223,7 +228,8 @@ class Problem(msgspec.Struct, omit_defaults=True):
     An `outcome` of unknown means that the write may have happened, or may still happen. `settled` means that
     the outcome holds for every attempt with the same Idempotency-Key. `current` is the key's mod_revision, or
     0 if it does not exist. `oldest_revision` is the oldest that can still be read. `token` is the fencing
-    token of the lock's holder, or 0 if it is free, and `holder` is the holder's value.
+    token of the lock's holder, or 0 if it is free, and `holder` is the holder's value. `quota` names the
+    quota that the request would have exceeded.
     """
 
     type: str
@@ -243,6 +249,7 @@ class Problem(msgspec.Struct, omit_defaults=True):
     oldest_revision: int | None = None
     token: int | None = None
     holder: str | None = None
+    quota: str | None = None
 
 
 def problem(error: RaftkvError, *, request_id: str, leader_url: str | None, write: bool) -> Problem:
@@ -263,6 +270,8 @@ def problem(error: RaftkvError, *, request_id: str, leader_url: str | None, writ
     )
     if isinstance(error, LimitExceeded):
         body.limit, body.size, body.flag = error.limit, error.size, error.flag
+    if isinstance(error, errors.OverQuota):
+        body.limit, body.size, body.quota = error.limit, error.size, error.quota
     if isinstance(error, ConditionFailed):
         body.current = error.current
     if isinstance(error, errors.Compacted):
@@ -392,6 +401,14 @@ def _refusal(result: Result) -> RaftkvError | None:
             return errors.NoSuchRole("there is no such role")
         case RoleRefused():
             return errors.TooManyRoles(f"there are {ROLES_MAX} roles already; delete some first")
+        case BeyondQuota():
+            return result.error()
+        case QuotaRefused(reason="missing"):
+            return errors.NoSuchQuota("there is no such quota; see `raftkv quota list`")
+        case QuotaRefused():
+            return errors.TooManyQuotas(
+                f"{PREFIX_QUOTAS_MAX} prefixes have quotas already; delete some first"
+            )
         case _:
             return None
 

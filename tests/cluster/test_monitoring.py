@@ -20,7 +20,7 @@ from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.client import SyncClient
+from raftkv.client import Put, SyncClient
 from scripts.generate.reference_docs.metrics import PROCESS_METRICS, metrics
 from tests.unit.cluster.test_alerts import MONITORING, RULES
 from tests.waiting import HANG_S, wait_until
@@ -83,6 +83,8 @@ def test_the_reference_lists_exactly_what_nodes_expose(nodes: LocalCluster) -> N
     with SyncClient(nodes.api_urls(), tls=nodes.client_tls) as client:
         client.put("a", b"1")
         client.create_snapshot()
+        client.set_prefix_quota("a", keys_max=100)
+        client.txn(success=[Put("long", "v" * 900_000)])  # Only a long request makes a client busy.
     exported = set[str]()
     for name in nodes.names:
         exported |= exposed(families(nodes, name))

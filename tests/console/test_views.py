@@ -117,6 +117,19 @@ def show_locks(page: Page, client: SyncClient) -> None:
     expect(page.get_by_role("row", name="brief")).to_be_visible()
 
 
+def show_usage(page: Page, client: SyncClient) -> None:
+    client.set_prefix_quota("app/limits", keys_max=1)
+    expect(page.get_by_role("region", name="Quotas").get_by_role("row", name="app/limits")).to_contain_text(
+        "100%"
+    )
+    client.delete_prefix_quota("app/limits")
+    expect(page.get_by_role("region", name="Clients")).to_contain_text("127.0.0.1")
+    client.put("app/largest/1", "v" * 100)
+    page.get_by_role("region", name="Largest folders").get_by_role("button", name="app/", exact=True).click()
+    expect(page.get_by_role("row", name="app/largest/")).to_contain_text("113 bytes")
+    client.delete("app/largest/1")
+
+
 def show_charts(page: Page, client: SyncClient) -> None:
     expect(page.get_by_role("img")).to_have_count(4)
 
@@ -129,6 +142,7 @@ VIEWS: dict[str, tuple[dict[str, str], Callable[[Page, SyncClient], None]]] = {
     "conflict": ({"key": "app/limits"}, show_conflict),
     "changes": ({"view": "changes"}, show_history),
     "locks": ({"view": "locks"}, show_locks),
+    "usage": ({"view": "usage"}, show_usage),
     "cluster": ({"view": "cluster"}, show_charts),
 }
 

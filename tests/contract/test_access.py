@@ -200,7 +200,7 @@ OTHERS = [
 PUBLIC_ROUTES = {"livez", "readyz", "startupz", "console", "console_file"}
 ANY_TOKEN_ROUTES = {
     *("status", "limits", "cluster", "get_own_token", "metrics", "openapi", "docs"),
-    *("list_leases", "get_lease"),  # they return only what the caller may read
+    *("list_leases", "get_lease", "get_client_usage", "list_quotas"),  # they filter by the caller's rights
 }
 OPERATOR_ROUTES = {
     *("add_member", "remove_member", "promote_member", "transfer_leadership", "get_values"),

@@ -137,7 +137,7 @@ def test_watches_fit_into_the_memory_limit(limit_bytes: int, machine_bytes: int)
 def test_long_keys_count_toward_the_memory_of_watches() -> None:
     ledger = Ledger(Limits(), 1 << 30)
     ledger.watch_memory.capacity = 4 * WATCH_BYTES
-    charge = WatchCharge(ledger, "a", FakeHolder())
+    charge = WatchCharge(ledger, "a", FakeHolder(), quota=lambda: None)
     with pytest.raises(Overloaded, match="--memory-bytes-max"):
         charge.add([(b"k" * 2 * WATCH_BYTES, None)])
     charge.add(ONE_KEY)

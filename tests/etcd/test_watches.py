@@ -43,7 +43,7 @@ async def node() -> AsyncIterator[Node]:
 
 
 def watch_charge(node: Node) -> WatchCharge:
-    return WatchCharge(node.api.ledger, "client", FakeHolder())
+    return WatchCharge(node.api.ledger, "client", FakeHolder(), quota=lambda: None)
 
 
 class Stream:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.client import ClientError, SyncClient
-from raftkv.snapshot.codec import FORMATS, decode_manifest
+from raftkv.snapshot.codec import FORMAT_WITH_SHARED_RECORDS, decode_manifest
 from tests.campaigns.rolling import Rolling
 from tests.ceph import Ceph
 from tests.cluster.advice import Operator
@@ -81,7 +81,7 @@ class Upgrade:
         url = self.cluster.api_url("n1")
         with SyncClient(url, timeout_s=100) as client:
             stored = decode_manifest(client.snapshot_manifest(client.create_snapshot()["id"]))
-        assert stored.format == FORMATS[-1]
+        assert stored.format == FORMAT_WITH_SHARED_RECORDS  # There are no quotas.
         build.raftkv(
             "snapshot", "download", stored.id, str(directory), "--endpoints", url, "--timeout", "100"
         )

@@ -1,1 +1,1 @@
-"""The commands for credentials: `raftkv token`, `role`, `certs` and `context`, each in its own module."""
+"""The commands for credentials and rights: `raftkv token`, `role`, `quota`, `certs` and `context`."""

@@ -3,6 +3,7 @@
 status.py    `raftkv status`
 health.py    `raftkv cluster health`, and the summary that other commands print
 top.py       `raftkv top`
+usage.py     `raftkv usage`
 doctor.py    `raftkv doctor`
 debug.py     `raftkv debug bundle`
 probe.py     `raftkv probe`, a container's health check

@@ -355,6 +355,17 @@ groups:
           description: Most of --quota-bytes is used. Writes that would exceed it get 507.
           runbook: docs/operations.md#alert-raftkvquotanear
 
+      - alert: RaftkvOwnerQuotaNear
+        expr: >-
+          max by (namespace, job, owner, what) (raftkv_owner_quota_used / raftkv_owner_quota_limit) >= 0.8
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.owner }} is near its quota of {{ $labels.what }} in {{ $labels.job }}"
+          description: Requests that would exceed it get 409. Other prefixes and tokens are not affected.
+          runbook: docs/operations.md#alert-raftkvownerquotanear
+
       - alert: RaftkvIdempotencyFull
         expr: >-
           raftkv_alarm{alarm="idempotency_full"} == 1

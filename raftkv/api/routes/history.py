@@ -26,7 +26,7 @@ ROUTES: tuple[Route, ...] = (
         ),
         headers=("Accept", "Last-Event-ID"),
         produces=(EVENTS, NDJSON),
-        problems=codes.PAST,
+        problems=(*codes.PAST, "over_quota"),
     ),
     read_route(
         "get_history",

@@ -58,6 +58,7 @@ ON_KEY: tuple[Route, ...] = (
         problems=(
             *codes.WRITE,
             *codes.GROW,
+            "over_quota",
             "precondition_failed",
             "lock_lost",
             "value_too_large",
@@ -88,6 +89,7 @@ ON_KEY: tuple[Route, ...] = (
         problems=(
             *codes.WRITE,
             *codes.GROW,
+            "over_quota",
             "precondition_failed",
             "lock_lost",
             "value_too_large",
@@ -159,6 +161,7 @@ ROUTES: tuple[Route, ...] = (
         problems=(
             *codes.WRITE,
             *codes.GROW,
+            "over_quota",
             "lock_lost",
             "value_too_large",
             *codes.COLD,

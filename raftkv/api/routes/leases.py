@@ -23,6 +23,7 @@ def _locks(kind: str, what: str, *, take: str, get: str, release: str) -> tuple[
             problems=(
                 *codes.WRITE,
                 *codes.GROW,
+                "over_quota",
                 "value_too_large",
                 "lock_held",
                 "lease_not_found",
@@ -58,7 +59,14 @@ ROUTES: tuple[Route, ...] = (
         {201: "Its id and its time to live."},
         access="operations",
         body=JSON,
-        problems=(*codes.WRITE, *codes.GROW, "value_too_large", "lease_exists", "too_many_leases"),
+        problems=(
+            *codes.WRITE,
+            *codes.GROW,
+            "over_quota",
+            "value_too_large",
+            "lease_exists",
+            "too_many_leases",
+        ),
     ),
     read_route(
         "list_leases",

@@ -13,6 +13,7 @@ needs, and how much it can grow the data.
     locks.py        join and leave the queue of a lock
     tokens.py       create and remove tokens and roles
     users.py        users, key ranges and `auth enable`, for etcd's API
+    quotas.py       set and remove the quotas of prefixes and tokens
     history.py      configure and compact the history
     values/         move values into the store and back, and collect its garbage
     forwarded.py    marks the commands that a follower has forwarded
@@ -30,10 +31,11 @@ from raftkv.kv.operations.forwarded import Forwarded
 from raftkv.kv.operations.get import Get, GetRange
 from raftkv.kv.operations.history import Adopt, BeginTerm, Compact, KeepHistory, MakeHistoryLast
 from raftkv.kv.operations.increment import Increment
-from raftkv.kv.operations.leases import EndLease, GrantLease, RenewLeases
-from raftkv.kv.operations.locks import AbandonLock, ClaimLock, ReleaseLock, RepeatableClaim
+from raftkv.kv.operations.leases import EndLease, GrantLease, GrantOwnedLease, RenewLeases
+from raftkv.kv.operations.locks import AbandonLock, ClaimLock, OwnedClaim, ReleaseLock, RepeatableClaim
 from raftkv.kv.operations.operation import Condition, Idempotency
 from raftkv.kv.operations.put import LeasedPut, Put
+from raftkv.kv.operations.quotas import SetPrefixQuota, SetTokenQuota
 from raftkv.kv.operations.tokens import (
     CreateIdentityToken,
     CreateToken,
@@ -68,12 +70,14 @@ __all__ = [
     "Get",
     "GetRange",
     "GrantLease",
+    "GrantOwnedLease",
     "Idempotency",
     "Increment",
     "KeepHistory",
     "KeyWrites",
     "LeasedPut",
     "MakeHistoryLast",
+    "OwnedClaim",
     "Put",
     "RangeCompare",
     "RangeTransaction",
@@ -81,7 +85,9 @@ __all__ = [
     "RenewLeases",
     "RepeatableClaim",
     "RevokeToken",
+    "SetPrefixQuota",
     "SetRole",
+    "SetTokenQuota",
     "Step",
     "TokenCommand",
     "Touch",
@@ -103,13 +109,17 @@ Command = (
     | RangeTransaction
     | Fenced
     | GrantLease
+    | GrantOwnedLease
     | RenewLeases
     | EndLease
     | ClaimLock
     | RepeatableClaim
+    | OwnedClaim
     | ReleaseLock
     | AbandonLock
     | TokenCommand
+    | SetPrefixQuota
+    | SetTokenQuota
     | KeepHistory
     | BeginTerm
     | MakeHistoryLast

@@ -10,7 +10,8 @@ from raftkv.kv.history.history import EXPIRED
 from raftkv.kv.leases import KEYS_MAX, LEASES_MAX, is_id
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import NOMINAL_GROWTH, Idempotency, Operation, Rights, Sizes
-from raftkv.levels import WITH_LEASES, WITH_LOGGED_LEASES, WITH_UNLIMITED_KEYS
+from raftkv.kv.quotas import BeyondQuota
+from raftkv.levels import WITH_LEASES, WITH_LOGGED_LEASES, WITH_QUOTAS, WITH_UNLIMITED_KEYS
 from raftkv.model import Refused, Result
 
 
@@ -60,7 +61,7 @@ class GrantLease(Operation, frozen=True, tag="l"):
     lease: int = 0
     idempotency: Idempotency | None = None
 
-    def apply(self, machine: Machine, revision: int) -> LeaseGranted | LeaseRefused:
+    def apply(self, machine: Machine, revision: int) -> LeaseGranted | Refused:
         leases = machine.leases
         if self.lease and not is_id(self.lease):
             return LeaseRefused("missing")
@@ -77,6 +78,25 @@ class GrantLease(Operation, frozen=True, tag="l"):
 
     def growth(self, sizes: Sizes) -> int:
         return NOMINAL_GROWTH
+
+
+class GrantOwnedLease(GrantLease, frozen=True, tag="lo"):
+    """Grants a lease to the token with the id `owner`, within that token's quota."""
+
+    since: ClassVar[int] = WITH_QUOTAS
+
+    owner: str = ""
+
+    def apply(self, machine: Machine, revision: int) -> LeaseGranted | Refused:
+        leases, limit = machine.leases, machine.quotas.of_token(self.owner).leases
+        if limit is not None and leases.get(self.lease) is None:  # A repeated grant learns that it exists.
+            count = leases.charged.counts[self.owner] + 1
+            if count > limit:
+                return BeyondQuota(self.owner, "leases", limit, count)
+        result = super().apply(machine, revision)
+        if isinstance(result, LeaseGranted):
+            leases.set_owner(result.lease, self.owner, charged=limit is not None)
+        return result
 
 
 class RenewLeases(Operation, frozen=True, tag="N"):

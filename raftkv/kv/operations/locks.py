@@ -13,12 +13,14 @@ from typing import ClassVar, Final
 
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations.leases import EndLease, GrantLease, LeaseEnded, LeaseRefused
+from raftkv.kv.operations.leases import EndLease, GrantLease, GrantOwnedLease, LeaseEnded, LeaseRefused
 from raftkv.kv.operations.operation import ClusterOperation, Idempotency, Operation, Rights
 from raftkv.kv.operations.put import LeasedPut, Written
+from raftkv.kv.quotas import WriteRefused
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
-from raftkv.levels import WITH_LOCK_CLAIMS, WITH_REPEATABLE_CLAIMS
+from raftkv.levels import WITH_LOCK_CLAIMS, WITH_QUOTAS, WITH_REPEATABLE_CLAIMS
+from raftkv.model import Refused
 
 NO_WAITER: Final = b""  # in place of a request's id: no request may abandon the claim
 
@@ -34,27 +36,31 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
     waiter: bytes = NO_WAITER
     replaces: bool = False
 
-    def write(
-        self, machine: Machine, block: Block, old: Record | None, revision: int
-    ) -> Written | LeaseRefused:
+    def write(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Written | Refused:
         if not self.lease:
             return LeaseRefused("missing")
-        refused = self._renew_or_grant(machine, revision) if self.ttl_ms else None
-        if refused is not None:
-            return refused
-        result: Written | LeaseRefused = Written(machine.revision, created=False)
+        if not self.ttl_ms or machine.leases.renew(self.lease, machine.log_time_ms):
+            return self._claim(machine, block, old, revision)
+        granted = self._grant().apply(machine, revision)
+        if isinstance(granted, Refused):
+            return granted
+        try:
+            return self._claim(machine, block, old, revision)
+        except WriteRefused:
+            machine.leases.remove(self.lease)
+            raise
+
+    def _grant(self) -> GrantLease:
+        return GrantLease(self.ttl_ms, self.lease)
+
+    def _claim(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Written | Refused:
+        result: Written | Refused = Written(machine.revision, created=False)
         if old is None:
             result = super().write(machine, block, old, revision)
         elif self.replaces and not record.has_value(old, self.value):
             super().write(machine, block, old, revision)  # etcd reports the revision before this write
         self._note_waiter(machine, old)
         return result
-
-    def _renew_or_grant(self, machine: Machine, revision: int) -> LeaseRefused | None:
-        if machine.leases.renew(self.lease, machine.log_time_ms):
-            return None
-        granted = GrantLease(self.ttl_ms, self.lease).apply(machine, revision)
-        return granted if isinstance(granted, LeaseRefused) else None
 
     def _note_waiter(self, machine: Machine, old: Record | None) -> None:
         """Decides which request may abandon the claim. `old` is the claim before this command."""
@@ -81,14 +87,23 @@ class RepeatableClaim(ClaimLock, frozen=True, tag="Lr"):
 
     since: ClassVar[int] = WITH_REPEATABLE_CLAIMS
 
-    def write(
-        self, machine: Machine, block: Block, old: Record | None, revision: int
-    ) -> Written | LeaseRefused:
+    def write(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Written | Refused:
         is_repeated = machine.leases.waiter(self.lease, self.key) == self.waiter
         result = super().write(machine, block, old, revision)
         if is_repeated:
             machine.leases.set_waiter(self.lease, self.key, self.waiter)
         return result
+
+
+class OwnedClaim(RepeatableClaim, frozen=True, tag="Lo"):
+    """A claim whose lease, if it grants one, belongs to the token with the id `owner`."""
+
+    since: ClassVar[int] = WITH_QUOTAS
+
+    owner: str = ""
+
+    def _grant(self) -> GrantLease:
+        return GrantOwnedLease(self.ttl_ms, self.lease, owner=self.owner)
 
 
 class ReleaseLock(Operation, frozen=True, tag="L-"):

@@ -24,6 +24,7 @@ import msgspec
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.parameter import Parameter
+from raftkv.kv.quotas import WriteRefused
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.kv.tokens import Token
@@ -292,11 +293,14 @@ class KeyWrite(KeyOperation, frozen=True):
         old = block.get(key)
         if condition is not None and not condition.holds(old):
             return PreconditionFailed(0 if old is None else record.mod_revision(old))
-        return self.write(machine, block, old, revision)
+        try:
+            return self.write(machine, block, old, revision)
+        except WriteRefused as refused:
+            return refused.result
 
     def write(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Result:
         """Does the write once the condition holds. `old` is the key's record, or None if it is absent.
-        `block` is for `Machine.write`.
+        `block` is for `Machine.write`, which may refuse. So change nothing else before calling that.
         """
         raise NotImplementedError
 

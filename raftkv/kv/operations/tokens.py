@@ -125,6 +125,7 @@ class RevokeToken(Operation, frozen=True, tag="r"):
         if token.lasts and not any(other.lasts for other in tokens if other.id != token.id):
             return TokenRefused("last_admin")
         tokens.delete(self.id)
+        machine.quotas.delete_token(self.id)
         machine.revision = revision
         return TokenRevoked(revision)
 

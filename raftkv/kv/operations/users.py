@@ -113,10 +113,18 @@ class AddUser(AuthCommand, frozen=True, tag="U+"):
 
 
 class DeleteUser(AuthCommand, frozen=True, tag="U-"):
-    """Deletes the user, and the tokens that were made from it."""
+    """Deletes the user, and the tokens that were made from it, with their quotas."""
 
     user: str
     idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> AuthChanged | AuthRefused:
+        with_quotas = [token_id for token_id in sorted(machine.quotas.tokens) if machine.tokens.get(token_id)]
+        result = super().apply(machine, revision)
+        for token_id in with_quotas:
+            if machine.tokens.get(token_id) is None:
+                machine.quotas.delete_token(token_id)
+        return result
 
     def change(self, tokens: TokenTable) -> Reason | None:
         if tokens.enabled and self.user == ROOT:

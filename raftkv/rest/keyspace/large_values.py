@@ -221,6 +221,8 @@ def _check_preconditions(request: Request, put: Put) -> None:
         error = refusal(PreconditionFailed(0 if current is None else record.mod_revision(current)))
     elif any(machine.leases.get(lease) is None for lease in put.leases()):
         error = refusal(LeaseRefused("missing"))
+    elif beyond := machine.quotas.refusal(put.key, current, request.body.length or 0):
+        error = refusal(beyond)
     else:
         return
     assert error is not None

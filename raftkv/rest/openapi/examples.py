@@ -15,12 +15,13 @@ from raftkv.raft.health.verdict import ClusterHealth
 from raftkv.raft.status import NodeStatus, PeerStatus
 from raftkv.rest.admin.access import CreateBody, RoleBody
 from raftkv.rest.admin.members import MemberBody, TransferBody
+from raftkv.rest.admin.quotas import PrefixQuotaBody, TokenQuotaBody
 from raftkv.rest.admin.values import ValuesBody
 from raftkv.rest.keyspace.batch_lines import LINE_BODIES
 from raftkv.rest.keyspace.leases import LeaseBody
 from raftkv.rest.keyspace.locks import LockBody
 from raftkv.rest.keyspace.transaction_body import TransactionBody
-from raftkv.rest.schemas import access, keys, leases, node, snapshots
+from raftkv.rest.schemas import access, keys, leases, node, quotas, snapshots
 
 
 class AllOf(tuple[Any, ...]):
@@ -76,6 +77,11 @@ RESPONSES: Final[dict[str, Any]] = {
     "list_roles": access.RoleList,
     "set_role": access.RoleSet,
     "delete_role": access.RoleDeleted,
+    "get_usage": quotas.Usage,
+    "get_client_usage": quotas.ClientUsageList,
+    "list_quotas": quotas.QuotaList,
+    **dict.fromkeys(("set_prefix_quota", "delete_prefix_quota"), quotas.QuotaChanged),
+    **dict.fromkeys(("set_token_quota", "delete_token_quota"), quotas.QuotaChanged),
     "list_snapshots": snapshots.SnapshotList,
     "get_snapshot": snapshots.SnapshotDetails,
     "delete_snapshot": snapshots.SnapshotDeleted,
@@ -202,6 +208,8 @@ REQUESTS: Final[dict[str, RequestBody]] = {
         CreateBody,
         {"name": "ci", "grants": [{"role": "write", "prefix": "builds/"}], "rate": 100},
     ),
+    "set_prefix_quota": RequestBody(PrefixQuotaBody, {"bytes_max": 1 << 30, "keys_max": 100_000}),
+    "set_token_quota": RequestBody(TokenQuotaBody, {"leases_max": 1_000, "watches_max": 1_000}),
     "set_role": RequestBody(RoleBody, {"grants": [{"role": "write", "prefix": "builds/"}]}),
 }
 
@@ -239,6 +247,8 @@ PROBLEM_DETAILS: dict[str, str] = {
     "no_such_route": "no route matches '/v2'; keys are at /v1/kv/KEY, and /openapi.json and /docs list the "
     "other routes",
     "not_implemented": "method 'PROPFIND' is not implemented; allowed: DELETE, GET, HEAD, POST, PUT",
+    "over_quota": "the prefix 'shop/' would have 100001 keys, and its quota is 100000: delete keys, or ask "
+    "an administrator to raise it with `raftkv quota set`",
     "precondition_failed": "nothing was written: the condition on the key does not hold, its mod_revision is "
     "57",
     "quota_exceeded": "keys and values have 104857588 bytes; with this write they would have more than the "

@@ -73,6 +73,13 @@ def requests(*counts: tuple[str, str], route: str = "/v1/kv/{key}") -> Series:
     }
 
 
+def owner_quota(*, used: int, limit: int) -> Series:
+    return {
+        **per_node("raftkv_owner_quota_used", steady(used), owner="shop/", what="keys"),
+        **per_node("raftkv_owner_quota_limit", steady(limit), owner="shop/", what="keys"),
+    }
+
+
 UP = per_node("up", *[steady(1)] * 3)
 ONE_LEADER = per_node("raftkv_is_leader", steady(1), steady(0))
 VOTERS = per_node("raftkv_members", *[steady(3)] * 3, role="voter")
@@ -372,6 +379,11 @@ CASES = [
         "RaftkvQuotaNear",
         bad=per_node("raftkv_alarm", steady(1), alarm="quota_near"),
         good=per_node("raftkv_alarm", steady(0), alarm="quota_near"),
+    ),
+    Case(
+        "RaftkvOwnerQuotaNear",
+        bad=owner_quota(used=80, limit=100),
+        good=owner_quota(used=79, limit=100),
     ),
     Case(
         "RaftkvIdempotencyFull",

@@ -1,0 +1,127 @@
+"""`raftkv usage`: which prefixes hold the data, and which clients cause the load."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from typing import Any, Literal
+
+import click
+
+from cluster.commands.access.quota import prefix_text
+from cluster.commands.arguments import Duration
+from cluster.commands.connection import client_settings, connection_options
+from cluster.commands.failures import exit_on_error
+from cluster.commands.output import escaped, output_option, print_json, print_table, size
+from cluster.diagnosis.clients import ClientLoad, NodeReadings, loads, read_twice
+from cluster.diagnosis.survey import survey
+from raftkv.client import Client, ClientError
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv usage
+  raftkv usage shop/ --depth 2 --by keys
+  raftkv usage --only clients -o json | jq '.clients[0]'
+
+A key's size is its own length plus that of its value. "busy" is the share of a node's time that a client's
+long requests take, such as large lists. Operators see every client, and others their own token and those that
+they administer."""
+)
+@click.argument("prefix", default="")
+@click.option("--only", type=click.Choice(["prefixes", "clients"]), help="Show one of the two tables.")
+@click.option("--depth", type=click.IntRange(1, 16), default=1, show_default=True, help="Levels of folders.")
+@click.option(
+    "--by",
+    type=click.Choice(["bytes", "keys"]),
+    default="bytes",
+    show_default=True,
+    help="What makes a folder large.",
+)
+@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Rows per table.")
+@click.option(
+    "--interval",
+    "interval_s",
+    type=Duration(0.1, 60),
+    default=1.0,
+    show_default=True,
+    metavar="DURATION",
+    help="Time over which rates are measured.",
+)
+@output_option
+@connection_options
+def usage(
+    prefix: str,
+    only: str | None,
+    depth: int,
+    by: Literal["bytes", "keys"],
+    limit: int,
+    interval_s: float,
+    output: str,
+    endpoints: tuple[str, ...],
+    timeout_s: float,
+) -> None:
+    """Show the largest folders under PREFIX, as du does, and the heaviest clients on all nodes."""
+
+    async def measure() -> tuple[Mapping[str, Any] | None, list[ClientLoad] | None]:
+        async with Client(endpoints, timeout_s=timeout_s, **client_settings()) as client:
+            # One after the other, or counting the keys would make this command the busiest client.
+            keys = None if only == "clients" else await client.usage(prefix, depth=depth, limit=limit, by=by)
+            return keys, None if only == "prefixes" else (await _client_loads(client, interval_s))[:limit]
+
+    with exit_on_error():
+        keys, clients = asyncio.run(measure())
+        if output == "json":
+            print_json(
+                {**(keys or {}), **({} if clients is None else {"clients": list(map(asdict, clients))})}
+            )
+            return
+        if keys is not None:
+            _print_prefixes(keys)
+        if only is None:
+            click.echo()
+        if clients is not None:
+            _print_clients(clients)
+
+
+async def _client_loads(client: Client, interval_s: float) -> list[ClientLoad]:
+    """Warns of each node that is left out. Raises ClientError if all are."""
+    nodes = await survey(client)
+    asked = [node for node in nodes if node.responded] or nodes
+    results = await asyncio.gather(*(read_twice(client, node, interval_s) for node in asked))
+    readings = [result for result in results if isinstance(result, NodeReadings)]
+    if not readings and isinstance(results[0], ClientError):
+        raise results[0]
+    for node, result in zip(asked, results, strict=True):
+        node.error = str(result) if isinstance(result, ClientError) else ""
+    for node in nodes:
+        if node.error:
+            warning = f"the clients of {node.name or node.url} are not included: {node.error}"
+            click.echo(f"raftkv: warning: {escaped(warning)}", err=True)
+    return loads(readings)
+
+
+def _print_prefixes(total: Mapping[str, Any]) -> None:
+    folders = total["folders"]
+    rows = ((prefix_text(each), each["keys"], size(each["bytes"])) for each in (total, *folders))
+    print_table(("prefix", "keys", "size"), rows)
+    if total["folders_total"] > len(folders):
+        click.echo(f"raftkv: these are the largest of {total['folders_total']} folders", err=True)
+
+
+def _print_clients(clients: Sequence[ClientLoad]) -> None:
+    held = ("connections", "streams", "watches", "waiters", "leases")
+    rows = (
+        (
+            load.client,
+            load.name or "-",
+            f"{load.requests_per_s:.0f}",
+            f"{load.busy:.0%}",
+            *(getattr(load, name) for name in held),
+            size(load.buffer_bytes),
+        )
+        for load in clients
+    )
+    print_table(("client", "name", "requests/s", "busy", *held, "buffers"), rows)

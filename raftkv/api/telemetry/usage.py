@@ -1,0 +1,96 @@
+"""Who uses what on this node, and how full each quota is: for `/v1/usage/clients`, and as metrics.
+
+There may be thousands of clients and quotas, and Prometheus keeps every series that it has seen. So only the
+largest of each kind are exported.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from heapq import nlargest
+from typing import Final, NamedTuple
+
+from raftkv.api import ledger
+from raftkv.api.scheduler import Scheduler
+from raftkv.kv.machine import Machine
+from raftkv.kv.quotas import Resource
+from raftkv.metrics import Sample
+
+CLIENTS_MAX: Final = 10  # series for each thing that clients hold
+QUOTAS_MAX: Final = 20
+
+_HELD: Final = ("connections", "streams", "watches", "waiters", "buffer_bytes", "leases")
+
+
+@dataclass(slots=True)
+class ClientUsage(ledger.Usage):
+    """Adds what the ledger does not know. Unlike the rest, `leases` is for the whole cluster."""
+
+    leases: int = 0
+    busy_seconds: float = 0.0  # for which its long requests have blocked this node
+
+
+def usage_by_client(machine: Machine, held: ledger.Ledger, turns: Scheduler) -> dict[str, ClientUsage]:
+    """Returns the usage of each token or address that has any."""
+    fields = ledger.Usage.__match_args__
+    clients = {
+        client: ClientUsage(*(getattr(usage, name) for name in fields))
+        for client, usage in held.usage().items()
+    }
+    for client, count in machine.leases.counts_by_owner().items():
+        clients.setdefault(client, ClientUsage()).leases = count
+    for client, seconds in turns.spent_s.items():
+        clients.setdefault(client, ClientUsage()).busy_seconds = round(seconds, 3)
+    return clients
+
+
+def usage_samples(machine: Machine, held: ledger.Ledger, turns: Scheduler) -> Iterable[Sample]:
+    clients = usage_by_client(machine, held, turns)
+    for what in _HELD:
+        for amount, client in _largest(clients, what):
+            help = (
+                "What the 10 largest clients hold of connections, streams, watches, waiters, buffer_bytes, "
+                "or the cluster's leases."
+            )
+            yield Sample("client_held", help, amount, {"client": _label(machine, client), "what": what})
+    for seconds, client in _largest(clients, "busy_seconds"):
+        help = "Time that this node has spent on the long requests of the 10 most expensive clients."
+        yield Sample("client_busy_seconds", help, seconds, {"client": _label(machine, client)}, counter=True)
+    limits = (limit for limit in _limits(machine, held) if limit.limit)  # A limit of 0 is always full.
+    for owner, what, used, limit in nlargest(QUOTAS_MAX, limits, key=lambda each: each.used / each.limit):
+        name = _label(machine, owner) if isinstance(owner, str) else owner.decode(errors="backslashreplace")
+        labels = {"owner": name, "what": what}
+        help = "What a prefix or a token uses of bytes, keys, leases or watches, for the 20 fullest quotas."
+        yield Sample("owner_quota_used", help, float(used), labels)
+        yield Sample("owner_quota_limit", "The limits of those quotas.", float(limit), labels)
+
+
+def _largest(clients: dict[str, ClientUsage], what: str) -> list[tuple[float, str]]:
+    amounts = ((float(getattr(usage, what)), client) for client, usage in clients.items())
+    return [(amount, client) for amount, client in nlargest(CLIENTS_MAX, amounts) if amount]
+
+
+def _label(machine: Machine, client: str) -> str:
+    token = machine.tokens.get(client)
+    return client if token is None else f"{client}:{token.name}"
+
+
+class _Limit(NamedTuple):
+    owner: bytes | str  # a prefix, or a token's id
+    what: Resource
+    used: int
+    limit: int
+
+
+def _limits(machine: Machine, held: ledger.Ledger) -> Iterator[_Limit]:
+    for prefix, account in machine.quotas.accounts.items():
+        if account.quota.bytes is not None:
+            yield _Limit(prefix, "bytes", account.used.bytes, account.quota.bytes)
+        if account.quota.keys is not None:
+            yield _Limit(prefix, "keys", account.used.keys, account.quota.keys)
+    for token_id, quota in machine.quotas.tokens.items():
+        if quota.leases is not None:
+            yield _Limit(token_id, "leases", machine.leases.charged.counts[token_id], quota.leases)
+        if quota.watches is not None:
+            yield _Limit(token_id, "watches", held.watches_of(token_id), quota.watches)

@@ -1,0 +1,107 @@
+"""Who uses what, and the quotas that limit it. The methods return the API's JSON as it is."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+from urllib.parse import quote
+
+from raftkv.client.encoding import Json, fields_of_key
+from raftkv.client.responses import integer_of
+from raftkv.client.transport.requests import TIMEOUT_SECONDS_MIN, Mixin, Request, json_request
+
+_NODE_TIMEOUT_SECONDS_MAX: Final = 60.0  # the default of --timeout-seconds-max
+_PREFIX_QUOTA: Final = "/v1/quotas/prefix"
+
+
+class Quotas(Mixin):
+    """The methods of `Client` for clusters that several teams share."""
+
+    async def usage(
+        self,
+        prefix: str = "",
+        *,
+        depth: int = 1,
+        limit: int = 20,
+        by: Literal["bytes", "keys"] = "bytes",
+        timeout_s: float | None = None,
+    ) -> Json:
+        """Counts the keys and bytes under a prefix, and in its `limit` largest folders down to `depth`.
+        Returns them in the format of `GET /v1/usage`.
+
+        >>> [(folder["prefix"], folder["bytes"]) for folder in (await client.usage("shop/"))["folders"]]
+        """
+        requests, deadline = self._requests, self._requests.deadline(timeout_s)
+        # Counting millions of keys takes seconds, and a second attempt would have to start over.
+        wait_s = max(TIMEOUT_SECONDS_MIN, min(timeout_s or requests.timeout_s, _NODE_TIMEOUT_SECONDS_MAX))
+        query = {**fields_of_key(prefix, "prefix"), "depth": str(depth), "limit": str(limit), "by": by}
+        request = Request("GET", "/v1/usage", {**query, "timeout": f"{wait_s:.3f}s"}, wait_s=wait_s)
+        return (await requests.send(request, deadline)).json()
+
+    async def client_usage(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
+        """Returns what each client holds on one node, in the format of `GET /v1/usage/clients`.
+
+        >>> {each["client"]: each["watches"] for each in (await client.client_usage())["clients"]}
+        """
+        return (await self._requests.read("/v1/usage/clients", only=endpoint, timeout_s=timeout_s)).json()
+
+    async def quotas(self, *, timeout_s: float | None = None) -> Json:
+        """Returns the quotas and how much of each is used, in the format of `GET /v1/quotas`.
+
+        >>> [quota["prefix"] for quota in (await client.quotas())["prefixes"]]
+        """
+        return (await self._requests.read("/v1/quotas", timeout_s=timeout_s)).json()
+
+    async def set_prefix_quota(
+        self,
+        prefix: str,
+        *,
+        bytes_max: int | None = None,
+        keys_max: int | None = None,
+        timeout_s: float | None = None,
+    ) -> int:
+        """Replaces the quota of a prefix, and returns the revision. None is no limit. A write that would
+        exceed the quota raises OverQuota.
+
+        >>> await client.set_prefix_quota("shop/", bytes_max=1 << 30, keys_max=100_000)
+        """
+        limits = {"bytes_max": bytes_max, "keys_max": keys_max}
+        request = json_request("PUT", _PREFIX_QUOTA, limits, fields_of_key(prefix, "prefix"))
+        return await self._change_quota(request, timeout_s)
+
+    async def delete_prefix_quota(self, prefix: str, *, timeout_s: float | None = None) -> int:
+        """Removes the quota of a prefix, and returns the revision. Raises NotFound.
+
+        >>> await client.delete_prefix_quota("shop/")
+        """
+        request = Request("DELETE", _PREFIX_QUOTA, fields_of_key(prefix, "prefix"))
+        return await self._change_quota(request, timeout_s)
+
+    async def set_token_quota(
+        self,
+        token_id: str,
+        *,
+        leases_max: int | None = None,
+        watches_max: int | None = None,
+        timeout_s: float | None = None,
+    ) -> int:
+        """Replaces the quota of a token, and returns the revision. None is no limit. `watches_max` applies to
+        each node. Raises NotFound.
+
+        >>> await client.set_token_quota("5f0d4c7a91b2e836", leases_max=1_000, watches_max=1_000)
+        """
+        limits = {"leases_max": leases_max, "watches_max": watches_max}
+        return await self._change_quota(json_request("PUT", _token_path(token_id), limits), timeout_s)
+
+    async def delete_token_quota(self, token_id: str, *, timeout_s: float | None = None) -> int:
+        """Removes the quota of a token, and returns the revision. Raises NotFound.
+
+        >>> await client.delete_token_quota("5f0d4c7a91b2e836")
+        """
+        return await self._change_quota(Request("DELETE", _token_path(token_id)), timeout_s)
+
+    async def _change_quota(self, request: Request, timeout_s: float | None) -> int:
+        return integer_of((await self._requests.write(request, timeout_s=timeout_s)).json(), "revision")
+
+
+def _token_path(token_id: str) -> str:
+    return f"/v1/quotas/tokens/{quote(token_id, safe='')}"

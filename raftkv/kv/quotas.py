@@ -1,0 +1,277 @@
+"""Quotas: limits on the keys and bytes under a prefix, and on the leases and watches of a token.
+
+    "p" | prefix       -> msgpack of `PrefixQuota`: an array of its fields
+    "t" | token's id   -> msgpack of `TokenQuota`, the same
+
+A write is checked when it is applied, so all members agree, and no race exceeds a quota. It is refused only
+if it increases a number that then is above its limit. So a prefix that is above a lowered quota can still
+shrink. A transaction counts by its net effect. Prefixes may nest, and a key counts towards all of its quotas.
+
+Only the limits are stored. What a prefix uses is counted when it gets a quota or a snapshot is loaded, and
+kept up to date from then on. Without quotas the table is empty, so it adds nothing to a snapshot or to the
+state hash. `leases.py` counts a token's leases, and each node counts its own watches.
+
+The prefixes cut the keys into *segments*, so one bisection finds all quotas of a key:
+
+    bounds      ""    "a/"    "a/x/"        "a/x0"    "a0"
+    accounts    ()    (a/,)   (a/, a/x/)    (a/,)     ()
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Final, Literal
+
+import msgspec
+
+from raftkv.errors import OverQuota
+from raftkv.kv.history.changes import Changes, DeletedRun
+from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.record import HEAD_BYTES, Key, Record, value_length
+from raftkv.kv.table import Table
+from raftkv.kv.usage import Usage, usage_of, usage_within
+from raftkv.model import Refused, Unsigned
+
+PREFIX_QUOTAS_MAX: Final = 2_000  # a constant, because all replicas must enforce the same limit
+
+_PREFIX: Final = b"p"
+_TOKEN: Final = b"t"
+
+Resource = Literal["bytes", "keys", "leases", "watches"]
+_Growth = tuple[int, int]  # in keys and in bytes. Every write makes one, and a `Usage` would cost more.
+
+_REMEDIES: Final[dict[Resource, str]] = {
+    "bytes": "delete or shrink values",
+    "keys": "delete keys",
+    "leases": "revoke leases or let them expire",
+    "watches": "close watches on this node",
+}
+
+
+class PrefixQuota(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """None is no limit, and 0 permits nothing. `usage.py` defines the size of a key."""
+
+    bytes: Unsigned | None = None
+    keys: Unsigned | None = None
+
+
+class TokenQuota(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """None is no limit, and 0 permits nothing. `leases` is for the cluster, and `watches` for each node."""
+
+    leases: Unsigned | None = None
+    watches: Unsigned | None = None
+
+
+NO_TOKEN_QUOTA: Final = TokenQuota()
+
+
+class BeyondQuota(Refused, frozen=True, gc=False, tag="q!"):
+    """The `owner`, a prefix or a token's id, would have had `size` of the resource."""
+
+    owner: Key | str
+    resource: Resource
+    limit: int
+    size: int
+
+    def error(self) -> OverQuota:
+        owner, resource = self.owner, self.resource
+        if isinstance(owner, str):
+            name = f"token {owner}"
+        else:
+            name = f"prefix '{owner.decode(errors='backslashreplace')}'"
+        return OverQuota(
+            f"the {name} would have {self.size} {resource}, and its quota is {self.limit}: "
+            f"{_REMEDIES[resource]}, or ask an administrator to raise it with `raftkv quota set`",
+            quota=f"{resource} of {name}",
+            limit=self.limit,
+            size=self.size,
+        )
+
+
+class WriteRefused(Exception):
+    """`Machine.write` has changed nothing. It raises, so that no operation can overlook the refusal and
+    report a success. `KeyWrite.apply` makes it the result."""
+
+    def __init__(self, result: BeyondQuota) -> None:
+        self.result = result
+
+
+@dataclass(slots=True, eq=False)
+class Account:
+    """A prefix with a quota, and what it uses."""
+
+    prefix: Key
+    quota: PrefixQuota
+    used: Usage
+
+    def add(self, keys: int, size: int) -> None:
+        self.used.keys += keys
+        self.used.bytes += size
+
+    def refusal(self, keys: int, size: int) -> BeyondQuota | None:
+        """Returns why the prefix may not grow by these numbers, either of which may be negative."""
+        quota, used = self.quota, self.used
+        if quota.keys is not None and keys > 0 and used.keys + keys > quota.keys:
+            return BeyondQuota(self.prefix, "keys", quota.keys, used.keys + keys)
+        if quota.bytes is not None and size > 0 and used.bytes + size > quota.bytes:
+            return BeyondQuota(self.prefix, "bytes", quota.bytes, used.bytes + size)
+        return None
+
+
+class QuotaTable:
+    """All quotas. `accounts` and `tokens` have the rows of `table` in decoded form, and are read only."""
+
+    __slots__ = ("_bounds", "_segments", "accounts", "table", "tokens")
+
+    def __init__(self, changes: list[bytes] | None = None) -> None:
+        self.table = Table(changes)
+        self.accounts: dict[Key, Account] = {}  # by prefix
+        self.tokens: dict[str, TokenQuota] = {}  # by id
+        self._bounds: list[Key] = [b""]  # the lowest key of each segment
+        self._segments: list[tuple[Account, ...]] = [()]  # the accounts of each, the outermost first
+
+    def of_token(self, token_id: str) -> TokenQuota:
+        return self.tokens.get(token_id, NO_TOKEN_QUOTA)
+
+    def accounts_of(self, key: Key) -> tuple[Account, ...]:
+        return self._segments[bisect_right(self._bounds, key) - 1]
+
+    def refusal(self, key: Key, old: Record | None, value_bytes: int) -> BeyondQuota | None:
+        """Returns why a value of this length could not be written now. It counts nothing."""
+        keys, size = (1, len(key) + value_bytes) if old is None else (0, value_bytes - value_length(old))
+        return next(filter(None, (account.refusal(keys, size) for account in self.accounts_of(key))), None)
+
+    def charge(self, key: Key, old: Record | None, new: Record) -> BeyondQuota | None:
+        """Counts a write, or refuses it and counts nothing. A deletion, whose `new` is `DELETED`, is never
+        refused. This runs for every put, so it spells out `accounts_of` and `Account.add`."""
+        accounts = self._segments[bisect_right(self._bounds, key) - 1]
+        if not accounts:
+            return None
+        keys, size = _growth(key, old, new)
+        if size > 0 or keys > 0:
+            for account in accounts:
+                if (refused := account.refusal(keys, size)) is not None:
+                    return refused
+        for account in accounts:
+            used = account.used
+            used.keys += keys
+            used.bytes += size
+        return None
+
+    def charge_all(self, changes: Changes) -> BeyondQuota | None:
+        """Like `charge`, for the net effect of a transaction."""
+        totals: dict[Account, _Growth] = {}
+        growths = [(self.accounts_of(key), _growth(key, old, new)) for _, key, old, new in changes.singles]
+        for _, run in changes.runs:
+            growths += self._shrinkage(run)
+        for accounts, (keys, size) in growths:
+            for account in accounts:
+                keys_before, size_before = totals.get(account, (0, 0))
+                totals[account] = keys_before + keys, size_before + size
+        for account, (keys, size) in totals.items():
+            if (refused := account.refusal(keys, size)) is not None:
+                return refused
+        for account, (keys, size) in totals.items():
+            account.add(keys, size)
+        return None
+
+    def release_run(self, run: DeletedRun) -> None:
+        for accounts, (keys, size) in self._shrinkage(run):
+            for account in accounts:
+                account.add(keys, size)
+
+    def _shrinkage(self, run: DeletedRun) -> Iterator[tuple[tuple[Account, ...], _Growth]]:
+        """Yields the accounts of each segment that the run has keys in, and their negative growth."""
+        keys, bounds = run.keys, self._bounds
+        begin = 0
+        while begin < len(keys):
+            following = bisect_right(bounds, keys[begin])
+            end = bisect_left(keys, bounds[following], begin) if following < len(bounds) else len(keys)
+            if accounts := self._segments[following - 1]:
+                freed = usage_of(keys[begin:end], run.olds[begin:end])
+                yield accounts, (-freed.keys, -freed.bytes)
+            begin = end
+
+    def set_prefix(self, prefix: Key, quota: PrefixQuota, items: Table) -> None:
+        """If the prefix had no quota, this reads all its keys."""
+        self.table.set(_PREFIX + prefix, msgspec.msgpack.encode(quota))
+        if prefix in self.accounts:
+            self.accounts[prefix].quota = quota
+        else:
+            self._open(Account(prefix, quota, usage_within(items, prefix, prefix_end(prefix))))
+
+    def delete_prefix(self, prefix: Key) -> None:
+        """The prefix must have a quota."""
+        self.table.delete(_PREFIX + prefix)
+        account, segments = self.accounts.pop(prefix), self._segments
+        span = self._span(prefix)
+        for at in span:
+            segments[at] = tuple(other for other in segments[at] if other is not account)
+        for at in (span.stop, span.start):
+            if 0 < at < len(segments) and segments[at] == segments[at - 1]:  # No other prefix has this bound.
+                del self._bounds[at], segments[at]
+
+    def set_token(self, token_id: str, quota: TokenQuota) -> None:
+        self.table.set(_TOKEN + token_id.encode(), msgspec.msgpack.encode(quota))
+        self.tokens[token_id] = quota
+
+    def delete_token(self, token_id: str) -> None:
+        """Does nothing if the token has no quota."""
+        self.table.delete(_TOKEN + token_id.encode())
+        self.tokens.pop(token_id, None)
+
+    def _open(self, account: Account) -> None:
+        self.accounts[account.prefix] = account
+        for at in self._span(account.prefix):
+            # A fixed order makes a refusal name the same quota on every member, however it got its state.
+            accounts = sorted((*self._segments[at], account), key=lambda each: each.prefix)
+            self._segments[at] = tuple(accounts)
+
+    def _span(self, prefix: Key) -> range:
+        """Returns the segments that make up the prefix. It first splits those that reach beyond it."""
+        first, end = self._split_at(prefix), prefix_end(prefix)
+        return range(first, len(self._bounds) if end is None else self._split_at(end))
+
+    def _split_at(self, bound: Key) -> int:
+        """Returns the segment that begins at `bound`."""
+        at = bisect_left(self._bounds, bound)
+        if self._bounds[at : at + 1] != [bound]:
+            self._bounds.insert(at, bound)
+            self._segments.insert(at, self._segments[at - 1])
+        return at
+
+    def load(self, items: Table) -> None:
+        """Decodes the table after it was filled, and counts the keys of each segment once. Raises ValueError
+        if a row is invalid."""
+        names, rows, _ = self.table.read(b"", None, self.table.count)
+        try:
+            for name, row in zip(names, rows, strict=True):
+                if name.startswith(_PREFIX):
+                    self._open(Account(name[1:], msgspec.msgpack.decode(row, type=PrefixQuota), Usage()))
+                else:
+                    self.tokens[name[1:].decode()] = msgspec.msgpack.decode(row, type=TokenQuota)
+        except msgspec.MsgspecError as error:
+            raise ValueError(f"a quota can't be read: {error}") from error
+        ends = [*self._bounds[1:], None]
+        for start, end, accounts in zip(self._bounds, ends, self._segments, strict=True):
+            if accounts:
+                used = usage_within(items, start, end)
+                for account in accounts:
+                    account.used.add(used)
+
+    def copy_derived(self, other: QuotaTable) -> None:
+        """Like `load`, for a copy of the other's table. It reads no keys."""
+        self.tokens = dict(other.tokens)
+        for account in other.accounts.values():
+            self._open(Account(account.prefix, account.quota, replace(account.used)))
+
+
+def _growth(key: Key, old: Record | None, new: Record) -> _Growth:
+    """`new` may be the mark of a deletion, which is shorter than any record."""
+    if old is None:
+        return 1, len(key) + value_length(new)
+    if len(new) < HEAD_BYTES:
+        return -1, -len(key) - value_length(old)
+    return 0, value_length(new) - value_length(old)

@@ -1,0 +1,182 @@
+"""`/v1/usage`, which shows who uses what, and `/v1/quotas`, which limits it. See `kv/quotas.py`.
+
+Only an administrator of every key changes quotas, so that no team can lift its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import asdict
+from itertools import islice
+from typing import Final, cast
+
+import msgspec
+
+from raftkv.access.caller import Caller
+from raftkv.api import turns
+from raftkv.api.reads import leader_read, linearizable_read, read_barrier
+from raftkv.api.request import Request, no_body, path_parameter, read_body
+from raftkv.api.routes.quotas import BY, DEPTH, FOLDERS
+from raftkv.api.telemetry.usage import usage_by_client
+from raftkv.api.writes import write
+from raftkv.errors import BadRequest, Overloaded
+from raftkv.kv.operations import SetPrefixQuota, SetTokenQuota
+from raftkv.kv.operations.quotas import QuotaChanged
+from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.quotas import PrefixQuota, TokenQuota
+from raftkv.kv.table import Table
+from raftkv.kv.tokens import Token
+from raftkv.kv.usage import Breakdown, Usage
+from raftkv.model import Unsigned, key_fields
+from raftkv.rest.schemas import quotas as schemas
+from raftkv.system.clock import seconds_until
+from raftkv.wire.responses import Response, json_response
+
+HELD_LEASES_MAX: Final = 100_000  # in one `SetTokenQuota`, which keeps its log entry below 1 MiB
+
+
+class PrefixQuotaBody(msgspec.Struct, forbid_unknown_fields=True):
+    """A limit that is left out or null does not apply. 0 permits nothing."""
+
+    bytes_max: Unsigned | None = None
+    keys_max: Unsigned | None = None
+
+
+class TokenQuotaBody(msgspec.Struct, forbid_unknown_fields=True):
+    """A limit that is left out or null does not apply. `watches_max` is for each node."""
+
+    leases_max: Unsigned | None = None
+    watches_max: Unsigned | None = None
+
+
+async def get_usage(request: Request) -> Response:
+    """Counts a copy of the keys, block by block, so that writes and other reads go on meanwhile."""
+    prefix = request.query.get("prefix", b"")
+    depth, limit, by = (request.query.get(each.name, each.missing) for each in (DEPTH, FOLDERS, BY))
+    await no_body(request)
+    await read_barrier(request)
+    revision, items = request.service.machine.revision, Table()
+    items.copy_from(request.service.machine.items)
+    breakdown = Breakdown(prefix, depth=depth, limit=limit, by=by)
+    for block in items.blocks(prefix, prefix_end(prefix)):
+        await _next_turn(request)
+        breakdown.add(block)
+    folders = [_described(folder, usage) for folder, usage in breakdown.finish()]
+    request.revision = revision
+    body = {**_described(prefix, breakdown.total), "folders": folders, "folders_total": breakdown.folders}
+    return json_response(200, {"revision": revision, **body})
+
+
+async def _next_turn(request: Request) -> None:
+    """Raises once nobody waits for the result any more."""
+    await turns.take_next(request)
+    if request.connection.gone:
+        raise ConnectionResetError("the client is gone")
+    if not seconds_until(request.deadline):
+        raise Overloaded(
+            f"the keys were not counted within {request.timeout_s:g} s; use a longer timeout or prefix"
+        )
+
+
+def _described(prefix: bytes, usage: Usage) -> schemas.PrefixUsage:
+    fields = {**key_fields(prefix, "prefix"), "keys": usage.keys, "bytes": usage.bytes}
+    return cast(schemas.PrefixUsage, fields)
+
+
+async def get_client_usage(request: Request) -> Response:
+    await no_body(request)
+    await turns.take(request)  # It visits every connection.
+    machine, pipeline = request.service.machine, request.pipeline
+    clients = []
+    for client, usage in sorted(usage_by_client(machine, pipeline.ledger, pipeline.turns).items()):
+        token = machine.tokens.get(client)
+        if _sees_client(request.caller, token):
+            clients.append({"client": client, "name": token and token.name, **asdict(usage)})
+    return json_response(200, {"node": request.service.name, "clients": clients})
+
+
+def _sees_client(caller: Caller, token: Token | None) -> bool:
+    """`token` is None for an address, and for a token that was revoked."""
+    return caller.is_operator or (token is not None and (token.id == caller.id or caller.administers(token)))
+
+
+def _sees_prefix(caller: Caller, prefix: bytes) -> bool:
+    """Whether the prefix lies within the caller's keys, or its quota limits the caller's writes."""
+    is_within = caller.may_all("read", prefix) or caller.may_all("write", prefix)
+    return caller.is_operator or is_within or any(own.startswith(prefix) for own in caller.writes)
+
+
+async def list_quotas(request: Request) -> Response:
+    await no_body(request)
+    await turns.take(request)
+    machine, caller = await linearizable_read(request), request.caller
+    prefixes = [
+        {**_described(prefix, account.used), "bytes_max": account.quota.bytes, "keys_max": account.quota.keys}
+        for prefix, account in sorted(machine.quotas.accounts.items())
+        if _sees_prefix(caller, prefix)
+    ]
+    tokens = [
+        schemas.TokenQuota(
+            token=token_id,
+            name=None if token is None else token.name,
+            leases=machine.leases.charged.counts[token_id] + machine.leases.noted.counts[token_id],
+            leases_max=quota.leases,
+            watches=request.pipeline.ledger.watches_of(token_id),
+            watches_max=quota.watches,
+        )
+        for token_id, quota in sorted(machine.quotas.tokens.items())
+        if _sees_client(caller, token := machine.tokens.get(token_id))
+    ]
+    return json_response(200, {"revision": machine.revision, "prefixes": prefixes, "tokens": tokens})
+
+
+async def set_prefix_quota(request: Request) -> Response:
+    prefix = _prefix_of(request)
+    body = await read_body(request, PrefixQuotaBody, '{"bytes_max": 1073741824, "keys_max": 100000}')
+    if body == PrefixQuotaBody():
+        raise BadRequest("body: needs bytes_max or keys_max; DELETE removes a quota")
+    return await _change(request, SetPrefixQuota(prefix, PrefixQuota(body.bytes_max, body.keys_max)))
+
+
+async def delete_prefix_quota(request: Request) -> Response:
+    prefix = _prefix_of(request)
+    await no_body(request)
+    return await _change(request, SetPrefixQuota(prefix, None))
+
+
+def _prefix_of(request: Request) -> bytes:
+    """A forgotten parameter must not limit every key."""
+    prefix: bytes | None = request.query.get("prefix")
+    if prefix is None:
+        raise BadRequest("query parameter prefix: missing; an empty one stands for all keys")
+    request.audit_target = prefix.decode(errors="backslashreplace")
+    return prefix
+
+
+async def set_token_quota(request: Request) -> Response:
+    token_id = path_parameter(request, "id")
+    body = await read_body(request, TokenQuotaBody, '{"leases_max": 1000, "watches_max": 1000}')
+    if body == TokenQuotaBody():
+        raise BadRequest("body: needs leases_max or watches_max; DELETE removes a quota")
+    held = () if body.leases_max is None else await _uncharged_leases(request, token_id)
+    quota = TokenQuota(body.leases_max, body.watches_max)
+    return await _change(request, SetTokenQuota(token_id, quota, held))
+
+
+async def _uncharged_leases(request: Request, token_id: str) -> tuple[int, ...]:
+    noted = (await leader_read(request)).leases.noted
+    if token_id not in noted.counts:
+        return ()
+    return await asyncio.to_thread(tuple, islice(noted.copy().leases_of(token_id), HELD_LEASES_MAX))
+
+
+async def delete_token_quota(request: Request) -> Response:
+    token_id = path_parameter(request, "id")
+    await no_body(request)
+    return await _change(request, SetTokenQuota(token_id, None))
+
+
+async def _change(request: Request, command: SetPrefixQuota | SetTokenQuota) -> Response:
+    result = await write(request, command)
+    assert isinstance(result, QuotaChanged)
+    return json_response(200, schemas.QuotaChanged(revision=result.revision))

@@ -1,0 +1,198 @@
+"""Quotas and usage through both APIs, with a token for each of two teams."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
+
+import pytest
+
+from raftkv.api.telemetry import usage
+from raftkv.client import BadRequest, Client, NotFound, OverQuota
+from raftkv.config.limits import Limits
+from raftkv.etcd import messages_pb2 as etcd
+from raftkv.etcd.api import etcd_api
+from raftkv.etcd.errors import Code
+from raftkv.kv.operations import Put
+from raftkv.levels import WITH_QUOTAS
+from raftkv.net.tls.credentials import Security
+from raftkv.rest.admin import quotas
+from tests.contract.conftest import Node, start_node
+from tests.contract.tokens import SampleToken, install_token, make_token
+from tests.etcd.peers import Caller
+from tests.etcd.test_ledger import is_accepted, team, watch_stream
+from tests.waiting import until
+
+
+@pytest.fixture
+async def node() -> AsyncIterator[Node]:
+    node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
+    node.consensus.keep_history(level=WITH_QUOTAS)
+    node.consensus.leadership = replace(node.consensus.leadership, level=WITH_QUOTAS)
+    yield node
+    await node.close()
+
+
+def client_of(node: Node, token: SampleToken) -> Client:
+    return Client(f"http://127.0.0.1:{node.api.port}", token=token.text)
+
+
+@pytest.fixture
+async def admin(node: Node) -> AsyncIterator[Client]:
+    async with client_of(node, install_token(make_token(("admin", b"")), node)) as client:
+        yield client
+
+
+@pytest.fixture
+def shop(node: Node) -> SampleToken:
+    return team(node, b"shop/")
+
+
+@pytest.fixture
+async def caller(node: Node, shop: SampleToken) -> AsyncIterator[Caller]:
+    caller = Caller(node.api.port)
+    caller.use(shop.text)
+    async with asyncio.timeout(20):
+        yield caller
+    await caller.close()
+
+
+async def test_a_refusal_names_the_quota_and_raises_no_alarm(
+    node: Node, admin: Client, shop: SampleToken, caller: Caller
+) -> None:
+    alarms = (await admin.status())["alarms"]
+    await admin.set_prefix_quota("shop/", keys_max=0)
+    reply = await node.http("PUT", "/v1/kv/shop/k", b"v", shop.headers)
+    fields = [reply.json[name] for name in ("status", "code", "outcome", "quota", "limit", "size")]
+    assert fields == [409, "over_quota", "not_applied", "keys of prefix 'shop/'", 0, 1]
+    refused = await caller.call("/etcdserverpb.KV/Put", etcd.PutRequest(key=b"shop/k"), etcd.PutResponse)
+    assert refused == (Code.RESOURCE_EXHAUSTED, reply.json["detail"])
+    with pytest.raises(OverQuota):
+        async with admin.lock("shop/job"):
+            pass
+    assert not node.service.machine.leases.count
+    assert (await admin.status())["alarms"] == alarms
+    await admin.delete_prefix_quota("shop/")
+    assert (await node.http("PUT", "/v1/kv/shop/k", b"v", shop.headers)).status == 201
+    with pytest.raises(NotFound):
+        await admin.delete_prefix_quota("shop/")
+
+
+async def test_a_leak_of_leases_is_seen_and_stops_at_once(
+    node: Node, admin: Client, shop: SampleToken, caller: Caller
+) -> None:
+    async with client_of(node, shop) as client:
+        lease = await client.grant_lease(60)
+        await caller.call(
+            "/etcdserverpb.Lease/LeaseGrant", etcd.LeaseGrantRequest(TTL=60), etcd.LeaseGrantResponse
+        )
+        assert (await node.http("POST", "/v1/locks/shop%2Fa", b'{"ttl": 60}', shop.headers)).status == 200
+        (own,) = (await client.client_usage())["clients"]
+        assert (own["client"], own["name"], own["leases"]) == (shop.record.id, "t", 3)
+        await admin.set_token_quota(shop.record.id, leases_max=3)
+        with pytest.raises(OverQuota, match="would have 4 leases"):
+            await client.grant_lease(60)
+        assert (await node.http("POST", "/v1/locks/shop%2Fb", b"{}", shop.headers)).status == 409
+        await admin.grant_lease(60)
+        await client.end_lease(lease)
+        await client.grant_lease(60)
+        await admin.delete_token_quota(shop.record.id)
+        await client.grant_lease(60)
+
+
+async def test_the_watches_of_both_apis_share_a_quota(
+    node: Node, admin: Client, shop: SampleToken, caller: Caller
+) -> None:
+    stream = watch_stream(caller, shop)
+    assert await is_accepted(stream, b"shop/1")
+    await admin.set_token_quota(shop.record.id, watches_max=2)
+    assert [await is_accepted(stream, key) for key in (b"shop/2", b"shop/3")] == [True, False]
+    assert (await node.http("GET", "/v1/watch?prefix=shop/", None, shop.headers)).json["code"] == "over_quota"
+    assert not await is_accepted(watch_stream(caller, shop), b"shop/4")
+    with pytest.raises(OverQuota):
+        async with client_of(node, shop) as client:
+            await anext(aiter(client.watch("shop/")))
+    assert await is_accepted(watch_stream(caller, team(node, b"search/")), b"search/1")
+    stream.cancel()
+    await until(lambda: not node.api.ledger.watches_of(shop.record.id))
+    assert await is_accepted(watch_stream(caller, shop), b"shop/1")
+
+
+async def test_a_team_sees_only_the_quotas_that_concern_it(
+    node: Node, admin: Client, shop: SampleToken
+) -> None:
+    for prefix in ("", "search/", "shop/carts/"):
+        await admin.set_prefix_quota(prefix, bytes_max=100)
+    for token in (shop, team(node, b"search/")):
+        await admin.set_token_quota(token.record.id, leases_max=5)
+    async with client_of(node, shop) as client:
+        await client.put("shop/carts/1", "tea")
+        own = await client.quotas()
+    assert [(each["prefix"], each["bytes"]) for each in own["prefixes"]] == [("", 15), ("shop/carts/", 15)]
+    assert [each["token"] for each in own["tokens"]] == [shop.record.id]
+    everything = await admin.quotas()
+    assert (len(everything["prefixes"]), len(everything["tokens"])) == (3, 2)
+
+
+@pytest.mark.parametrize(
+    ("target", "body", "reason"),
+    [
+        ("prefix", b'{"keys_max": 1}', "prefix: missing"),
+        ("prefix?prefix=a", b"{}", "needs bytes_max or keys_max"),
+        ("prefix?prefix=a", b'{"keys_max": -1}', "keys_max"),
+        ("tokens/beef", b"{}", "needs leases_max or watches_max"),
+    ],
+)
+async def test_a_malformed_quota_is_rejected(node: Node, target: str, body: bytes, reason: str) -> None:
+    headers = install_token(make_token(("admin", b"")), node).headers
+    reply = await node.http("PUT", f"/v1/quotas/{target}", body, headers)
+    assert (reply.status, reason in reply.json["detail"]) == (400, True)
+
+
+async def test_nothing_new_is_logged_while_a_member_is_older(node: Node, shop: SampleToken) -> None:
+    node.consensus.leadership = replace(node.consensus.leadership, level=WITH_QUOTAS - 1)
+    headers = install_token(make_token(("admin", b"")), node).headers
+    reply = await node.http("PUT", "/v1/quotas/prefix?prefix=a", b'{"keys_max": 1}', headers)
+    assert "upgrade all members" in reply.json["detail"]
+    assert (await node.http("POST", "/v1/leases", b'{"ttl": 60}', shop.headers)).status == 201
+    assert (await node.http("POST", "/v1/locks/shop%2Fa", b"{}", shop.headers)).status == 200
+    assert max(command.level for command in node.consensus.proposed) < WITH_QUOTAS
+
+
+async def test_usage_takes_a_turn_for_each_block_and_shows_one_revision(
+    node: Node, admin: Client, shop: SampleToken, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = node.service.machine
+    for number in range(1_000):
+        machine.apply(machine.applied_index + 1, 0, Put(b"shop/%d/%03d" % (number % 3, number), b""))
+    revision, next_turn = machine.revision, quotas._next_turn
+
+    async def write_meanwhile(request: object) -> None:
+        await admin.put(f"shop/9/{machine.revision}", "")
+        await next_turn(request)
+
+    monkeypatch.setattr(quotas, "_next_turn", write_meanwhile)
+    async with client_of(node, shop) as client:
+        counted = await client.usage("shop/", limit=1, by="keys")
+        with pytest.raises(BadRequest, match="forbidden"):
+            await client.usage("")
+    assert machine.revision >= revision + 3
+    largest = {"prefix": "shop/0/", "keys": 334, "bytes": 3_340}
+    total = {"prefix": "shop/", "keys": 1_000, "bytes": 10_000}
+    assert counted == {"revision": revision, **total, "folders": [largest], "folders_total": 3}
+
+
+async def test_only_the_fullest_quotas_and_the_largest_clients_are_exported(
+    node: Node, admin: Client
+) -> None:
+    await admin.put("5/k", "")
+    for number in range(usage.QUOTAS_MAX + 5):
+        await admin.set_prefix_quota(f"{number}/", keys_max=number)
+        node.api.pipeline.turns.spent(f"10.0.0.{number}", 0.002 + number / 1_000)
+    node.api.pipeline.turns.spent("10.0.1.1", 100.0)
+    metrics = await admin.metrics()
+    assert metrics.count("raftkv_owner_quota_limit{") == usage.QUOTAS_MAX
+    assert 'raftkv_owner_quota_used{owner="5/",what="keys"} 1' in metrics
+    assert metrics.count("raftkv_client_busy_seconds_total{") == usage.CLIENTS_MAX
+    assert 'raftkv_client_busy_seconds_total{client="10.0.1.1"} 100' in metrics

@@ -1,0 +1,46 @@
+"""Quotas hold under every fault, and the simulation detects their mutants."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from raftkv.kv.machine import Machine
+from raftkv.kv.quotas import Account, QuotaTable
+from tests.seeds import seeds
+from tests.sim.mutants import Edit, Mutant, planted, read_sources
+from tests.sim.quotas import run_quotas
+
+pytestmark = pytest.mark.interpreted  # It patches the engine.
+
+MUTANTS = {
+    "a delete frees nothing": Edit(Machine, "remove", "self.quotas.charge(key, old, DELETED)", "pass"),
+    "a range delete frees nothing": Edit(Machine, "remove_range", "self.quotas.release_run(run)", "pass"),
+    "a transaction ignores its ranges": Edit(QuotaTable, "charge_all", "in changes.runs", "in ()"),
+    "a snapshot is not recounted": Edit(QuotaTable, "load", "account.used.add(used)", "pass"),
+    "a copy counts from zero": Edit(QuotaTable, "copy_derived", "replace(account.used)", "Usage()"),
+    "one key too many": Edit(Account, "refusal", "used.keys + keys > quota.keys", "used.keys > quota.keys"),
+    "a refusal leaves a lease": Edit(Machine, "write", "self.leases.remove_if_unused(lease_of(new))", "pass"),
+}
+
+
+def test_usage_equals_a_recount_and_no_quota_is_exceeded() -> None:
+    counts: Counter[str] = Counter()
+    for seed in seeds(10):
+        result = run_quotas(seed)
+        assert result.violation is None, f"seed {seed}: {result.message}"
+        counts.update(result.counts)
+    refusals = (f"{kind} refused" for kind in ("Put", "Transaction", "GrantOwnedLease", "OwnedClaim"))
+    for event in (*refusals, "expiries that freed a quota", "snapshots installed", "restored with quotas"):
+        assert counts[event], event
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_planted_bug_is_found(name: str) -> None:
+    mutant = Mutant(name, name, (MUTANTS[name],))
+    read_sources([mutant])
+    with planted(mutant):
+        violation = next(filter(None, (run_quotas(seed).violation for seed in range(50))), None)
+    assert violation in ("usage", "quota", "refusal", "state-machine safety")
