@@ -23,14 +23,12 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple, NoReturn
 from urllib.parse import quote
-
-import msgspec
 
 from raftkv.errors import Forbidden, RateLimited
 from raftkv.kv.operations.operation import KeyRole
@@ -46,11 +44,14 @@ QUOTED_BYTES_MAX = 80  # characters of a decoded prefix in an error
 
 @dataclass(slots=True)
 class Validity:
-    """When a caller was last known to be valid. The token cache owns it, and advances it for as long as the
-    caller's token is unchanged. A caller shares it with its copies, so all of them end together."""
+    """When a caller was last known to be current. The token cache owns it, and advances it for as long as the
+    caller's token and permissions are unchanged. A caller shares it with its copies."""
 
-    epoch: object  # The caller is valid while this is the cache's epoch.
+    epoch: object  # The caller is current while this is the cache's epoch.
     switches: int  # how often authentication had been enabled or disabled when the caller was made
+    # A caller passes this on to its successor if whoever has authenticated as the one may act as the other.
+    # That is so after a change of roles, but not after one of the password.
+    credentials: object = field(default_factory=object)
 
 
 _UNTRACKED = Validity(epoch=object(), switches=0)  # of a caller that no cache vouches for
@@ -58,7 +59,7 @@ _NO_ROLES: Mapping[str, Role] = {}
 
 
 class Caller:
-    """A token's permissions, precomputed for fast checks. They may widen (`try_update`), but never narrow.
+    """A token's permissions, precomputed for fast checks. When they change, the token gets a new caller.
 
     A token can be bound to the token that created it, its `maker`. It then expires no later than the maker,
     and its operations also count against the maker's rate limit.
@@ -88,7 +89,7 @@ class Caller:
         maker: Caller | None = None,
         validity: Validity = _UNTRACKED,
     ) -> None:
-        """`roles` are all roles that the cluster has defined, by name."""
+        """`roles` are the cluster's custom roles by name, or at least those that the token names."""
         self.token = token
         self.id = token.id
         self.name = quote(token.name, safe="@") if isinstance(token, User) else token.name  # safe in logs
@@ -131,20 +132,18 @@ class Caller:
         caller.is_sign_in = True
         return caller
 
-    def try_update(self, token: Token, roles: Mapping[str, Role], maker: Caller | None) -> bool:
-        """Takes on the token's current record and roles, if they differ at most by further key ranges.
-        Otherwise it changes nothing and returns False, and the token needs a new caller."""
-        before = self.token
-        if isinstance(before, User) and isinstance(token, User):  # Only what the roles permit matters.
-            before = msgspec.structs.replace(before, roles=token.roles)
-        if token != before or maker is not self._maker:
-            return False
-        if _expanded_grants(token, roles, maker) != self.grants:
-            return False
-        if not self.ranges.widen(_permitted_ranges(token, roles, self.grants, maker)):
-            return False
-        self.token = token
-        return True
+    def in_place_of(self, earlier: Caller) -> Caller:
+        """Returns this caller, limited to the certificate or the sign-in that `earlier` has presented."""
+        return (self.signed_in_until if earlier.is_sign_in else self.until)(earlier.expires_s)
+
+    def is_equivalent(self, other: Caller) -> bool:
+        """Whether both have the same record, maker and permissions."""
+        return (
+            self.token == other.token
+            and self._maker is other._maker
+            and self.grants == other.grants
+            and self.ranges.permissions == other.ranges.permissions
+        )
 
     def check_key(self, role: KeyRole, key: bytes) -> None:
         """Raises Forbidden."""
@@ -166,9 +165,22 @@ class Caller:
 
     def check_between(self, role: KeyRole, start: bytes, end: bytes | None) -> None:
         """Raises Forbidden unless every key with `start <= key < end` is permitted."""
-        prefix = beginning(start, end)
-        if not (self._has_prefix(role, prefix) or self.ranges.covers(role, start, end)):
-            self._deny(role, f"the key or prefix {_quoted(prefix)}")
+        if not self.may_between(role, start, end):
+            self._deny(role, f"the key or prefix {_quoted(beginning(start, end))}")
+
+    def may_between(self, role: KeyRole, start: bytes, end: bytes | None) -> bool:
+        return self._has_prefix(role, beginning(start, end)) or self.ranges.covers(role, start, end)
+
+    def may_write_each(self, first_key_from: Callable[[bytes], bytes | None]) -> bool:
+        """Whether every key of a sorted set may be written. `first_key_from(start)` returns its first key at
+        or above `start`, or None. Each step skips a whole grant, so the size of the set does not matter."""
+        start: bytes | None = b""
+        while start is not None and (key := first_key_from(start)) is not None:
+            if not self.may("write", key):
+                return False
+            prefix = min(filter(key.startswith, self.writes), key=len, default=None)
+            start = self.ranges.end_of("write", key) if prefix is None else prefix_end(prefix)
+        return True
 
     def _has_prefix(self, role: KeyRole, prefix: bytes) -> bool:
         return prefix.startswith(self.reads if role == "read" else self.writes)
@@ -259,15 +271,10 @@ class KeyRanges:
         limit = spans[at - 1].end
         return limit is None or (end is not None and start < limit and end <= limit)
 
-    def widen(self, permissions: tuple[Permission, ...]) -> bool:
-        """Switches to `permissions` if they cover all of the current ones. Returns whether it did."""
-        if permissions == self.permissions:
-            return True
-        other = KeyRanges(permissions)
-        if not all(other.covers(role, *span) for role, spans in self.spans.items() for span in spans):
-            return False
-        self.permissions, self.spans = other.permissions, other.spans
-        return True
+    def end_of(self, role: KeyRole, key: bytes) -> bytes | None:
+        """Returns the end of the span that has this key. There must be one."""
+        spans = self.spans[role]
+        return spans[bisect_right(spans, key, key=_start) - 1].end
 
 
 class TokenBucket:

@@ -15,12 +15,12 @@ Each kind of token is verified in its own way:
 The last two prove only an identity. They get the permissions of the cluster's token for that identity.
 
 This node may not have applied a new token yet, so it passes a read barrier before it calls one unknown.
-Ids are not secret, so an unknown one is rejected without scrypt. A known one waits for `hasher.py`, with a
+Ids are not secret, so an unknown one is rejected without scrypt. A known one goes to `hasher.py`, with a
 share of its queue for each address and id.
 
-A node rejects a revoked token as soon as it has applied the revocation. Each change of the tokens begins a
-new *epoch*, and only the callers that are still valid move to it. So a request that has waited, such as a
-watch or a linearizable read, notices a revocation with one comparison (`recheck_token`).
+A node rejects a revoked token as soon as it has applied the revocation. A request that has waited, such as a
+watch or a linearizable read, asks for its token's `current_rights`. While no token has changed, that is one
+comparison.
 
 Tokens expire by this node's wall clock.
 """
@@ -51,8 +51,8 @@ class Unverified(Exception):
 
 
 class Superseded(Unauthenticated):
-    """A request has outlived the password or the permissions that it was admitted with, but its user or token
-    still exists. `successor` has the current permissions, which the client gets by authenticating again."""
+    """A request has outlived the credentials or permissions that it was admitted with, but its user or token
+    still exists. `successor` has the current permissions, with which the client can begin again."""
 
     def __init__(self, successor: Caller) -> None:
         super().__init__(str(unknown_token()), presented=True)
@@ -96,12 +96,10 @@ class Guard:
     def caller(self, authorization: str | None) -> Caller:
         """Returns the caller for an `Authorization` header. Raises Unauthenticated or Unverified."""
         text = bearer(authorization)
-        self._cache.catch_up()
-        verdicts = self._cache.verdicts
-        digest = verdicts.digest(text)
-        caller = verdicts.valid.get(digest)
+        digest = self._cache.digest(text)
+        caller = self._cache.accepted(digest)
         if caller is None:
-            if digest in verdicts.invalid or not self._recognizes(text):
+            if self._cache.is_rejected(digest) or not self._recognizes(text):
                 raise unknown_token()
             raise Unverified
         self.check_time(caller)
@@ -163,13 +161,17 @@ class Guard:
         if caller.bucket is not None:
             caller.bucket.take(time.monotonic())
 
-    def recheck_token(self, caller: Caller) -> None:
-        """Raises Unauthenticated if the token is no longer valid. Call this after a wait."""
-        epoch = self.current()  # must come first, since it renews the callers' epochs
-        if caller.validity.epoch is not epoch:
-            raise self._outdated(caller)
+    def current_rights(self, caller: Caller) -> Caller:
+        """Returns `caller`, or its successor if its permissions have changed. Raises Unauthenticated if the
+        token is no longer valid. Call this after a wait."""
+        if caller.validity.epoch is not self.current():
+            successor = self._cache.successor(caller)
+            if successor is None:
+                raise self._outdated(caller)
+            caller = successor
         if not caller.is_sign_in:  # The expiry of a sign-in ends no request that has already begun.
             self.check_time(caller)
+        return caller
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
         """Replaces the cluster secrets. If one is gone, all clients whose tokens it may have signed must
@@ -187,8 +189,8 @@ class Guard:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _outdated(self, caller: Caller) -> Unauthenticated:
-        """Returns the error for a caller of an earlier epoch. It has no successor if its token is gone, or if
-        authentication has been switched off or on since."""
+        """Returns the error for a caller whose credentials have ended. It has no successor if its token is
+        gone, or if authentication has been switched off or on since."""
         successor = self._cache.by_id(caller.id)
         if successor is None or successor.validity.switches != caller.validity.switches:
             return unknown_token()
@@ -204,7 +206,7 @@ class Guard:
 
     async def _wait_for_verdict(self, text: str, address: str, deadline: Deadline) -> None:
         """Verifies the token in a task, which all requests with that token share."""
-        digest = self._cache.verdicts.digest(text)
+        digest = self._cache.digest(text)
         task = self._verifying.get(digest)
         if task is None:
             task = asyncio.create_task(self._verify(digest, text, address))
@@ -237,18 +239,17 @@ class Guard:
             await self._refresh()  # if this fails, the token is not cached as invalid
         caller = self._cache.by_id(token_id)
         if caller is None:
-            self._cache.verdicts.reject(digest, token=None)
+            self._cache.reject(digest, token=None)
             return
         if isinstance(caller.token, User) and SIGN_IN_SECRET.fullmatch(secret):
             await self._verify_sign_in(digest, token_id, secret)
             return
         is_valid = await self.hasher.verify(secret, caller.token, f"{address} {token_id}")
-        if self._cache.by_id(token_id) is not caller:
-            return  # The token has changed meanwhile, so the verdict is about an old record.
+        # If the token has changed meanwhile, the cache notices that the verdict is about an old record.
         if is_valid:
-            self._cache.verdicts.accept(digest, caller)
+            self._cache.accept(digest, caller)
         else:
-            self._cache.verdicts.reject(digest, caller.token)
+            self._cache.reject(digest, caller.token)
 
     async def _verify_sign_in(self, digest: bytes, user_id: str, secret: bytes) -> None:
         caller = self._caller_for_sign_in(user_id, secret)
@@ -257,7 +258,7 @@ class Guard:
             caller = self._caller_for_sign_in(user_id, secret)
         if caller is None:
             raise unknown_token()
-        self._cache.accept_sign_in(digest, caller)
+        self._cache.accept(digest, caller)
 
     def _caller_for_sign_in(self, user_id: str, secret: bytes) -> Caller | None:
         """Returns None if the signature does not match. Raises Unauthenticated if the user is gone."""
@@ -293,7 +294,7 @@ class Guard:
                 "`raftkv token create` creates one",
                 presented=True,
             )
-        self._cache.verdicts.accept(digest, caller.until(expires_s))
+        self._cache.accept(digest, caller.until(expires_s))
 
 
 def bearer(authorization: str | None) -> str:

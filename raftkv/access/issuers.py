@@ -104,7 +104,8 @@ class Issuers:
             if not isinstance(issuer, str) or issuer not in self._keys:
                 raise jwt.InvalidIssuerError(f"its issuer is {issuer!r}, which this node doesn't trust")
             keys = await self._keys[issuer].get(header.get("kid"))
-            return await hasher.run(lambda: self._verify(text, issuer, header.get("alg"), keys), client)
+            algorithm = header.get("alg")
+            return await hasher.check_signature(lambda: self._verify(text, issuer, algorithm, keys), client)
         except (jwt.PyJWTError, ValueError, RecursionError) as error:
             raise Unauthenticated(f"the identity token is refused: {error}", presented=True) from error
 

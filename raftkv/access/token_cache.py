@@ -1,30 +1,36 @@
-"""What the guard remembers: a caller for each of the cluster's tokens, and the verdicts on presented ones.
+"""What the guard remembers: a caller for each token in use, and the verdicts on presented tokens.
 
-Both are derived from the replicated token table. When that changes, they keep what the change did not touch,
-so that creating one token neither ends the others' watches nor costs each of them another scrypt.
-
-Each change begins a new *epoch*, and only the callers that are still valid move to it. So a request that
-holds a caller can check it with one comparison.
+Both are derived from the replicated token table. Each change of the table begins a new *epoch*, and does
+nothing else. A caller or a verdict of an earlier epoch is compared with its own record when it is next
+needed, and moves to the new epoch if that is unchanged. So a change costs the same however many tokens there
+are, and a request that holds a caller can usually check it with one comparison.
 """
 
 from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from raftkv.access.caller import Caller, Validity
-from raftkv.kv.tokens import CERTIFICATE, IdentityToken, Token, TokenTable, User
+from raftkv.kv.tokens import CERTIFICATE, TOKENS_MAX, IdentityToken, Token, TokenTable, User
 
 T = TypeVar("T")
 
 REMEMBERED_MAX = 4_096  # valid verdicts, and as many invalid ones; an evicted token is verified again
+CALLERS_MAX = 2 * TOKENS_MAX  # Then those of revoked tokens are dropped, which are at least half.
 
 
 class TokenCache:
     """The callers and verdicts of one `Guard`. `tokens` returns the table of the applied state. Each lookup
-    of a caller first catches up with it."""
+    first catches up with it.
+
+    A verdict is the result of verifying a token that a client has presented. It is filed under the token's
+    `digest`, so the cache holds no secret.
+    """
 
     def __init__(self, tokens: Callable[[], TokenTable]) -> None:
         self._tokens = tokens
@@ -32,133 +38,137 @@ class TokenCache:
         # The epoch ends when a snapshot replaces this table, its version changes, or callers are dropped.
         self._table = TokenTable()
         self._version = self._table.version
-        self._has_dropped_callers = False
 
-        self._callers: dict[str, Caller] = {}  # by token id; the fields below refer only to these
-        self._users: dict[str, Caller] = {}  # by name
-        self._identities: dict[tuple[str, str], Caller] = {}  # by issuer and subject
-        self._signed_in: set[str] = set()  # the ids of users whose expiring tokens this node has accepted
-        self.verdicts = Verdicts()  # as of the last `catch_up`
+        self._callers: dict[str, Caller] = {}  # the latest of each token, by id
+        self._signed_in: set[str] = set()  # those of their ids whose expiring tokens this node has accepted
+
+        # The two kinds of verdicts are bounded separately, so that guessing can't evict a valid one.
+        self._valid: dict[bytes, Caller] = {}
+        self._invalid: dict[bytes, object] = {}  # the record that it failed against, or else the epoch
+        self._digest_key = secrets.token_bytes(32)
 
     def catch_up(self) -> object:
         """Begins a new epoch if the tokens have changed. Returns the current epoch."""
         table = self._tokens()
-        if table is not self._table or table.version != self._version or self._has_dropped_callers:
-            self._begin_epoch(table)
+        if table is not self._table or table.version != self._version:
+            self._table, self._version, self._epoch = table, table.version, object()
         return self._epoch
 
     def by_id(self, token_id: str) -> Caller | None:
-        self.catch_up()
-        return self._callers.get(token_id)
+        """Returns the token's current caller, or None if the token or one that it ends with is gone."""
+        epoch = self.catch_up()
+        outdated: dict[str, Token] = {}  # the token, its maker, and so on, up to one that is current
+        caller = None
+        while token_id:
+            cached = self._callers.get(token_id)
+            if cached is not None and cached.validity.epoch is epoch:
+                caller = cached
+                break
+            token = self._table.get(token_id)
+            if token is None or token_id in outdated:
+                return None
+            outdated[token_id] = token
+            token_id = token.ends_with
+        for token in reversed(outdated.values()):
+            caller = self._renew(token, maker=caller)
+        return caller
 
     def by_user_name(self, name: str) -> Caller | None:
-        self.catch_up()
-        return self._users.get(name)
+        user = self._tokens().user(name)
+        return None if user is None else self.by_id(user.id)
 
     def by_identity(self, identities: Sequence[tuple[str, str]], user_name: str) -> Caller | None:
         """Returns the caller of the first (issuer, subject) that has a token, or else the named user."""
-        self.catch_up()
         for identity in identities:
-            if identity in self._identities:
-                return self._identities[identity]
-        return self._users.get(user_name) if user_name else None
+            token = self._tokens().of_identity(*identity)
+            if token is not None and (caller := self.by_id(token.id)) is not None:
+                return caller
+        return self.by_user_name(user_name) if user_name else None
 
-    def accept_sign_in(self, digest: bytes, caller: Caller) -> None:
-        """Remembers a user's expiring token as valid, and notes the user for `forget_sign_ins`."""
-        self._signed_in.add(caller.id)
-        self.verdicts.accept(digest, caller)
+    def successor(self, caller: Caller) -> Caller | None:
+        """Returns the caller itself if it is still current, or else one with its token's current permissions.
+        Returns None if its client has to authenticate again."""
+        latest = self.by_id(caller.id)
+        if latest is None or latest.validity.credentials is not caller.validity.credentials:
+            return None
+        return caller if latest.validity is caller.validity else latest.in_place_of(caller)
+
+    def _renew(self, token: Token, maker: Caller | None) -> Caller:
+        """Returns the token's caller for this epoch. That is the old one if possible, which keeps the state
+        of its rate limit."""
+        table = self._table
+        names = (*(grant.role for grant in token.grants), *(token.roles if isinstance(token, User) else ()))
+        roles = {role.name: role for role in map(table.role, names) if role is not None}
+        validity = Validity(self._epoch, table.state.switches)
+        caller, old = Caller(token, roles, maker=maker, validity=validity), self._callers.get(token.id)
+        # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
+        if old is not None and old.validity.switches == validity.switches:
+            if old.is_equivalent(caller):
+                old.validity.epoch = self._epoch
+                return old
+            if _has_same_secret(old.token, token):
+                validity.credentials = old.validity.credentials
+        if len(self._callers) >= CALLERS_MAX:
+            self._drop_callers([token_id for token_id in self._callers if table.get(token_id) is None])
+        self._callers[token.id] = caller
+        return caller
 
     def forget_sign_ins(self) -> None:
         """Makes every user who has presented an expiring token authenticate again."""
-        self._drop_callers(self._signed_in)  # The verdicts on sign-ins end with the epoch anyway.
+        self._drop_callers(list(self._signed_in))
+        self._epoch = object()
 
     def forget_certificates(self) -> None:
         """Makes every client that may have used a certificate authenticate again."""
-        ids = {caller.id for (issuer, _), caller in self._identities.items() if issuer == CERTIFICATE}
-        ids.update(caller.id for caller in self._users.values())  # A common name may be any user's.
-        self.verdicts.forget(ids)
-        self._drop_callers(ids)
+        self._drop_callers([id for id, caller in self._callers.items() if _takes_certificate(caller.token)])
+        self._epoch = object()
 
     def _drop_callers(self, ids: Collection[str]) -> None:
-        """Invalidates these callers although their tokens are unchanged. The next epoch has new ones."""
-        self._callers = {caller.id: caller for caller in self._callers.values() if caller.id not in ids}
-        self._has_dropped_callers = True
-
-    def _begin_epoch(self, table: TokenTable) -> None:
-        self._epoch = object()
-        self._table, self._version, self._has_dropped_callers = table, table.version, False
-        self._callers = self._renew_callers(table)
-        self._users, self._identities = {}, {}
-        for caller in self._callers.values():
-            if isinstance(caller.token, User):
-                self._users[caller.token.name] = caller
-            if isinstance(caller.token, IdentityToken):
-                self._identities[caller.token.identity] = caller
-        self._signed_in &= self._callers.keys()
-        self.verdicts.keep_unchanged(self._callers)
-
-    def _renew_callers(self, table: TokenTable) -> dict[str, Caller]:
-        """Returns a caller of the new epoch for each token. A token keeps its caller if possible, and thus
-        its watches and the state of its rate limit."""
-        roles, switches = table.roles, table.state.switches
-        # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
-        reusable = {old.id: old for old in self._callers.values() if old.validity.switches == switches}
-        callers: dict[str, Caller] = {}
-        for token in table.makers_first():
-            maker = callers.get(token.ends_with)
-            caller = reusable.get(token.id)
-            if caller is not None and caller.try_update(token, roles, maker):
-                caller.validity.epoch = self._epoch
-            else:
-                caller = Caller(token, roles, maker=maker, validity=Validity(self._epoch, switches))
-            callers[token.id] = caller
-        return callers
-
-
-class Verdicts:
-    """The results of verifying the tokens that clients have presented, by `digest`. It holds no secret.
-
-    Valid and invalid ones are bounded separately, so that guessing can't evict a valid one."""
-
-    def __init__(self) -> None:
-        self.valid: dict[bytes, Caller] = {}
-        self.invalid: dict[bytes, Token | None] = {}  # the record that it failed against, if its id has one
-        self._key = secrets.token_bytes(32)
+        """From the next epoch on, these callers have no `successor`."""
+        for token_id in ids:
+            del self._callers[token_id]
+        self._signed_in.difference_update(ids)
 
     def digest(self, text: str) -> bytes:
         """Returns a keyed hash, so that the timing of a lookup reveals nothing about the token."""
-        return hashlib.blake2b(text.encode(), key=self._key, digest_size=16).digest()
+        return hashlib.blake2b(text.encode(), key=self._digest_key, digest_size=16).digest()
 
     def accept(self, digest: bytes, caller: Caller) -> None:
-        _remember(self.valid, digest, caller)
+        if caller.is_sign_in:
+            self._signed_in.add(caller.id)
+        _remember(self._valid, digest, caller)
 
     def reject(self, digest: bytes, token: Token | None) -> None:
-        _remember(self.invalid, digest, token)
+        """`token` is the record with the presented id. If there is none, any change may bring one."""
+        _remember(self._invalid, digest, self.catch_up() if token is None else token)
 
-    def forget(self, ids: Collection[str]) -> None:
-        self.valid = {digest: caller for digest, caller in self.valid.items() if caller.id not in ids}
+    def accepted(self, digest: bytes) -> Caller | None:
+        """Returns the caller of a token that is known to be valid, with its current permissions."""
+        caller = self._valid.get(digest)
+        if caller is None or caller.validity.epoch is self.catch_up():
+            return caller
+        caller = self.successor(caller)
+        if caller is None:
+            del self._valid[digest]
+        else:
+            self._valid[digest] = caller
+        return caller
 
-    def keep_unchanged(self, callers: Mapping[str, Caller]) -> None:
-        """Keeps the verdicts whose record is still the same, and gives them the current permissions."""
-        valid = {}
-        for digest, caller in self.valid.items():
-            # A sign-in may have lost its signing key, and is cheap to verify again.
-            if caller.is_sign_in or not _is_current(caller.token, callers):
-                continue
-            latest = callers[caller.id]
-            is_same_caller = latest.validity is caller.validity
-            valid[digest] = caller if is_same_caller else latest.until(caller.expires_s)
-        self.valid = valid
-        # An id that had no record may have one now, so such a verdict is dropped too.
-        self.invalid = {
-            digest: token
-            for digest, token in self.invalid.items()
-            if token is not None and _is_current(token, callers)
-        }
+    def is_rejected(self, digest: bytes) -> bool:
+        epoch, against = self.catch_up(), self._invalid.get(digest)
+        return self._table.get(against.id) == against if isinstance(against, Token) else against is epoch
 
 
-def _is_current(token: Token, callers: Mapping[str, Caller]) -> bool:
-    return token.id in callers and callers[token.id].token == token
+def _has_same_secret(before: Token, after: Token) -> bool:
+    """Whether two records differ at most in a user's roles, which is the only change that keeps a verdict."""
+    if isinstance(before, User) and isinstance(after, User):
+        before = replace(before, roles=after.roles)
+    return before == after
+
+
+def _takes_certificate(token: Token) -> bool:
+    """A certificate's common name may be any user's."""
+    return isinstance(token, User) or (isinstance(token, IdentityToken) and token.issuer == CERTIFICATE)
 
 
 def _remember(cache: dict[bytes, T], digest: bytes, entry: T) -> None:

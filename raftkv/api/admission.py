@@ -1,11 +1,10 @@
-"""Authenticates and authorizes each request: first its route, then each operation in it.
+"""Authenticates each request, and authorizes its route. `authorization.py` goes on to its operations.
 
     check_site        checks the Origin and Host headers                            403, 421
     check_cluster     checks that the client has not seen this cluster's successor  503
     identify          checks the token, before any other work on the request        401, 429
     admit             checks the route's `access`, before the body is read          403
-    check_operation   checks a transaction, a line of a batch, or any write         403
-    recheck_token     checks the token again after a wait, in case it was revoked   401
+    current_rights    checks the token again after a wait, in case it was revoked   401
 
 `access/caller.py` defines the required permissions. A route without an `access` is denied. Checks that depend
 on stored data are made where that is read: see `authorization.py` for leases, and `rest/admin/access.py` for
@@ -26,7 +25,6 @@ from raftkv.access.certificates import Certificate, Notes
 from raftkv.access.guard import Guard, Unverified
 from raftkv.api.routes import POSTED, Route
 from raftkv.errors import Forbidden, NotReady, RaftkvError, RateLimited, Unauthenticated
-from raftkv.kv.operations import Command, Get, GetRange
 from raftkv.kv.operations.operation import KeyRole, Rights
 from raftkv.service.kv_service import KVService
 from raftkv.service.lock_queue import lock_prefix
@@ -206,16 +204,10 @@ class Admission:
         self.audit.check_touched(touched)
         return touched
 
-    def check_operation(self, caller: Caller, operation: Command | Get | GetRange) -> None:
-        """Raises Forbidden, or Unauthenticated if the token has been revoked in the meantime."""
-        if self.guard is not None:
-            self._guard.recheck_token(caller)
-            operation.permit(caller)
-
-    def recheck_token(self, caller: Caller) -> None:
-        """Raises Unauthenticated if the token is no longer valid."""
-        if self.guard is not None:
-            self._guard.recheck_token(caller)
+    def current_rights(self, caller: Caller) -> Caller:
+        """Returns `caller`, or its successor if its permissions have changed. What the old one was permitted
+        must then be checked again. Raises Unauthenticated if the token is no longer valid."""
+        return caller if self.guard is None else self._guard.current_rights(caller)
 
     def audit_denial(self, caller: Caller, what: str, error: RaftkvError, request_id: str) -> None:
         """Records the error in the audit log if it is a denial. Call this with every error."""

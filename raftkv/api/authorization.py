@@ -6,6 +6,9 @@ The two belong together, because authorization finds the keys that the audit log
     permit            checks one operation from the body, and adds its keys to `Request.touched`
     audit_keys        records those keys once the status is known, and clears `Request.touched`
 
+After a wait, `Request.recheck_rights` repeats the checks of the route and of the latest operation, if the
+token's rights have changed.
+
 A request that was relayed is audited by the leader. A denial is audited by `Admission.audit_denial`.
 
 Two checks depend on replicated state. A lease has no owner: whoever may write all of its keys may use it, so
@@ -23,34 +26,59 @@ from raftkv.access.audit import Touched
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Guard
 from raftkv.api.admission import Admission
-from raftkv.api.request import Request, key_of
+from raftkv.api.request import Request, guarded_key
 from raftkv.errors import Forbidden
 from raftkv.kv.operations import Command, EndLease, Get, GetRange, Put
 from raftkv.service.kv_service import KVService
 
 DENIED: Final = frozenset({401, 403, 429})  # These statuses have an audit event of their own.
-ONE_KEY: Final = frozenset({"read_key", "write_key", "read_lock"})  # values of `Route.access`
 
 
 def authorize_route(request: Request) -> None:
     """Authorizes the route and the query. `permit` authorizes the operations in the body."""
     admission, route = request.pipeline.admission, request.route
-    key = key_of(request) if route.access in ONE_KEY and admission.guard is not None else None
+    key = None if admission.guard is None else guarded_key(request)
     admission.admit(request.caller, route, key, request.query)
     request.touched = admission.begin_audit(route, key, request.query)
 
 
 def permit(request: Request, operation: Command | Get | GetRange) -> None:
-    """Authorizes an operation, and notes its keys for the audit log. Raises Forbidden, Unauthenticated or
-    NotAudited."""
+    """Authorizes the operation that the request is about to run, and notes its keys for the audit log. Raises
+    Forbidden, Unauthenticated or NotAudited."""
+    request.permitted = operation
+    permit_another(request, operation)
+
+
+def permit_another(request: Request, operation: Command | Get | GetRange) -> None:
+    """Like `permit`, but `Request.permitted` stays what is checked again after a wait."""
     admission, touched = request.pipeline.admission, request.touched
     if admission.guard is not None:
-        admission.check_operation(request.caller, operation)
+        request.recheck_rights()
+        operation.permit(request.caller)
     if touched is not None and request.route.access == "operations":  # Other routes name their own keys.
         request.touched = None  # Nothing is recorded if the audit log refuses these keys.
         operation.permit(touched)
         admission.audit.check_touched(touched)
         request.touched = touched
+
+
+class RouteRights:
+    """Does the job of `Request.recheck_rights` for a response that outlives its request, as a watch does. The
+    route and the query must name all of its keys."""
+
+    __slots__ = ("_admission", "_caller", "_query", "_route")
+
+    def __init__(self, request: Request) -> None:
+        self._admission = request.admission
+        self._caller = request.caller
+        self._route = request.route
+        self._query = request.query
+
+    def recheck(self) -> None:
+        caller = self._admission.current_rights(self._caller)
+        if caller is not self._caller:
+            self._admission.admit(caller, self._route, None, self._query)
+            self._caller = caller
 
 
 def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:
@@ -64,9 +92,12 @@ def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:
     """
     if request.admission.guard is None or not request.service.leads:
         return  # the leader checks again, with the newest state
-    check = partial(permit, request) if ends else partial(request.admission.check_operation, request.caller)
-    audits_each_key = ends and request.touched is not None  # `permit` notes the keys for the audit log.
-    _check_lease_keys(request.service, request.caller, lease, check, per_key=audits_each_key)
+    request.recheck_rights()
+    _check_lease_keys(request.service, request.caller, lease)
+    leases = request.service.machine.leases
+    if ends and request.touched is not None and leases.get(lease) is not None:
+        for key in leases.keys_of(lease):
+            permit_another(request, Put(key, b""))  # This notes the key for the audit log.
 
 
 def permit_renewal(request: Request, ids: Iterable[int]) -> None:
@@ -75,30 +106,16 @@ def permit_renewal(request: Request, ids: Iterable[int]) -> None:
     if not request.may_forward:
         request.service.check_leads()
     if request.admission.guard is not None:
+        request.recheck_rights()
         for lease in ids:
-            _check_lease_keys(
-                request.service,
-                request.caller,
-                lease,
-                partial(request.admission.check_operation, request.caller),
-            )
+            _check_lease_keys(request.service, request.caller, lease)
 
 
-def _check_lease_keys(
-    service: KVService, caller: Caller, lease: int, check: Callable[[Put], None], *, per_key: bool = False
-) -> None:
-    """Checks the lease's keys. Unless `per_key` is set, permission on their common prefix is enough."""
+def _check_lease_keys(service: KVService, caller: Caller, lease: int) -> None:
     leases = service.machine.leases
-    entry = leases.get(lease)
-    if entry is None:  # A missing lease has no keys to protect.
-        return
-    if not per_key and entry.keys > 1 and caller.may_all("write", leases.common_prefix(lease)):
-        return
-    try:
-        for key in leases.keys_of(lease, entry.keys):
-            check(Put(key, b""))
-    except Forbidden:
-        raise Forbidden(f"token {caller.who} has no write for all keys of the lease {lease:x}") from None
+    # A missing lease has no keys to protect.
+    if leases.get(lease) is not None and not caller.may_write_each(partial(leases.first_key, lease)):
+        raise Forbidden(f"token {caller.who} has no write for all keys of the lease {lease:x}")
 
 
 def forwarded_check(service: KVService, admission: Admission) -> Callable[[str, Command], None] | None:
@@ -112,9 +129,8 @@ def authorize_forwarded(service: KVService, guard: Guard, owner: str, command: C
     caller = guard.by_id(owner)
     guard.check_time(caller)
     command.permit(caller)
-    leases = (command.lease,) if isinstance(command, EndLease) else command.leases()
-    for lease in leases:
-        _check_lease_keys(service, caller, lease, lambda put: put.permit(caller))
+    for lease in {command.lease} if isinstance(command, EndLease) else set(command.leases()):
+        _check_lease_keys(service, caller, lease)
 
 
 def audit_request(request: Request, status: int) -> None:

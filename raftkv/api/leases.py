@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 from contextlib import closing
-from functools import partial
 from typing import Final
 
 from raftkv.api import turns
@@ -58,7 +57,7 @@ async def acquire_lock(request: Request, wanted: LockRequest) -> Acquired:
     """Returns once the request holds the lock. Raises like `service.locks.acquire`."""
     client = WaitingClient(
         is_gone=request.body.abandoned,
-        recheck_token=partial(request.admission.recheck_token, request.caller),
+        recheck_token=request.recheck_rights,
         waited=request.exclude_from_latency,
     )
     with request.pipeline.ledger.waiting(request.client):
@@ -75,7 +74,7 @@ async def visible_leases(request: Request, after: int, count: int) -> list[Lease
         visible += (lease for lease in page if _may_see(request, lease))
         after = page[-1].id
         await turns.take(request)
-        request.admission.recheck_token(request.caller)
+        request.recheck_rights()
     return visible[:count]
 
 

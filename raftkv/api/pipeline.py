@@ -532,8 +532,7 @@ async def _lookup_in_turn(request: Request, plan: Lookup) -> Response | Steps:
 
 def _encode_record(request: Request, plan: Lookup, record: Record | None) -> Response | Steps:
     """Responds with a record, which must be from the revision that this node has applied now."""
-    # The token may have been revoked during the wait.
-    request.pipeline.admission.recheck_token(request.caller)
+    request.recheck_rights()
     request.revision = request.pipeline.service.consensus.machine.revision
     return plan.encode(request, plan.key, record)
 

@@ -29,7 +29,7 @@ async def read_barrier(request: Request, *, is_long: bool = True) -> None:
     await request.service.read_barrier(freshness, deadline=request.deadline)
     if is_long:
         await turns.take(request)
-    request.admission.recheck_token(request.caller)
+    request.recheck_rights()
     if stale:
         request.add_header("Raftkv-Applied-Revision", str(request.service.machine.revision))
 
@@ -38,7 +38,7 @@ async def linearizable_read(request: Request) -> Machine:
     """Returns the state after a read barrier, whatever the query says. Raises Unauthenticated if the caller's
     token was revoked meanwhile."""
     await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
-    request.admission.recheck_token(request.caller)
+    request.recheck_rights()
     return request.service.machine
 
 
@@ -66,7 +66,7 @@ async def has_changed(request: Request, start: bytes, end: bytes | None) -> bool
     if changed:  # the change may have woken many requests
         request.extend_deadline(LONG_POLL_GRACE_S)
         await turns.take(request)
-    request.admission.recheck_token(request.caller)
+    request.recheck_rights()
     return changed
 
 

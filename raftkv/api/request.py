@@ -57,6 +57,7 @@ from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import JSON, Response
 
 PERCENT: Final = ord("%")
+ONE_KEY: Final = frozenset({"read_key", "write_key", "read_lock"})  # values of `Route.access`
 _Body = TypeVar("_Body")
 
 
@@ -243,6 +244,14 @@ class RequestConnection(Carrier, Protocol):
         ...
 
 
+class Permitted(Protocol):
+    """Something that needs permissions, such as an operation."""
+
+    def permit(self, caller: Caller) -> None:
+        """Raises unless the caller has them."""
+        ...
+
+
 class Request:
     """What is known about one request, from its arrival until its response has been written.
 
@@ -290,6 +299,7 @@ class Request:
         "lease_to_revoke",
         "parsed",
         "path_argument",
+        "permitted",
         "pipeline",
         "plan",
         "queued_for_relay",
@@ -344,6 +354,7 @@ class Request:
 
         # Who asks, and what the audit log will say (`authorization.py`).
         self.caller: Caller = ANYONE  # until it is authenticated, and always if authentication is off
+        self.permitted: Permitted | None = None  # what it is doing, if its route alone does not say
         # What an administrator acts on, such as a member or a token. If it is empty, `path_argument` is.
         self.audit_target = ""
         self.touched: Touched | None = None  # the keys that are yet to be audited, if keys are audited
@@ -440,6 +451,17 @@ class Request:
             and ("Authorization" not in self.head.headers or self.pipeline.admission.guard is not None)
         )
 
+    def recheck_rights(self) -> None:
+        """Call this after a wait, before the request reads or writes more. It goes on if its token's current
+        rights still allow it. Otherwise this raises Unauthenticated or Forbidden."""
+        admission = self.pipeline.admission
+        caller = admission.current_rights(self.caller)
+        if caller is not self.caller:
+            admission.admit(caller, self.route, guarded_key(self), self.query)
+            if self.permitted is not None:
+                self.permitted.permit(caller)
+            self.caller = caller
+
     def check_writable(self, *, keyed: bool = False) -> None:
         """Raises the error of `Writes.check_leads` unless this node can propose or forward a write. `keyed`
         says that the write has an idempotency key."""
@@ -499,6 +521,11 @@ def key_of(request: Request) -> bytes:
     if PERCENT not in in_path and 0 < len(in_path) <= limits.key_bytes_max:  # a request line is ASCII
         return in_path
     return check_key(decoded(in_path, "path: key"), "path: key", limits)
+
+
+def guarded_key(request: Request) -> bytes | None:
+    """Returns the key that the route's access rule is about, or None if the rule is about no single key."""
+    return key_of(request) if request.route.access in ONE_KEY else None
 
 
 def path_parameter(request: Request, name: str) -> str:

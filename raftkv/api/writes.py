@@ -80,7 +80,7 @@ async def read_only(request: Request, command: Command, freshness: Freshness) ->
     await turns.check_work(request, command, turns.many_range_keys(request, command), freshness)
     await turns.take(request)
     result = await request.service.queries.run(command, request.deadline)
-    request.admission.recheck_token(request.caller)
+    request.recheck_rights()
     return result_of(request, Applied(index=0, result=result))
 
 
@@ -141,7 +141,7 @@ def check_history_and_leases(request: Request, command: Command) -> None:
     if level > WITH_HISTORY and level > request.service.leadership.level:
         raise NotReady("a member runs a release that does not support this yet: upgrade all members first")
     check_kept(request.pipeline.service.consensus.machine)
-    for lease in command.leases():
+    for lease in set(command.leases()):
         permit_lease(request, lease)
 
 

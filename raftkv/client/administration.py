@@ -165,6 +165,8 @@ class Administration(Mixin):
         limits the operations per second on each node; 0 means no limit. After OutcomeUnknown, check
         `tokens()` before you retry.
 
+        The token expires no later than this client's own. If that cuts it short, the result has a "warning".
+
         `identity` is an issuer and a subject, such as a Kubernetes service account. Any client that
         authenticates as that identity gets the grants, so the result has no "token":
 

@@ -30,7 +30,7 @@ from contextlib import closing
 from typing import Final, NamedTuple
 
 from raftkv.kv import record
-from raftkv.kv.prefixes import prefix_end, shared_prefix
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key
 from raftkv.kv.table import Table
 
@@ -161,12 +161,11 @@ class LeaseTable:
                 rows, _ = view.read(count)
                 yield [row[_ID.size :] for row in rows]
 
-    def common_prefix(self, lease: int) -> bytes:
-        """Returns what all keys of the lease begin with. It must have at least one."""
-        (first,) = self.keys_of(lease, 1)
-        _, end = _key_range(lease)
-        last = self.keys.last_below(end)[_ID.size :]
-        return shared_prefix(first, last)
+    def first_key(self, lease: int, start: bytes) -> bytes | None:
+        """Returns the lease's first key at or above `start`, or None if there is none."""
+        lowest, end = _key_range(lease)
+        rows = self.keys.read(lowest + start, end, 1).keys
+        return rows[0][_ID.size :] if rows else None
 
     def draw(self, index: int) -> int:
         """Generates an id for a lease of the entry at `index`. No id is generated twice, because an entry

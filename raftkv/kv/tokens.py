@@ -16,8 +16,9 @@ prefix, and more if the prefix is empty; see `access/caller.py`. Any other role 
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -202,18 +203,35 @@ def _role(record: bytes) -> Role:
     return _decode_range_role(record) if has_ranges else _decode_role(record)
 
 
+_IndexKey = tuple[str, ...]
+_Ids = set[str]
+
+
+def _index_keys(token: Token) -> Iterator[_IndexKey]:
+    """Yields what the token can be looked up by, besides its id."""
+    yield "maker", token.ends_with
+    if isinstance(token, User):
+        yield "user", token.name
+    if isinstance(token, IdentityToken):
+        yield "identity", *token.identity
+
+
 class TokenTable:
     """All tokens, users and roles, and whether authentication is on.
 
     `version` grows with every change, so that caches can tell that they are stale. It is not replicated.
+
+    Only `__iter__`, `users` and `roles` decode many records. Everything else costs the same however many
+    tokens there are.
     """
 
-    __slots__ = ("enabled", "table", "version")
+    __slots__ = ("_index", "enabled", "table", "version")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         self.table = Table(changes)
         self.version = 0
         self.enabled = False  # equals `state.enabled`, which is too slow for every request to decode
+        self._index: defaultdict[_IndexKey, _Ids] | None = None  # built when it is first needed
 
     @property
     def state(self) -> AuthState:
@@ -241,10 +259,10 @@ class TokenTable:
     @property
     def count(self) -> int:
         """The number of tokens and users."""
-        return self.table.count - len(self._rows(_ROLES))
+        return self.table.count_within(b"", _ROLES)
 
-    def _rows(self, start: bytes = b"") -> dict[bytes, bytes]:
-        keys, records, _ = self.table.read(start, None, RECORDS_MAX)
+    def _rows(self) -> dict[bytes, bytes]:
+        keys, records, _ = self.table.read(b"", None, RECORDS_MAX)
         return dict(zip(keys, records, strict=True))
 
     def get(self, token_id: str) -> Token | None:
@@ -262,22 +280,36 @@ class TokenTable:
         records = self.table.read(_ROLES, _STATE, ROLES_MAX).values
         return {role.name: role for role in map(_role, records)}
 
-    def makers_first(self) -> list[Token]:
-        """Returns each token after the one that it `ends_with`. Those whose maker is gone are left out."""
-        return self.made_from("")
+    def role(self, name: str) -> Role | None:
+        stored = self.table.get(_ROLES + name.encode())
+        return None if stored is None else _role(stored)
+
+    def user(self, name: str) -> User | None:
+        return cast(User | None, next(iter(self._find("user", name)), None))
+
+    def of_identity(self, issuer: str, subject: str) -> Token | None:
+        return next(iter(self._find("identity", issuer, subject)), None)
 
     def made_from(self, token_id: str) -> list[Token]:
         """Returns the tokens that are revoked with this one, directly or indirectly."""
-        by_creator: dict[str, list[Token]] = {}
-        for token in self:
-            by_creator.setdefault(token.ends_with, []).append(token)
-        descendants = by_creator.pop(token_id, [])
-        for token in descendants:  # the list grows during the loop
-            descendants += by_creator.pop(token.id, [])
+        descendants = self._find("maker", token_id)
+        for token in descendants:  # The list grows during the loop.
+            if token.id != token_id:  # A log may hold any record, even one that is its own ancestor.
+                descendants += self._find("maker", token.id)
         return descendants
+
+    def _find(self, *key: str) -> list[Token]:
+        """Returns the tokens that have this among their `_index_keys`, in order of id."""
+        if self._index is None:
+            self._index = defaultdict(_Ids)
+            for token in self:
+                for each in _index_keys(token):
+                    self._index[each].add(token.id)
+        return [cast(Token, self.get(token_id)) for token_id in sorted(self._index.get(key, ()))]
 
     def load(self) -> None:
         """Decodes every record, after the table was filled. Raises ValueError if one is invalid."""
+        self._index = None
         try:
             keys = self.table.read(b"", _ROLES, TOKENS_MAX).keys
             for key, token in zip(keys, self, strict=True):
@@ -290,12 +322,27 @@ class TokenTable:
             raise ValueError(f"a record of a token can't be read: {error}") from error
 
     def set(self, token: Token) -> None:
+        self._reindex(token.id, token)
         self.table.set(token.id.encode(), _encode(token))
         self.version += 1
 
     def delete(self, token_id: str) -> None:
+        self._reindex(token_id, None)
         self.table.delete(token_id.encode())
         self.version += 1
+
+    def _reindex(self, token_id: str, new: Token | None) -> None:
+        """Call this before the record changes."""
+        index = self._index
+        if index is None:
+            return
+        old = self.get(token_id)
+        for key in () if old is None else _index_keys(old):
+            index[key].remove(token_id)
+            if not index[key]:
+                del index[key]
+        for key in () if new is None else _index_keys(new):
+            index[key].add(token_id)
 
     def replace(self, other: TokenTable) -> int:
         """Replaces the tokens and roles with those of `other`. Returns the number of tokens removed."""
@@ -307,6 +354,7 @@ class TokenTable:
         for key, record in after.items():
             if before.get(key) != record:
                 self.table.set(key, record)
+        self._index = None
         self.enabled = self.state.enabled
         self.version += 1
         return removed

@@ -31,6 +31,7 @@ from raftkv.errors import (
     CommitTimeout,
     Compacted,
     Draining,
+    Forbidden,
     LeaderChanged,
     LockHeld,
     NoLeader,
@@ -82,6 +83,7 @@ DRAINING_RETRIES_MAX: Final = 20  # of a removal, while a leader that is shuttin
 REMOVAL_RETRY_S: Final = 1.0  # once no client waits for the removal
 
 _LONG_AGO: Final = -math.inf  # as the time of the last renewal, it makes the next one due at once
+_FINAL: Final = (LockHeld, OverQuota, Unauthenticated, Forbidden)  # No client repeats these requests.
 _UNAVAILABLE: Final = (NoLeader, LeaderChanged, CommitTimeout, NotReady)
 
 
@@ -124,7 +126,7 @@ class WaitingClient(NamedTuple):
     """What a waiter needs from the connection of its request."""
 
     is_gone: Callable[[], bool]
-    recheck_token: Callable[[], None]  # raises Unauthenticated
+    recheck_token: Callable[[], None]  # raises Unauthenticated or Forbidden
     waited: Callable[[float], None]  # is told the seconds that were spent waiting
 
 
@@ -161,7 +163,7 @@ def _comes_back(comeback: Comeback, error: BaseException) -> bool:
     """Whether another request will take over the claim after this error."""
     if comeback is Comeback.ALWAYS or isinstance(error, NotLeader):
         return True
-    if comeback is Comeback.NEVER or isinstance(error, LockHeld | OverQuota | Unauthenticated):  # final
+    if comeback is Comeback.NEVER or isinstance(error, _FINAL):
         return False
     return isinstance(error, RaftkvError | ConnectionError)
 

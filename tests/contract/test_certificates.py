@@ -180,11 +180,11 @@ async def test_only_members_vouch_for_a_certificate(deployment: Deployment) -> N
         assert (await bob("GET", "/v1/kv/app/x", headers=headers)).status == status, note
     caller = deployment.leader.api.admission.guard.caller(f"Bearer {valid}")  # type: ignore[union-attr]  # tokens are on
     deployment.leader.api.guard.set_secrets([NEW, OLD])
-    deployment.leader.api.admission.recheck_token(caller)  # as for a watch, which survives a rotation
+    deployment.leader.api.admission.current_rights(caller)  # as for a watch, which survives a rotation
     deployment.leader.api.guard.set_secrets([NEW])
     assert (await bob("GET", "/v1/kv/app/x", headers={"Authorization": f"Bearer {valid}"})).status == 401
     with pytest.raises(Unauthenticated):
-        deployment.leader.api.admission.recheck_token(caller)
+        deployment.leader.api.admission.current_rights(caller)
 
 
 async def test_an_expired_certificate_cannot_resume_a_session(

@@ -5,13 +5,14 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from raftkv.access.secret import RANDOM_SECRET_COST, hashed, new_token, split
+from raftkv.access.secret import RANDOM_SECRET_COST, Cost, hashed, new_token, split
 from raftkv.kv.operations import CreateToken, RevokeToken
 from raftkv.kv.operations.tokens import TokenCreated, TokenRevoked
 from raftkv.kv.tokens import Grant, Token
 from tests.contract.conftest import Node
 
 Grants = tuple[tuple[str, bytes], ...]
+CHOSEN_SECRET_COST = (4, 1, 1)  # As cheap, but it takes the path of a secret that somebody could guess.
 
 
 @dataclass(frozen=True)
@@ -27,7 +28,11 @@ class SampleToken:
 
 
 def make_token(
-    *grants: tuple[str, bytes], rate: int = 0, expires_ms: int = 0, name: str = "t"
+    *grants: tuple[str, bytes],
+    rate: int = 0,
+    expires_ms: int = 0,
+    name: str = "t",
+    cost: Cost = RANDOM_SECRET_COST,
 ) -> SampleToken:
     token_id, text = new_token()
     parts = split(text)
@@ -38,8 +43,8 @@ def make_token(
         name,
         tuple(Grant(role, prefix) for role, prefix in grants),
         salt,
-        hashed(parts[1], salt, RANDOM_SECRET_COST),
-        RANDOM_SECRET_COST,
+        hashed(parts[1], salt, cost),
+        cost,
         int(time.time() * 1000),
         expires_ms,
         rate,

@@ -239,20 +239,20 @@ async def test_a_watch_survives_a_grant_and_ends_with_a_revocation():
         assert (await stream.read()).events
         await root.do("RoleRevokePermission", role="admin", key=b"b", range_end=b"d")
         await root.put(b"b")
-        await assert_ends(stream)
+        await assert_ends(stream, Code.UNAVAILABLE)  # The client can resume the watch of x.
 
 
 @pytest.mark.parametrize(
     ("method", "fields", "code"),
     [
         ("UserChangePassword", {"name": "alice", "password": "alice-password"}, Code.UNAVAILABLE),
-        ("UserGrantRole", {"user": "alice", "role": "root"}, Code.UNAVAILABLE),
-        ("RoleRevokePermission", {"role": "admin", "key": b"x"}, Code.UNAVAILABLE),
-        ("UserRevokeRole", {"name": "alice", "role": "admin"}, Code.UNAUTHENTICATED),
+        ("UserGrantRole", {"user": "alice", "role": "root"}, Code.OK),
+        ("RoleRevokePermission", {"role": "admin", "key": b"x"}, Code.OK),
+        ("UserRevokeRole", {"name": "alice", "role": "admin"}, Code.PERMISSION_DENIED),
         ("UserDelete", {"name": "alice"}, Code.UNAUTHENTICATED),
     ],
 )
-async def test_a_watch_can_resume_after_a_change_that_still_permits_it(method, fields, code):
+async def test_a_watch_goes_on_or_can_resume_after_a_change_that_still_permits_it(method, fields, code):
     async with two_clients() as (_, root, client):
         await root.add_users()
         await root.grant(b"x")
@@ -262,7 +262,10 @@ async def test_a_watch_can_resume_after_a_change_that_still_permits_it(method, f
         stream = await client.watch(b"b")
         await root.do(method, **fields)
         await root.put(b"b")
-        await assert_ends(stream, code)
+        if code is Code.OK:
+            assert (await stream.read()).events
+        else:
+            await assert_ends(stream, code)
 
 
 async def test_a_watch_that_began_while_auth_was_off_does_not_outlast_auth_enable():
@@ -477,11 +480,14 @@ async def test_users_may_do_exactly_what_an_oracle_says(seed):
             ):
                 assert is_permitted(caller, operation) == expected, (number, name, operation)
                 decisions.add(expected)
-            streams.append((caller, name, token, readable))
-        for caller, name, token, readable in streams[-20:]:
-            if tokens.get(name) != token or not readable <= oracle.keys(name, writes=False):
+            streams.append((caller, name, token))
+        for caller, name, token in streams[-20:]:
+            if tokens.get(name) != token:
                 with pytest.raises(Unauthenticated):
-                    guard.recheck_token(caller)
+                    guard.current_rights(caller)
+            else:
+                current = guard.current_rights(caller)
+                assert {key for key in PROBES if current.may("read", key)} == oracle.keys(name, writes=False)
     assert decisions == {False, True}
     hasher.close()
 
@@ -640,6 +646,33 @@ async def test_a_sign_in_expires_and_its_watch_continues(monkeypatch):
         await client.sign_in("alice")
         assert await client.put(b"b") is None
         assert (await stream.read()).events
+
+
+async def test_a_token_that_ends_with_a_sign_in_says_so():
+    async with with_expiring_sign_ins() as (_, root, _):
+
+        async def create(seconds):
+            body = {"name": "t", "grants": [{"role": "admin", "prefix": ""}], "expires_in_seconds": seconds}
+            async with root.http.post("/v1/tokens", json=body, headers=root.headers) as response:
+                return await response.json()
+
+        expires = (await root.json("/v1/tokens/self"))["expires"]
+        for created in (await create(0), await create(86_400)):
+            assert created["expires"] == expires
+            assert f"expires at {expires}, with the sign-in" in created["warning"]
+        assert "warning" not in await create(1)
+
+
+async def test_a_token_from_before_auth_enable_lasts():
+    """The manual's way to a token for the command line."""
+    async with two_clients(sign_ins=SignIns([b"first secret"], ttl_s=300)) as (_, root, client):
+        body = {"name": "operator", "grants": [{"role": "admin", "prefix": ""}]}
+        async with root.http.post("/v1/tokens", json=body) as response:
+            client.use((await response.json())["token"])
+        await root.add_users()
+        await root.do("AuthEnable")
+        assert (await client.json("/v1/tokens/self"))["expires"] is None
+        assert await client.status("GET", "/v1/roles") == 200
 
 
 async def test_an_expiring_token_cannot_be_changed_or_extended():

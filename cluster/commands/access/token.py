@@ -138,6 +138,8 @@ def create(
     )
     created = create_token() if out is None else _create_into(out, create_token)
     secret = created.pop("token", None)
+    if "warning" in created:
+        click.echo(f"raftkv: warning: {created['warning']}", err=True)
     if output == "json":
         print_json(created if secret is None else {**created, "token": secret})
         return

@@ -184,7 +184,7 @@ async def get_user(request: Request, message: pb.AuthUserGetRequest) -> pb.AuthU
     own_token = request.caller.token
     if not (isinstance(own_token, User) and own_token.name == message.name):
         request.caller.check_cluster()
-    user = tokens.users.get(message.name)
+    user = tokens.user(message.name)
     if user is None:
         raise EtcdError(errors.USER_NOT_FOUND)
     return pb.AuthUserGetResponse(header=header(request.service), roles=user.roles)

@@ -103,7 +103,7 @@ async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderRespon
     permit(request, _read_of(prefix))
     await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
     await turns.take(request)
-    request.admission.recheck_token(request.caller)
+    request.recheck_rights()
     claim = claim_of(request.service.machine, prefix)
     if claim is None:
         raise EtcdError(ELECTION_NO_LEADER)
@@ -145,7 +145,7 @@ async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[pb.LeaderR
 
 def _recheck_observer(request: Request, prefix: bytes) -> None:
     try:
-        request.admission.recheck_token(request.caller)
+        request.recheck_rights()
     except Superseded as error:  # as for a watch
         if error.successor.may_all("read", prefix):
             raise EtcdError(CREDENTIALS_CHANGED) from error

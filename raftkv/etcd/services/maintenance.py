@@ -90,7 +90,7 @@ async def save_snapshot(
             await asyncio.sleep(0)
         remaining = file.database_bytes
         async for chunk in file.chunks(service.resolver):
-            request.admission.recheck_token(request.caller)
+            request.recheck_rights()
             remaining = max(0, remaining - len(chunk))
             yield pb.SnapshotResponse(
                 header=header(service, file.revision), remaining_bytes=remaining, blob=chunk, version=SERIES

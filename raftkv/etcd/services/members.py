@@ -104,7 +104,7 @@ async def _change_in_turn(request: Request, change: Change, *, dry_run: bool) ->
             if seconds_until(request.deadline) <= RETRY_S:
                 raise
             await asyncio.sleep(RETRY_S)
-            request.admission.recheck_token(request.caller)
+            request.recheck_rights()
         else:
             return
 

@@ -122,7 +122,7 @@ async def read_range(request: Request, message: RangeRequest) -> bytes | LargeMe
             del first_part  # or the generator would keep it until the whole response is sent
             for part in parts[1:]:
                 await turns.take_next(request)
-                request.admission.recheck_token(request.caller)
+                request.recheck_rights()
                 yield b"".join(await part.take_encoded(stream_deadline()))
 
     return LargeMessage(size_bytes, chunks(), memory_bytes)
@@ -145,7 +145,7 @@ async def range_stream(request: Request, message: RangeRequest) -> AsyncGenerato
             yield range_stream_response(b"".join(await part.take_encoded(deadline)))
             await turns.take_next(request)
             deadline = stream_deadline()
-            request.admission.recheck_token(request.caller)
+            request.recheck_rights()
         last = await parts[-1].take_encoded(deadline) if parts else []
     yield range_stream_response(b"".join([summary.SerializeToString(), *last]))
 
@@ -204,7 +204,7 @@ async def _read(request: Request, message: RangeRequest) -> _Unencoded:
     await service.read_barrier(freshness, deadline=request.deadline)
     if message.range_end or service.has_long_value(message.key):
         await turns.take(request)
-    request.admission.recheck_token(request.caller)
+    request.recheck_rights()
     # Clients watch from the header's revision on, so it must not move while the keys are read.
     header_at_start = header(service)
     selection, count = await select(request, message)

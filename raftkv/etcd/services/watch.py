@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import islice
@@ -27,7 +27,6 @@ from raftkv.api.ledger import WatchCharge
 from raftkv.errors import (
     Compacted,
     Draining,
-    Forbidden,
     NoLeader,
     NotReady,
     Overloaded,
@@ -113,6 +112,7 @@ class WatchStream:
     """The watches of one stream. Pass its requests to `handle`, and send what `responses` yields.
 
     `permit` raises if the caller may not read a range, and `recheck_token` if its token is no longer valid.
+    If the token's rights have changed, `recheck_token` must pass them to `ranges.permit`.
     Each running watch is added to `charge`. With `wants_leader`, which is etcd's metadata `hasleader`, the
     stream ends when this node has no leader.
     """
@@ -133,6 +133,7 @@ class WatchStream:
         self._wants_leader = wants_leader
         self._state = _State.NEW
         self._specs: dict[int, WatchSpec] = {}  # the watches that were accepted and have not ended, by id
+        self.ranges = WatchedRanges(self._specs)
         self._running: dict[int, Watch] = {}  # all of those while RESPONDING, and otherwise none
         self._next_id = 0  # for a watch whose client does not choose one
         self._paused: dict[Watch, None] = {}  # the watches that found the queue full, in that order
@@ -263,10 +264,9 @@ class WatchStream:
                     self._report_progress()
                 await self._woken.wait()
         except Superseded as error:
-            # After UNAVAILABLE, clients sign in again and resume. After UNAUTHENTICATED, they give up.
-            if self._may_watch_all(error.successor):
-                raise EtcdError(CREDENTIALS_CHANGED) from error
-            raise
+            # After UNAVAILABLE, clients sign in again, and resume those watches that are still permitted.
+            self.ranges.check_any(error.successor)
+            raise EtcdError(CREDENTIALS_CHANGED) from error
         finally:
             ticker.stop()
             self._state = _State.CLOSED
@@ -300,16 +300,27 @@ class WatchStream:
             if all(revision >= each.spec.start_revision for each in watches):
                 self.send_progress(ALL_WATCHES, revision)
 
-    def _may_watch_all(self, caller: Caller) -> bool:
-        try:
-            for spec in self._specs.values():
-                caller.check_between("read", *spec.keys)
-        except Forbidden:
-            return False
-        return True
-
     def _has_caught_up(self) -> bool:
         return all(watch in watch.feed.watchers.waiting for watch in self._running.values())
+
+
+class WatchedRanges:
+    """The rights that the watches of a stream need. It is a `Permitted` for the stream's request."""
+
+    def __init__(self, specs: Mapping[int, WatchSpec]) -> None:
+        self._specs = specs
+
+    def permit(self, caller: Caller) -> None:
+        """Raises Superseded unless every watch may go on with these new rights. The whole stream has to end,
+        because its queue may hold events that the client must no longer see."""
+        if not all(caller.may_between("read", *spec.keys) for spec in self._specs.values()):
+            raise Superseded(caller)
+
+    def check_any(self, caller: Caller) -> None:
+        """Raises Forbidden if there are watches, and the caller could resume none of them."""
+        ranges = [spec.keys for spec in self._specs.values()]
+        if ranges and not any(caller.may_between("read", *keys) for keys in ranges):
+            caller.check_between("read", *ranges[0])
 
 
 class Watch:

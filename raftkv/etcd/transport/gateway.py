@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 from google.protobuf.message import Message
 
 from raftkv.api import turns
-from raftkv.api.authorization import permit
+from raftkv.api.authorization import permit_another
 from raftkv.api.parameters import TIMEOUT
 from raftkv.api.request import Handler, Planned, Request, Streamed
 from raftkv.api.routes import Route
@@ -177,11 +177,12 @@ async def watch(request: Request) -> Streamed:
     await wait_until_current(request.service, wants_leader=needs_leader)
     watching = WatchStream(
         request.service,
-        partial(permit, request),
+        partial(permit_another, request),
         partial(_check_client, request),
         charge=request.watch_charge(request.connection),
         wants_leader=needs_leader,
     )
+    request.permitted = watching.ranges
     for message in messages:
         watching.handle(message)
     responses = watching.responses()
@@ -191,7 +192,7 @@ async def watch(request: Request) -> Streamed:
 def _check_client(request: Request) -> None:
     if request.body.abandoned():
         raise ConnectionResetError("the client is gone")
-    request.admission.recheck_token(request.caller)
+    request.recheck_rights()
 
 
 async def observe(request: Request) -> Streamed:

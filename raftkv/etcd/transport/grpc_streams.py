@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from raftkv.api.authorization import audit_keys, permit
+from raftkv.api.authorization import audit_keys, permit_another
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, NotLeader, RaftkvError
@@ -135,16 +135,17 @@ class StreamingCalls:
         def permit_and_audit(operation: GetRange) -> None:
             """Authorizes a watch. Each is audited separately, since the response has already begun."""
             request.touched = request.admission.begin_audit(request.route, None, {})
-            permit(request, operation)
+            permit_another(request, operation)
             audit_keys(request, 200)
 
         watching = WatchStream(
             request.service,
             permit_and_audit,
-            lambda: request.admission.recheck_token(request.caller),
+            request.recheck_rights,
             charge=request.watch_charge(stream),
             wants_leader=needs_leader,
         )
+        request.permitted = watching.ranges
         listening = self._pipeline.spawn(_read_requests(watching, stream))
         try:
             await _send_responses(watching, stream)

@@ -85,8 +85,7 @@ class CreateIdentityToken(Operation, frozen=True, tag="K"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> TokenCreated | TokenRefused:
-        identity = self.token.identity
-        if any(isinstance(token, IdentityToken) and token.identity == identity for token in machine.tokens):
+        if machine.tokens.of_identity(*self.token.identity) is not None:
             return TokenRefused("taken")
         return _create(machine, self.token, revision)
 
@@ -151,7 +150,9 @@ class SetRole(ClusterOperation, frozen=True, tag="R"):
         return RoleChanged(revision)
 
     def growth(self, sizes: Sizes) -> int:
-        return NOMINAL_GROWTH
+        """Replacing a role needs no room, because taking rights away must work on a full node too. Sizes
+        can't tell that from widening: a narrower role may have more and longer prefixes."""
+        return NOMINAL_GROWTH if sizes.machine.tokens.role(self.role.name) is None else 0
 
 
 class DeleteRole(ClusterOperation, frozen=True, tag="R-"):

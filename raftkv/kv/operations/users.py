@@ -84,7 +84,7 @@ class SwitchAuth(AuthCommand, frozen=True, tag="Ue"):
         if state.enabled == self.enabled:
             return None
         if self.enabled:
-            root = tokens.users.get(ROOT)
+            root = tokens.user(ROOT)
             if root is None:
                 return "no_root_user"
             if ROOT not in root.roles:
@@ -101,7 +101,7 @@ class AddUser(AuthCommand, frozen=True, tag="U+"):
 
     def change(self, tokens: TokenTable) -> Reason | None:
         user = self.user
-        if user.name in tokens.users or not tokens.is_id(user.id) or tokens.get(user.id) is not None:
+        if tokens.user(user.name) is not None or not tokens.is_id(user.id) or tokens.get(user.id) is not None:
             return "user_exists"
         if tokens.count >= TOKENS_MAX:
             return "too_many_users"
@@ -129,7 +129,7 @@ class DeleteUser(AuthCommand, frozen=True, tag="U-"):
     def change(self, tokens: TokenTable) -> Reason | None:
         if tokens.enabled and self.user == ROOT:
             return "root_is_needed"
-        user = tokens.users.get(self.user)
+        user = tokens.user(self.user)
         if user is None:
             return "no_user"
         for token in (*tokens.made_from(user.id), user):
@@ -145,7 +145,7 @@ class SetPassword(AuthCommand, frozen=True, tag="Up"):
     idempotency: Idempotency | None = None
 
     def change(self, tokens: TokenTable) -> Reason | None:
-        user = tokens.users.get(self.source.name)
+        user = tokens.user(self.source.name)
         if user is None:
             return "no_user"
         _store(tokens, user if user.no_password else user.with_password_of(self.source))
@@ -177,7 +177,7 @@ class GrantRole(AuthCommand, frozen=True, tag="Ug"):
     idempotency: Idempotency | None = None
 
     def change(self, tokens: TokenTable) -> Reason | None:
-        user = tokens.users.get(self.user)
+        user = tokens.user(self.user)
         if user is None:
             return "no_user"
         if self.role != ROOT and self.role not in tokens.roles:
@@ -195,7 +195,7 @@ class RevokeRole(AuthCommand, frozen=True, tag="Ur"):
     def change(self, tokens: TokenTable) -> Reason | None:
         if tokens.enabled and self.user == self.role == ROOT:
             return "root_is_needed"
-        user = tokens.users.get(self.user)
+        user = tokens.user(self.user)
         if user is None:
             return "no_user"
         if self.role not in user.roles:
@@ -253,7 +253,9 @@ class GrantPermission(AuthCommand, frozen=True, tag="UP+"):
         return None
 
     def growth(self, sizes: Sizes) -> int:
-        return NOMINAL_GROWTH
+        """Replacing a permission needs no room, since it may take rights away."""
+        role, new = sizes.machine.tokens.role(self.role), self.permission
+        return 0 if role is not None and _has(role, new.key, new.range_end) else NOMINAL_GROWTH
 
 
 class RevokePermission(AuthCommand, frozen=True, tag="UP-"):
@@ -266,10 +268,9 @@ class RevokePermission(AuthCommand, frozen=True, tag="UP-"):
         role = tokens.roles.get(self.role)
         if role is None:
             return "no_role"
-        rest = _without(role, self.key, self.range_end)
-        if (rest.grants, rest.permissions) == (role.grants, role.permissions):
+        if not _has(role, self.key, self.range_end):
             return "permission_not_granted"
-        _store(tokens, rest)
+        _store(tokens, _without(role, self.key, self.range_end))
         return None
 
 
@@ -285,6 +286,12 @@ def as_permission(grant: Grant) -> Permission | None:
     # A zero byte is etcd's lowest key. As the end of a range, it means that there is none.
     key, end = grant.prefix or b"\0", prefix_end(grant.prefix) or b"\0"
     return Permission(key, end, reads=grant.role != "write", writes=grant.role != "read")
+
+
+def _has(role: Role, key: bytes, range_end: bytes) -> bool:
+    """Whether `_without` would take anything from the role."""
+    rest = _without(role, key, range_end)
+    return (rest.grants, rest.permissions) != (role.grants, role.permissions)
 
 
 def _without(role: Role, key: bytes, range_end: bytes) -> RangeRole:

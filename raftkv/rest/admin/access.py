@@ -102,11 +102,23 @@ async def create_token(request: Request) -> Response:
     token = _requested_token(body, token_id, request)
     request.audit_target = token_id
     if body.identity is None:
-        return await _create_secret_token(text, token, request)
-    return await _create_identity_token(body.identity, token, request)
+        created = await _create_secret_token(text, token, request)
+    else:
+        created = await _create_identity_token(body.identity, token, request)
+    if token.expires_ms != _requested_expiry_ms(body, token.created_ms):
+        created["warning"] = _expiry_warning(token, request.caller)
+    return json_response(201, created)
 
 
-async def _create_secret_token(text: str, token: Token, request: Request) -> Response:
+def _expiry_warning(token: Token, maker: Caller) -> str:
+    proof = "sign-in" if maker.is_sign_in else "token or certificate"
+    return (
+        f"this token expires at {_time_text(token.expires_ms)}, with the {proof} that created it; for one "
+        'that lasts longer, see "A token for the command line" in docs/security.md'
+    )
+
+
+async def _create_secret_token(text: str, token: Token, request: Request) -> schemas.TokenCreated:
     """`text` is what its owner will present. Only the hash of its secret part is stored."""
     permit(request, CreateToken(token))
     request.service.check_leads()
@@ -119,9 +131,7 @@ async def _create_secret_token(text: str, token: Token, request: Request) -> Res
     token = msgspec.structs.replace(token, hash=hashed)
     result = await write(request, CreateToken(token))
     assert isinstance(result, TokenCreated)
-    return json_response(
-        201, schemas.TokenCreated(**_described_token(token), token=text, revision=result.revision)
-    )
+    return cast(schemas.TokenCreated, {**_described_token(token), "token": text, "revision": result.revision})
 
 
 def _requested_token(body: CreateBody, token_id: str, request: Request) -> Token:
@@ -148,21 +158,23 @@ def _requested_token(body: CreateBody, token_id: str, request: Request) -> Token
         hash=b"",
         cost=RANDOM_SECRET_COST,
         created_ms=now_ms,
-        expires_ms=_expiry_ms(body, caller, now_ms),
+        expires_ms=_capped_expiry_ms(_requested_expiry_ms(body, now_ms), caller),
         rate=body.rate,
         created_by=caller.id if caller.token.is_root else caller.id + ENDS_WITH_MAKER,
     )
 
 
-def _expiry_ms(body: CreateBody, caller: Caller, now_ms: int) -> int:
-    """Returns the Unix time at which a new token expires, or 0 for never. It can't outlast the caller's
-    own."""
-    ends_ms = []
-    if body.expires_in_seconds:
-        ends_ms.append(now_ms + 1000 * body.expires_in_seconds)
-    if caller.expires_s is not NEVER:
-        ends_ms.append(min(int(caller.expires_s * 1000), INTEGER_MAX))
-    return min(ends_ms, default=0)
+def _requested_expiry_ms(body: CreateBody, now_ms: int) -> int:
+    """Returns a Unix time, or 0 for never."""
+    return now_ms + 1000 * body.expires_in_seconds if body.expires_in_seconds else 0
+
+
+def _capped_expiry_ms(expires_ms: int, caller: Caller) -> int:
+    """Returns the earlier of this expiry and the caller's, which may be that of a sign-in or a certificate.
+    Otherwise whoever steals a token for five minutes could make one that lasts. 0 means never."""
+    if caller.expires_s is NEVER:
+        return expires_ms
+    return min(expires_ms or INTEGER_MAX, round(caller.expires_s * 1000), INTEGER_MAX)
 
 
 def _check_token_count(request: Request) -> None:
@@ -175,7 +187,9 @@ def _check_token_count(request: Request) -> None:
         )
 
 
-async def _create_identity_token(identity: IdentityBody, token: Token, request: Request) -> Response:
+async def _create_identity_token(
+    identity: IdentityBody, token: Token, request: Request
+) -> schemas.TokenCreated:
     """Creates a token without a secret, whose owner signs in at an identity provider."""
     for field, text in (("issuer", identity.issuer), ("subject", identity.subject)):
         if not (0 < len(text) <= IDENTITY_CHARACTERS_MAX and text.isascii() and text.isprintable()):
@@ -191,7 +205,7 @@ async def _create_identity_token(identity: IdentityBody, token: Token, request: 
     await _check_roles(request, record.grants)
     result = await write(request, CreateIdentityToken(record))
     assert isinstance(result, TokenCreated)
-    return json_response(201, {**_described_token(record), "revision": result.revision})
+    return cast(schemas.TokenCreated, {**_described_token(record), "revision": result.revision})
 
 
 async def list_tokens(request: Request) -> Response:
@@ -204,7 +218,8 @@ async def list_tokens(request: Request) -> Response:
 async def get_own_token(request: Request) -> Response:
     await no_body(request)
     caller = request.caller
-    body = _described_token(caller.token)
+    expires_ms = _capped_expiry_ms(caller.token.expires_ms, caller)
+    body = _described_token(msgspec.structs.replace(caller.token, expires_ms=expires_ms))
     grants = body["grants"] = _described_grants(caller.grants)
     grants += [grant for grant in _described_ranges(caller.ranges.permissions) if grant not in grants]
     return json_response(200, body)

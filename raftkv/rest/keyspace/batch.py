@@ -154,6 +154,7 @@ class BatchRunner:
             else:
                 together.append(line)
         self._write_and_clear(together)
+        self._request.permitted = None  # The last line may be large, and an idle batch would keep it.
 
     def _write_and_clear(self, lines: list[Line]) -> None:
         self._write(lines.copy())
@@ -219,7 +220,7 @@ class BatchRunner:
         service = self._service
         try:
             await service.read_barrier(LINEARIZABLE, deadline=self._check_deadline())
-            self._request.admission.recheck_token(self._request.caller)
+            self._request.recheck_rights()
             stored = await service.queries.lookup(key, self._request.deadline)
             audit_operation(self._request, Get(key), 404 if stored is None else 200)
             if stored is None:

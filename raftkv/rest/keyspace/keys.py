@@ -108,7 +108,7 @@ async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
     revision = request.query.get("revision")
     if changed and revision is not None:
         stored = await record_at(lambda: request.service.machine, revision, key)
-        request.admission.recheck_token(request.caller)
+        request.recheck_rights()
     else:
         stored, request.revision = request.service.machine.lookup(key), request.service.machine.revision
     if not changed:
@@ -150,7 +150,7 @@ async def _fetch_cold(
 ) -> Response:
     """Fetches the value that `stored` refers to, and responds with it."""
     (fetched,) = await request.service.resolver.records([stored], request.deadline)
-    request.admission.recheck_token(request.caller)
+    request.recheck_rights()
     response = _encode_item(request, key, fetched, conditions, revision)
     assert isinstance(response, Response)  # Only a large value needs further steps.
     return response

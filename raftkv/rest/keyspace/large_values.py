@@ -266,7 +266,7 @@ async def _chunks(request: Request, reference: Reference, offsets: range) -> Asy
             chunk = await anext(chunks)
             yield b""
             while chunk:
-                request.admission.recheck_token(request.caller)
+                request.recheck_rights()
                 yield chunk
                 chunk = await anext(chunks, b"")
 

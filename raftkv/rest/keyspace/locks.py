@@ -166,7 +166,7 @@ async def release_lock(request: Request) -> Response:
     if token is None:
         raise BadRequest("query parameter token: missing; expected the token that was returned with the lock")
     # Authorize first, since the response reveals whether the claim exists, and its lease.
-    request.admission.check_operation(request.caller, Put(prefix, b""))
+    request.caller.check_key("write", prefix)
     await no_body(request)
     request.check_writable()
     await linearizable_read(request)

@@ -248,7 +248,7 @@ async def export_lines(request: Request, prefix: bytes) -> AsyncIterator[bytes]:
             records = await request.service.resolver.records(
                 list(page.records), stream_deadline(), keep=False
             )
-            request.admission.recheck_token(request.caller)
+            request.recheck_rights()
             lines = b"".join(
                 encode_json(envelope(item)) + b"\n" for item in map(record.item, page.keys, records)
             )

@@ -20,13 +20,13 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import compress
 from typing import Any, Final, Literal, Protocol, cast
 
 from msgspec import Raw
 
 from raftkv.api import turns
+from raftkv.api.authorization import RouteRights
 from raftkv.api.reads import read_barrier
 from raftkv.api.request import Request, Streamed, no_body
 from raftkv.budget import Budget, Part
@@ -191,7 +191,7 @@ class _Opening:
         """Returns one message of items, for which it fetches any cold values from the store."""
         request = self._request
         resolved = await request.service.resolver.records(records, stream_deadline(), keep=cache_values)
-        request.admission.recheck_token(request.caller)
+        request.recheck_rights()
         items = [envelope(item) for item in map(record.item, keys, resolved)]
         return self._form.message("items", {"revision": self._position, "items": items}, resumable=False)
 
@@ -202,7 +202,7 @@ class _Opening:
             ranges=((self._start, self._end),),
             form=replace(self._form, chunked=chunked),
             position=self._position,
-            check_access=partial(request.admission.recheck_token, request.caller),
+            check_access=RouteRights(request).recheck,
             request=request,
         )
 

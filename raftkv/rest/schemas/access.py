@@ -53,6 +53,9 @@ class Token(TypedDict):
 
 
 class TokenCreated(Token, AtRevision):
+    warning: NotRequired[
+        Annotated[str, doc("Only if the token expires sooner than was asked for, because its creator does.")]
+    ]
     token: NotRequired[
         Annotated[
             str, doc("No other response contains it.", "rkv_5f0d4c7a91b2e836_" + "0123456789abcdef" * 4)

@@ -1,10 +1,12 @@
-"""What key ranges and roles permit, and which changes a caller survives."""
+"""What key ranges and roles permit, and what a caller inherits."""
 
 from __future__ import annotations
 
 import itertools
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftkv.access.caller import Caller, KeyRanges
@@ -75,28 +77,30 @@ def test_even_a_token_without_grants_is_managed_only_by_an_administrator() -> No
         writer.check_token(powerless)
 
 
-def test_a_caller_survives_a_further_role_but_not_its_loss() -> None:
-    roles = team(reading(b"a", b"b")) | {"more": RangeRole("more", (), (reading(b"c", b"d"),))}
-    anna, promoted = Caller(ANNA, roles), replace(ANNA, roles=("more", "team"))
-
-    assert anna.try_update(promoted, roles, maker=None)
-    assert (anna.token, anna.may("read", b"c")) == (promoted, True)
-    assert not anna.try_update(ANNA, roles, maker=None)
-
-
-def test_a_user_and_a_token_with_the_same_id_share_no_caller() -> None:
-    token = replace(make_token().record, id=ANNA.id)
-    assert not Caller(ANNA).try_update(token, {}, maker=None)
-    assert not Caller(token).try_update(ANNA, {}, maker=None)
-
-
 def test_a_caller_ends_with_the_caller_of_its_maker() -> None:
     """Otherwise it would keep the expiry and the rate limit of the old one."""
     record, token = make_token(("admin", b"")).record, make_token(("read", b"")).record
     maker = Caller(record)
     caller = Caller(token, maker=maker)
-    assert caller.try_update(token, {}, maker)
-    assert not caller.try_update(token, {}, Caller(record))
+    assert caller.is_equivalent(Caller(token, maker=maker))
+    assert not caller.is_equivalent(Caller(token, maker=Caller(record)))
+
+
+KEYS = st.binary(min_size=1, max_size=3).map(lambda key: bytes(b"ab\xff"[byte % 3] for byte in key))
+
+
+@given(st.sets(KEYS), st.lists(KEYS, max_size=3), st.lists(st.tuples(KEYS, KEYS).map(sorted), max_size=3))
+def test_a_set_of_keys_is_checked_in_one_step_for_each_grant(keys, prefixes, ranges) -> None:
+    permissions = (Permission(start, end, reads=False, writes=True) for start, end in ranges if start < end)
+    caller = Caller(ANNA, team(*permissions, grants=tuple(Grant("write", prefix) for prefix in prefixes)))
+    steps = []
+
+    def first_key_from(start: bytes) -> bytes | None:
+        steps.append(start)
+        return min((key for key in keys if key >= start), default=None)
+
+    assert caller.may_write_each(first_key_from) == all(caller.may("write", key) for key in keys)
+    assert len(steps) <= len(prefixes) + len(ranges) + 1
 
 
 @pytest.mark.parametrize(("proof_expires_s", "expires_s"), [(5, 5), (20, 10)])

@@ -7,11 +7,12 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from raftkv.access import bootstrap, hasher, token_cache
 from raftkv.access.audit import DENIALS_PER_SECOND, Audit
@@ -32,9 +33,11 @@ from raftkv.access.secret import (
     without_password,
 )
 from raftkv.errors import Forbidden, NoLeader, NotReady, Overloaded, RateLimited, Unauthenticated
+from raftkv.kv import tokens
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Command,
+    CreateIdentityToken,
     CreateToken,
     DeleteRole,
     Get,
@@ -43,11 +46,11 @@ from raftkv.kv.operations import (
     Transaction,
     users,
 )
-from raftkv.kv.tokens import ENDS_WITH_MAKER, Grant, Permission, Role, Token
+from raftkv.kv.tokens import ENDS_WITH_MAKER, Grant, IdentityToken, Permission, Role, Token
 from raftkv.model import Applied
 from raftkv.server.logs import values_of
 from raftkv.system.clock import deadline_in
-from tests.contract.tokens import SampleToken, make_token
+from tests.contract.tokens import CHOSEN_SECRET_COST, SampleToken, make_token
 from tests.unit.kv.test_machine_model import Commands
 
 # --- Token format and hashes -----------------------------------------------------------------------------
@@ -218,7 +221,7 @@ class Harness:
         self.machine.apply(self.machine.applied_index + 1, 0, command)
 
     def add_token(self, *grants: tuple[str, bytes], **options: int) -> SampleToken:
-        token = make_token(*grants, **options)
+        token = make_token(*grants, **options, cost=CHOSEN_SECRET_COST)
         self.run(CreateToken(token.record))
         return token
 
@@ -260,7 +263,7 @@ async def test_a_change_of_other_tokens_costs_no_verification_and_resets_no_rate
         harness.guard.check_rate(caller)
     epoch = harness.guard.current()
     other = harness.add_token(("admin", b""))
-    harness.guard.recheck_token(caller)
+    harness.guard.current_rights(caller)
     harness.run(RevokeToken(other.record.id))
     assert harness.guard.caller(bearer(token)) is caller
     assert harness.guard.current() is not epoch
@@ -280,12 +283,47 @@ async def test_role_change_applies_immediately_without_reverification(harness: H
         ((), False),
     ):
         harness.run(SetRole(Role("deployer", grants)))
-        with pytest.raises(Unauthenticated):
-            harness.guard.recheck_token(caller)  # a request that has waited is checked again
-        caller = harness.guard.caller(bearer(token))
+        caller = harness.guard.current_rights(caller)  # as for a request that has waited
+        assert caller is harness.guard.caller(bearer(token))
         assert caller.may("read", b"app/x") is reads
         assert caller.may("read", b"own/x")
     assert harness.verified == 1
+
+
+@pytest.mark.parametrize("kind", ["token", "identity", "user"])
+def test_ten_times_the_tokens_cost_ten_times_as_much(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The work is the number of records that are decoded to create, use and revoke them."""
+    decode = Mock(wraps=tokens._token)
+    monkeypatch.setattr(tokens, "_token", decode)
+
+    def work(count: int) -> int:
+        decode.reset_mock()
+        harness, template = Harness(), make_token(("read", b"")).record
+        ids = [f"{number:016}" for number in range(count)]
+        for token_id in ids:
+            token = replace(template, id=token_id)
+            if kind == "token":
+                harness.run(CreateToken(token))
+            elif kind == "identity":
+                harness.run(CreateIdentityToken(IdentityToken(**asdict(token), subject=token_id)))
+            else:
+                harness.run(users.AddUser(False, without_password(token_id, token_id, created_ms=0)))
+            assert harness.guard.by_id(token_id).id == token_id
+        for token_id in ids:
+            assert not harness.machine.tokens.made_from(token_id)
+            harness.run(RevokeToken(token_id))
+        return decode.call_count
+
+    assert 0 < work(300) <= 12 * work(30)
+
+
+def test_the_callers_of_revoked_tokens_are_dropped(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(token_cache, "CALLERS_MAX", 4)
+    lasting = harness.guard.by_id(harness.add_token(("read", b"")).record.id)
+    for _ in range(10):
+        harness.run(RevokeToken(harness.guard.by_id(harness.add_token(("read", b"")).record.id).id))
+    assert len(harness.guard._cache._callers) <= 4
+    assert harness.guard.current_rights(lasting) is lasting
 
 
 def test_operator_cannot_access_keys_or_grant_access() -> None:
@@ -315,10 +353,10 @@ async def test_cached_state_is_dropped_with_the_token(harness: Harness) -> None:
     harness.add_token(("admin", b""))
     token = harness.add_token(("read", b""))
     caller = await harness.guard.identify(bearer(token), deadline=deadline_in(60))
-    harness.guard.recheck_token(caller)
+    harness.guard.current_rights(caller)
     harness.run(RevokeToken(token.record.id))
     with pytest.raises(Unauthenticated):
-        harness.guard.recheck_token(caller)
+        harness.guard.current_rights(caller)
     with pytest.raises(Unauthenticated):
         await harness.guard.identify(bearer(token), deadline=deadline_in(60))
 
@@ -351,7 +389,7 @@ async def test_token_ends_with_its_creator_and_shares_its_rate(harness: Harness)
     ]
     harness.now = 1002.0
     with pytest.raises(Unauthenticated, match="expired"):
-        harness.guard.recheck_token(callers[2])
+        harness.guard.current_rights(callers[2])
     harness.now = 1000.0
     harness.run(RevokeToken(creator.record.id))
     for token in (creator, child, grandchild):
@@ -408,12 +446,12 @@ async def test_a_users_note_lasts_as_long_as_the_secret_that_signed_it(harness: 
     watcher = await guard.identify(header, deadline=deadline_in(60))
 
     guard.set_secrets([b"new", b"old"])
-    guard.recheck_token(watcher)
+    guard.current_rights(watcher)
     assert guard.caller(header) is watcher
 
     guard.set_secrets([b"new"])
     with pytest.raises(Unauthenticated):
-        guard.recheck_token(watcher)
+        guard.current_rights(watcher)
     with pytest.raises(Unauthenticated):
         await guard.identify(header, deadline=deadline_in(60))
 
@@ -459,7 +497,7 @@ async def test_a_snapshot_with_as_many_changes_of_the_tokens_is_noticed_too(harn
     harness.add_token(("read", b""))
 
     with pytest.raises(Unauthenticated):
-        harness.guard.recheck_token(caller)
+        harness.guard.current_rights(caller)
 
 
 async def test_a_wrong_secret_stays_wrong_only_while_its_record_is_the_same(harness: Harness) -> None:
@@ -529,7 +567,7 @@ async def test_expiry_uses_the_wall_clock(harness: Harness) -> None:
     harness.now = 1000.999
     assert harness.guard.caller(bearer(token)) is caller
     harness.now = 1001.0
-    for check in (lambda: harness.guard.caller(bearer(token)), lambda: harness.guard.recheck_token(caller)):
+    for check in (lambda: harness.guard.caller(bearer(token)), lambda: harness.guard.current_rights(caller)):
         with pytest.raises(Unauthenticated, match="expired"):
             check()
 
@@ -550,10 +588,10 @@ async def test_waiters_and_caches_are_bounded(harness: Harness, monkeypatch: pyt
     for n in range(30):
         with pytest.raises(Unauthenticated):
             await harness.guard.identify(f"Bearer rkv_{token.record.id}_{n:040d}", deadline=deadline_in(60))
-    assert len(harness.guard._cache.verdicts.invalid) == 10
+    assert len(harness.guard._cache._invalid) == 10
     assert harness.guard.caller(bearer(token))
 
-    harness.hasher._slots.capacity = 5
+    harness.hasher._slots.capacity = 5 * hasher.SIGNATURES_PER_HASH
     outcomes = await asyncio.gather(
         *(
             harness.guard.identify(f"Bearer rkv_{token.record.id}_{n:041d}", deadline=deadline_in(60))
@@ -817,7 +855,7 @@ def test_other_lines_are_unchanged() -> None:
 
 
 async def test_an_attempt_after_a_wrong_secret_runs_even_if_the_timer_fires_early(monkeypatch) -> None:
-    loop, hasher, record = asyncio.get_running_loop(), Hasher(), make_token().record
+    loop, hasher, record = asyncio.get_running_loop(), Hasher(), make_token(cost=CHOSEN_SECRET_COST).record
     monkeypatch.setattr("raftkv.access.hasher.PENALTY_FACTOR", 1e12)
     timers = []
 

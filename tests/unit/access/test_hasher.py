@@ -10,12 +10,12 @@ from collections.abc import AsyncIterator
 import pytest
 
 from raftkv.access import hasher as hasher_module
-from raftkv.access.hasher import Hasher
+from raftkv.access.hasher import WAITING_MAX, Hasher
 from raftkv.access.secret import BCRYPT_COST_MAX, split, with_bcrypt, without_password
 from raftkv.errors import Overloaded
-from tests.contract.tokens import make_token
+from tests.contract.tokens import CHOSEN_SECRET_COST, make_token
 
-TOKEN = make_token()
+TOKEN = make_token(cost=CHOSEN_SECRET_COST)
 _, RIGHT = split(TOKEN.text)
 WRONG = b"wrong"
 
@@ -72,6 +72,47 @@ async def test_each_wrong_secret_starts_the_pause_again(bench: Bench) -> None:
     assert await bench.is_throttled("first")
     bench.end(bench.timers[1])
     assert not await bench.is_throttled("first")
+
+
+async def test_a_short_penalty_does_not_end_a_longer_one(bench: Bench) -> None:
+    for client in ("costly", "cheap"):
+        await bench.check(client, WRONG)
+
+    bench.end(bench.timers[1])
+    assert await bench.is_throttled("costly")
+    bench.end(bench.timers[0])
+    assert not await bench.is_throttled("costly")
+
+
+async def test_any_number_of_generated_tokens_is_checked_at_once(bench: Bench) -> None:
+    token = make_token()
+    _, right = split(token.text)
+    secrets = [WRONG, right] * WAITING_MAX
+    verdicts = await asyncio.gather(*(bench.hasher.verify(each, token.record, "proxy") for each in secrets))
+    assert (verdicts, bench.timers) == ([False, True] * WAITING_MAX, [])
+
+
+async def test_programs_behind_one_address_share_the_check_of_a_password(bench: Bench, monkeypatch) -> None:
+    checked = []
+
+    def token_of(_user, password: str) -> str | None:
+        checked.append(password)
+        return "token" if password == "new" else None
+
+    monkeypatch.setattr(hasher_module, "token_of", token_of)
+    user = without_password("0" * 16, "anna", created_ms=0)
+    sign_ins = (bench.hasher.sign_in(user, password, "proxy") for password in ["new", "old"] * WAITING_MAX)
+    assert await asyncio.gather(*sign_ins) == ["token", None] * WAITING_MAX
+    assert checked == ["new", "old"]
+
+    bench.end(bench.timers[0])
+    assert await bench.hasher.sign_in(user, "new", "proxy") == "token"
+    assert checked == ["new", "old", "new"], "a kept result would let a guesser ignore the queue"
+
+
+async def test_more_signatures_than_slow_hashes_may_wait(bench: Bench) -> None:
+    checks = (bench.hasher.check_signature(lambda: True, "proxy") for _ in range(2 * WAITING_MAX))
+    assert all(await asyncio.gather(*checks))
 
 
 async def test_only_the_latest_guessers_are_remembered(bench: Bench, monkeypatch) -> None:

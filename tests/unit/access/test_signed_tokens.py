@@ -107,7 +107,7 @@ async def test_a_new_password_ends_a_request_but_names_its_successor(harness: Ha
     harness.run(users.SetPassword(False, replace(ANNA, hash=b"another")))
 
     with pytest.raises(Superseded) as raised:
-        guard.recheck_token(watcher)
+        guard.current_rights(watcher)
     assert raised.value.successor is guard.by_id(ANNA.id)
     assert (str(raised.value), raised.value.presented) == (str(unknown_token()), True)
 

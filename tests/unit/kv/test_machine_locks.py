@@ -96,7 +96,8 @@ def test_the_keys_of_a_lease_are_told_from_those_of_its_neighbours(log: Log, lea
             log(LeasedPut(key, b"", lease=owner))
     table = log.machine.leases
 
-    assert (table.common_prefix(lease), table.common_prefix(1)) == (b"app/", b"a")
+    first, *_, last = table.keys_of(lease)
+    assert [table.first_key(lease, start) for start in (b"", last, last + b"\0")] == [first, last, None]
     assert list(table.keys_in_steps(lease, 300)) == [keys[:300], keys[300:]]
     assert [each.id for each in table] == sorted((1, 3, lease))
 

@@ -80,8 +80,7 @@ async def test_an_export_renders_lines_in_small_batches() -> None:
         service=SimpleNamespace(exports=exports, resolver=SimpleNamespace(records=records)),
         client="",
         connection=None,
-        admission=SimpleNamespace(recheck_token=lambda _: None),
-        caller=None,
+        recheck_rights=lambda: None,
     )
     lines = [part.count(b"\n") async for part in export_lines(cast(Request, request), b"")]
     assert (max(lines), sum(lines)) == (250, 1_001)

@@ -1,0 +1,162 @@
+"""After a wait, a request is checked against its token's current rights, and goes on if they allow it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, replace
+
+import pytest
+
+from raftkv.config.limits import Limits
+from raftkv.kv.leases import LeaseTable
+from raftkv.kv.operations import Command, GrantLease, LeasedPut, Put, SetRole, users
+from raftkv.kv.tokens import Grant, Permission, Role
+from raftkv.net.tls.credentials import Security
+from raftkv.raft.protocol import PROTOCOL
+from raftkv.service.resources import Reading
+from tests.contract.conftest import Node, start_node
+from tests.contract.plain import Http, request
+from tests.contract.tokens import install_token, make_token
+from tests.waiting import until
+
+OWN = (Grant("read", b"a/"), Grant("write", b"a/"))
+SHARED = Grant("read", b"shared/")
+# The role begins with OWN and SHARED. These are its new grants, and whether they still permit `a/`.
+CHANGES = pytest.mark.parametrize(
+    ("grants", "goes_on"),
+    [((*OWN, SHARED, Grant("read", b"b/")), True), (OWN, True), ((SHARED,), False)],
+    ids=["wider", "narrower elsewhere", "taken away"],
+)
+
+
+@dataclass
+class Team:
+    """A node, and clients with the role `team` and with every right."""
+
+    node: Node
+    http: Http
+    admin: Http
+
+    def run(self, command: Command) -> None:
+        machine = self.node.service.machine
+        assert not machine.apply(machine.applied_index + 1, 0, command).result.failed
+
+    def set_role(self, *grants: Grant) -> None:
+        self.run(SetRole(Role("team", grants)))
+
+    async def until_waiting(self) -> None:
+        await until(lambda: any(usage.waiters for usage in self.node.api.ledger.usage().values()))
+
+
+@pytest.fixture
+async def team() -> AsyncIterator[Team]:
+    node = await start_node(Limits(), security=Security(auth="tokens"))
+    node.consensus.keep_history()
+    node.consensus.leadership = replace(node.consensus.leadership, level=PROTOCOL)
+    tokens = (install_token(make_token((role, b"")), node) for role in ("team", "admin"))
+    team = Team(node, *(replace(node.http, headers=tuple(token.headers.items())) for token in tokens))
+    team.set_role(*OWN, SHARED)
+    yield team
+    await node.close()
+
+
+@CHANGES
+async def test_a_long_poll(team: Team, grants: tuple[Grant, ...], goes_on: bool) -> None:
+    after = team.node.service.machine.revision
+    poll = asyncio.create_task(team.http("GET", f"/v1/kv/a/k?after={after}&timeout=50s"))
+    await team.until_waiting()
+    team.set_role(*grants)
+    await team.admin("PUT", "/v1/kv/a/k", b"new")
+    assert (await poll).status == (200 if goes_on else 403)
+
+
+@CHANGES
+async def test_a_lock_waiter(team: Team, grants: tuple[Grant, ...], goes_on: bool) -> None:
+    held = (await team.admin("POST", "/v1/locks/a%2Fjob", b"{}")).json
+    key = {"Idempotency-Key": "k"}  # After other errors, such a request keeps its place.
+    waiter = asyncio.create_task(team.http("POST", "/v1/locks/a%2Fjob", b'{"wait": "50s"}', key))
+    await until(lambda: team.node.service.watches.count)
+    team.set_role(*grants)
+    await team.admin("DELETE", f"/v1/leases/{held['lease']}")
+    assert (await waiter).status == (200 if goes_on else 403)
+    assert team.node.service.machine.keys == int(goes_on)
+
+
+@CHANGES
+@pytest.mark.parametrize(
+    ("method", "target", "body"),
+    [
+        ("GET", "/v1/kv/a/k", None),
+        ("GET", "/v1/kv?prefix=a/", None),
+        ("GET", "/v1/export?prefix=a/", None),
+        ("POST", "/v1/txn", b'{"success": [{"get": {"key": "a/k"}}]}'),
+        ("POST", "/v1/batch", b'{"op": "get", "key": "a/k"}\n'),
+    ],
+)
+async def test_a_read_at_its_barrier(team: Team, grants, goes_on, method, target, body) -> None:
+    team.run(Put(b"a/k", b"classified"))
+
+    async def change_role_meanwhile() -> None:
+        team.set_role(*grants)
+
+    team.node.consensus._confirm_leadership = change_role_meanwhile
+    reply = await team.http(method, target, body)
+    assert (b"classified" in reply.body, b'"forbidden"' in reply.body) == (goes_on, not goes_on)
+
+
+@CHANGES
+async def test_a_watch(team: Team, grants: tuple[Grant, ...], goes_on: bool) -> None:
+    watch = asyncio.create_task(team.http("GET", "/v1/watch?prefix=a/"))
+    await until(lambda: team.node.service.watches.count)
+    team.set_role(*grants)
+    await team.admin("PUT", "/v1/kv/a/k", b"classified")
+    team.node.service.watches.close()
+    body = (await watch).body
+    assert (b"classified" in body, b'"forbidden"' in body) == (goes_on, not goes_on)
+
+
+@CHANGES
+async def test_an_import(team: Team, grants: tuple[Grant, ...], goes_on: bool) -> None:
+    last_line = b'{"key": "a/2", "value": ""}\n'
+    data = request("POST", "/v1/batch", team.http.headers, b'{"key": "a/1", "value": ""}\n' + last_line)
+    async with team.http.connect() as connection:
+        connection.send(data.removesuffix(last_line))
+        await until(lambda: team.node.service.machine.keys)
+        team.set_role(*grants)
+        connection.send(last_line)
+        statuses = [line["status"] for line in (await connection.reply()).lines]
+    assert statuses == [201, 201 if goes_on else 403]
+
+
+async def test_rights_can_be_taken_away_while_the_disk_is_low(team: Team) -> None:
+    capacity = team.node.service.capacity
+    capacity.disks.free_bytes_min = 100
+    capacity.read(Reading(disk_free=9))
+    narrower = json.dumps({"grants": [{"role": "read", "prefix": f"a/{n}/"} for n in range(9)]}).encode()
+    assert (await team.admin("PUT", "/v1/roles/team", narrower)).status == 200
+    assert (await team.admin("PUT", "/v1/roles/new", narrower)).status == 507
+
+    def fits(key: bytes) -> int:
+        grant = users.GrantPermission(False, "team", Permission(key, b"", reads=True, writes=False))
+        return capacity.fits([grant], team.node.service.machine, 0, 0)
+
+    team.run(users.GrantPermission(False, "team", Permission(b"k", b"", reads=True, writes=True)))
+    assert (fits(b"k"), fits(b"another")) == (1, 0)
+
+
+async def test_a_put_costs_the_same_however_many_keys_its_lease_has(team: Team, monkeypatch) -> None:
+    team.set_role(Grant("write", b"a/"), Grant("write", b"services/a/"))
+    team.run(GrantLease(60_000, 1))
+    for key in (*(b"a/%d" % number for number in range(500)), b"services/a/up"):
+        team.run(LeasedPut(key, b"", lease=1))
+    first_key, lookups = LeaseTable.first_key, []
+    monkeypatch.setattr(LeaseTable, "first_key", lambda *given: lookups.append(given) or first_key(*given))
+    puts = [{"put": {"key": f"a/t{number}", "value": "", "lease": "1"}} for number in range(50)]
+    transaction = json.dumps({"success": puts}).encode()
+
+    assert (await team.http("POST", "/v1/txn", transaction)).status == 200
+    assert len(lookups) == 3  # one for each prefix, and one that finds no more
+    team.run(LeasedPut(b"b/between", b"", lease=1))
+    assert (await team.http("POST", "/v1/txn", transaction)).status == 403
