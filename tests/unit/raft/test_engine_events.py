@@ -10,15 +10,17 @@ from msgspec.structs import replace
 
 from raftkv.errors import NoLeader, NotLeader, ReleaseTooOld
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import DeleteRange, Put
+from raftkv.kv.operations import DeleteRange, GrantLease, Put
+from raftkv.levels import FIRST_LEVEL, WITH_LOGGED_LEASES
 from raftkv.model import FOUNDED_INDEX, Member
 from raftkv.raft import applier
 from raftkv.raft.core.election_timer import Timing
-from raftkv.raft.journal_syncs import DurabilityGate, SyncTimer
+from raftkv.raft.health.transfer import Transfer
+from raftkv.raft.journal_syncs import DurabilityGate
 from raftkv.raft.messages import Heartbeat, TimeoutNow
 from raftkv.raft.protocol import PROTOCOL, check_level
 from tests.hooks import set_hooks
-from tests.unit.core_bench import Clock, membership_of
+from tests.unit.core_bench import Bench, membership_of
 from tests.unit.raft.snapshots.test_compaction import Solo
 from tests.unit.raft.test_engine import Trio
 
@@ -31,16 +33,6 @@ def test_each_message_waits_for_its_own_sync() -> None:
     wal.durable_position = 1
     gate.release()
     assert sent == ["n1", "n2"]
-
-
-def test_only_a_disk_that_has_been_slow_is_probed() -> None:
-    timer = SyncTimer(clock := Clock())
-    assert not timer.needs_probe
-    timer.began()
-    clock.now += 1
-    timer.ended()
-    clock.now += 10
-    assert timer.needs_probe
 
 
 def test_a_cluster_of_a_newer_release_is_refused() -> None:
@@ -145,7 +137,9 @@ def test_a_long_entry_that_fails_in_its_thread_stops_the_node(monkeypatch: pytes
     solo = Solo()
     solo.run(Put(b"a", b""))
     monkeypatch.setattr(applier, "LONG_ENTRY_KEYS", 0)
-    monkeypatch.setattr(Machine, "seal", mock.Mock(side_effect=MemoryError("none left")))
+    monkeypatch.setattr(
+        Machine, "copy", lambda _: mock.Mock(seal=mock.Mock(side_effect=MemoryError("none left")))
+    )
     solo.run(DeleteRange(b"a", b"z", limit=9))
     assert ["none left" in str(fatal) for fatal in solo.node.fatals] == [True]
     assert solo.engine.machine.keys == 1
@@ -161,3 +155,62 @@ def test_nothing_is_applied_between_the_end_of_a_state_and_its_replacement() -> 
     solo.engine.applier.replace_state(Machine())
     solo.tick()
     assert solo.engine.machine.keys == 1
+
+
+def test_a_handover_ends_when_it_takes_too_long_or_its_leader_is_deposed() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    successor, engine = trio.follower_of(leader), leader.engine
+    trio.cut = {successor.name}
+    assert engine.transfer_leadership(successor.name)
+    trio.wait(1.1)
+    assert (engine.transfer.to, engine.core.is_leader) == (None, True)
+
+    assert engine.transfer_leadership(successor.name)
+    engine.receive(successor.name, successor.instance, Heartbeat(engine.core.term + 1, 1))
+    assert engine.transfer.to is None
+
+
+def test_a_learner_is_no_successor() -> None:
+    bench = Bench(learners=("n4",))
+    bench.lead()
+    transfer = Transfer(bench.core, mock.MagicMock(), mock.Mock())
+    transfer._merit = lambda peer: 0
+    assert [transfer.begin(name) for name in ("n4", "n2")] == [False, True]
+
+
+def test_a_deposed_leader_ends_no_lease() -> None:
+    solo = Solo()
+    solo.engine.maintain_members(lambda name: None, level=PROTOCOL)
+    solo.run(GrantLease(100, 7))
+    solo.engine.receive("n2", "disk", Heartbeat(2, 1))
+    solo.engine.deadlines._propose = propose = mock.Mock()
+    solo.clock.now += 0.2
+    solo.engine.tick()
+    propose.assert_not_called()
+
+
+@pytest.mark.parametrize("before", [FIRST_LEVEL, WITH_LOGGED_LEASES - 1])
+def test_a_leader_logs_its_first_commands_again_only_when_the_level_changes_them(before: int) -> None:
+    solo = Solo()
+    solo.engine.maintain_members(lambda name: None, level=before)
+    solo.tick()
+    assert solo.engine.machine.history.cluster == (
+        solo.core.membership.cluster if before > FIRST_LEVEL else ""
+    )
+    solo.engine.maintain_members(lambda name: None, level=WITH_LOGGED_LEASES)
+    solo.tick()
+    assert solo.engine.machine.level == WITH_LOGGED_LEASES
+
+    last_index = solo.core.last_index
+    solo.core.membership_is_new = True
+    solo.tick()
+    assert solo.core.last_index == last_index
+
+
+def test_the_loss_of_the_quorum_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    trio = Trio()
+    for _ in range(8):
+        trio.clock.now += 0.5
+        trio.nodes["n1"].engine.tick()
+    assert sum(message.startswith("quorum_lost node=n1") for message in caplog.messages) == 1

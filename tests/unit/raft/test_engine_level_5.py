@@ -372,3 +372,16 @@ def test_new_leader_rejects_writes_that_it_admitted_before_it_applied_auth_enabl
     for node in others:
         assert node.engine.machine.tokens.enabled
         assert node.engine.machine.get(b"anonymous") is None
+
+
+def test_a_new_leader_keeps_the_writes_that_it_admitted_after_it_applied_auth_enable(trio: Trio) -> None:
+    old = trio.elect()
+    write(trio, old, users.AddUser(True, User("1" * 8, "root", (), b"", b"", (0, 0, 0), 0)))
+    write(trio, old, users.GrantRole(True, "root", "root"))
+    write(trio, old, users.SwitchAuth(True, True))
+    new, outcomes = trio.follower_of(old), []
+    set_hooks(new.engine, on_role=lambda: new.engine.core.is_leader and outcomes.append(new.put(b"a")))
+
+    transfer_leadership(trio, old)
+
+    assert [applied(outcome).result.created for outcome in outcomes] == [True]

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
+from raftkv.raft.core.election_timer import ElectionTimer
 from raftkv.raft.messages import Heartbeat, PreVote, PreVoteReply, RequestVote, TimeoutNow, VoteReply
 from tests.unit.core_bench import Bench
 
@@ -213,3 +216,21 @@ def test_a_voters_own_sync_does_not_count_against_its_candidate(is_syncing: bool
     bench.receive("n1", RequestVote(1, *LOG_END))
     bench.wait(1.1)
     assert bool(asked(bench, PreVote)) != is_syncing
+
+
+@pytest.mark.parametrize("handed_over", [False, True])
+def test_a_promise_to_the_leader_yields_only_to_the_leaders_own_handover(handed_over: bool) -> None:
+    bench = following("n2")
+    with mock.patch.object(ElectionTimer, "is_promised", return_value=True):
+        replies = bench.receive("n3", RequestVote(2, *LOG_END, handed_over))
+    assert replies == [VoteReply(2, True)] * handed_over
+
+
+def test_a_vote_ends_the_voters_own_poll_even_in_the_same_term() -> None:
+    bench = Bench("n2")
+    bench.core.step_down(1)
+    while not asked(bench, PreVote):
+        bench.wait(0.01)
+    assert bench.receive("n1", RequestVote(1, *LOG_END)) == [VoteReply(1, True)]
+    bench.receive("n3", PreVoteReply(2, True, 1))
+    assert bench.core.term == 1

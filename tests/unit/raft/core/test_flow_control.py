@@ -184,3 +184,28 @@ def test_probes_measure_neither_silence_nor_the_round_trip() -> None:
     assert not pings.is_silent
     pings.received(PONG, 2)
     assert (pings.alive_after, pings.round_trip_s) == (1, None)
+
+
+def test_a_message_that_was_given_up_can_only_shrink_the_window() -> None:
+    window = LinkWindow(100, 1, lambda: 0)
+    window.delivered(1000, 1)
+    sizes = []
+    for seconds in (0.001, 5):
+        window.abandoned(1000, seconds)
+        sizes.append(window.bytes)
+    assert sizes == [1000, 200]
+
+
+def test_each_part_that_arrives_widens_the_window_and_postpones_the_probe() -> None:
+    clock, requests = Clock(), []
+    manifest = SimpleNamespace(id="s", chunks=[SimpleNamespace(bytes=PART_BYTES_MAX)] * 9)
+    stream = PartStream(manifest, requests.append, clock, lambda: 0.3)
+    stream.want(range(9))
+    stream.request(0)
+    clock.now += 0.1
+    stream.on_part(SnapshotPart("s", 0, 0, bytes(PART_BYTES_MAX)))
+    clock.now += 0.95
+    stream.tick()
+    assert len(requests) == 2
+    stream.request(0)
+    assert len(requests) > 3

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import logging
+from types import SimpleNamespace
 
 import pytest
 
 from raftkv.kv.operations import Put
-from raftkv.raft.health.agreement import HASH_INTERVAL_S
-from raftkv.raft.messages import StateHash
+from raftkv.raft.health.agreement import HASH_INTERVAL_S, Agreement
+from raftkv.raft.messages import Heartbeat, StateHash
 from raftkv.raft.status import Divergence
-from tests.unit.core_bench import instance_of
+from tests.unit.core_bench import Bench, instance_of
 from tests.unit.raft.test_engine import Node, Trio, leader_with_lagging_follower
 
 
@@ -104,3 +105,69 @@ def test_an_overtaken_hash_does_not_make_a_later_one_compare_early() -> None:
     engine.agreement.on_message(leader.name, StateHash(term, applied + 1, own[::-1]))
     engine.agreement.on_message(leader.name, StateHash(term, applied, own))
     assert engine.agreement.divergence is None
+
+
+class Checked(Bench):
+    """A follower of n2, which has applied `index` and whose state has the hash b"own"."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__()
+        self.receive("n2", Heartbeat(1, 1))
+        self.machine = SimpleNamespace(state_hash=b"own")
+        self.agreement = Agreement(self.core, self)
+        self.core.last_applied = index
+
+    def hears(self, index: int) -> None:
+        self.agreement.on_message("n2", StateHash(1, index, b"own"))
+
+    def applies(self, index: int) -> int:
+        """Returns the number of comparisons so far."""
+        self.core.last_applied = index
+        self.agreement.entry_applied(index)
+        return self.agreement.checks
+
+
+def test_a_hash_is_compared_once_and_only_at_its_index() -> None:
+    follower = Checked(5)
+    follower.hears(4)
+    assert follower.agreement.pending is None
+    follower.hears(7)
+    assert [follower.applies(index) for index in (6, 7, 7)] == [0, 1, 1]
+
+
+def test_a_hash_that_was_skipped_or_predates_a_snapshot_makes_way_for_the_next() -> None:
+    follower = Checked(5)
+    follower.hears(6)
+    follower.core.last_applied = 7
+    follower.hears(9)
+    assert follower.applies(9) == 1
+
+    follower.hears(10)
+    follower.agreement.state_replaced()
+    assert follower.applies(10) == 1
+
+
+def test_a_member_that_does_not_know_its_hash_raises_no_alarm() -> None:
+    follower = Checked(5)
+    follower.machine.state_hash = b""
+    follower.hears(5)
+    assert (follower.agreement.checks, follower.agreement.divergence) == (0, None)
+
+
+def test_an_idle_leader_sends_its_hash_once() -> None:
+    leader = Checked(5)
+    for _ in range(2):
+        leader.agreement.send_hash()
+        leader.clock.now += HASH_INTERVAL_S
+    assert [peer for peer, message, _ in leader.sent if isinstance(message, StateHash)] == ["n2", "n3"]
+
+
+def test_a_hash_is_compared_in_the_middle_of_a_batch() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    follower, core = trio.follower_of(leader).engine, leader.engine.core
+    trio.wait(0.02)
+    follower.receive(leader.name, leader.instance, StateHash(core.term, core.last_index + 1, b"other"))
+    leader.put(b"a")
+    trio.settle()
+    assert follower.agreement.divergence.leaders_hash == b"other".hex()

@@ -12,7 +12,7 @@ from raftkv.disk.stages import Stage
 from raftkv.levels import WITH_FITNESS
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.core.flow_control import IN_FLIGHT_MESSAGES_MAX
-from raftkv.raft.health.fitness import Condition, assess
+from raftkv.raft.health.fitness import Condition, assess, symptoms
 from raftkv.raft.health.fitness_monitor import HANDOVER_DELAY_S
 from raftkv.raft.messages import FitnessReport, TimeoutNow
 from tests.hooks import set_hooks
@@ -294,3 +294,26 @@ def test_a_leader_takes_on_the_stage_of_the_best_majority() -> None:
         afflict(cluster.third, condition)
         cluster.wait(0.5)
         assert PeerRooms(cluster.leader.engine).followers_stage() is stage
+
+
+@pytest.mark.parametrize(
+    ("condition", "expected"),
+    [
+        (Condition(slow_syncs_s=1.1), ["disk_slow"]),
+        (Condition(store_silent_s=3, mirror_silent_s=3), ["store_unreachable", "mirror_unreachable"]),
+        (Condition(slow_syncs_s=1, store_silent_s=2.5, mirror_silent_s=2.5), []),
+    ],
+)
+def test_a_symptom_shows_halfway_to_its_defect(condition: Condition, expected: list[str]) -> None:
+    assert (list(symptoms(condition)), assess(condition)) == (expected, ())
+
+
+def test_a_store_that_fails_each_member_now_and_then_causes_no_election() -> None:
+    cluster = Cluster()
+    for condition in (Condition(store_silent_s=3), Condition()):
+        for node in (cluster.second, cluster.third):
+            afflict(node, condition)
+        cluster.wait(0.3)
+    afflict(cluster.leader, NO_STORE)
+    cluster.wait(HANDOVER_DELAY_S + 0.5)
+    assert cluster.elections == 0

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from raftkv.errors import Fatal, LeaderChanged
+from raftkv.errors import Fatal, LeaderChanged, NotReady
 from raftkv.raft.messages import (
     NO_OP,
     AppendEntries,
@@ -367,3 +367,22 @@ def test_a_journal_that_cannot_be_read_is_reported(caplog: pytest.LogCaptureFixt
     leader = Leader()
     leader.catch_up.replicate("n2")
     assert (leader.finish_read(OSError("rot")), events(caplog)) == (0, ["journal_read_failed"])
+
+
+def test_an_offer_that_is_unreadable_or_old_starts_no_transfer(lagging: Lagging, caplog) -> None:
+    assert (lagging.deliver(SnapshotOffer(lagging.term, 1, b"rot")), events(caplog)) == (
+        [],
+        ["snapshot_offer_unreadable"],
+    )
+    lagging.reconnect()
+    lagging.settle()
+    assert (lagging.offer(), lagging.engine.catch_up.running) == ([lagging.installed], False)
+
+
+def test_a_snapshot_from_after_a_restores_adoption_lets_reads_begin(lagging: Lagging) -> None:
+    lagging.engine._first_commands.awaits_adoption = True
+    with pytest.raises(NotReady):
+        lagging.follower.read()
+    lagging.offer()
+    lagging.part()
+    assert lagging.follower.read() == []
