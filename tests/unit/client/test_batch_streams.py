@@ -124,10 +124,11 @@ async def test_lines_wait_while_too_many_bytes_are_in_flight(monkeypatch: pytest
 
 @in_virtual_time
 async def test_lines_are_sent_in_chunks_of_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "CHUNK_BYTES", 100)
-    cluster = Cluster((DONE * 3,))
-    await cluster.run("abc")
-    assert [keys for _, keys in cluster.chunks] == [["a", "b"], ["c"]]
+    monkeypatch.setattr(batch, "BUFFERED_BYTES_MAX", 200)  # for the first chunk: two lines
+    monkeypatch.setattr(batch, "CHUNK_BYTES", 1)
+    cluster = Cluster((1, DONE * 4))
+    await cluster.run("abcd")
+    assert [keys for _, keys in cluster.chunks] == [["a", "b"], ["c"], ["d"]]
 
 
 @in_virtual_time

@@ -102,7 +102,7 @@ class Nodes:
     def respond(self, attempt: Attempt) -> Response | None:
         return self._responses.pop(0) if len(self._responses) > 1 else self._responses[0]
 
-    async def _request(self, method, url, body, headers, *, fresh, timeout_s=None, link=None) -> Response:
+    async def _request(self, method, url, body, headers, *, timeout_s=None, link=None, **_) -> Response:
         self.attempts.append(Attempt(now_s(), method, url, body, dict(headers)))
         if link is not None:
             link.established = True

@@ -158,7 +158,7 @@ async def test_a_lookup_asks_for_the_nodes_name_unless_the_client_is_closed(monk
 
 
 def test_a_client_moves_to_another_loop_only_once_its_own_is_closed(monkeypatch) -> None:
-    monkeypatch.setattr(connections, "open_session", lambda *arguments, **_: arguments[-1:])
+    monkeypatch.setattr(connections, "open_session", lambda headers, tls, resolver, pool: (resolver,))
     monkeypatch.setattr(connections, "close_session", close := mock.AsyncMock())
     nodes = Connections({}, None)
 

@@ -41,7 +41,7 @@ class Cluster:
         self.received = b""
         requests_of(self.client).connections.request = self._request
 
-    async def _request(self, method, url, body, headers, *, fresh) -> Response:
+    async def _request(self, method, url, body, headers, **_) -> Response:
         node = self.nodes.pop(0) if len(self.nodes) > 1 else self.nodes[0]
         self.attempts.append((now_s(), str(url.origin())))
         self.headers.append(headers)
