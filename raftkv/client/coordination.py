@@ -62,6 +62,7 @@ class Coordination(Mixin):
     """The methods of `Client` for leases, locks and elections."""
 
     _lock_waiters = 0  # how many of this client's locks are being acquired
+    _crowd_answered_at = -math.inf  # when a node last told one of many waiters to go on waiting
 
     async def grant_lease(
         self, ttl_s: float, *, lease: str | None = None, timeout_s: float | None = None
@@ -354,19 +355,23 @@ class Lock:
         """Waits for the lock with long requests, as long as the client has too many waiters for short ones.
 
         The node renews the lease meanwhile, but the client can't tell when it last did. So a grant only ends
-        this wait, and the caller asks for it again.
+        this wait, and the caller asks for it again. The caller's short request also decides about an error.
         """
         while True:
             wait_s = min(self._client._lock_waiters / LOCK_REQUESTS_PER_S, WAIT_S_MAX, deadline - now_s())
             if wait_s <= WAIT_S:
                 return
-            timeout_s = min(wait_s + self._requests.timeout_s, TIMEOUT_SECONDS_MAX)
             try:
-                await self._try_acquire(wait_s, timeout_s)
+                await self._try_acquire(wait_s, in_crowd=True)
             except (LockHeld, NotFound):
+                self._client._crowd_answered_at = now_s()
                 continue
+            except Unavailable:
+                # If other waiters get responses, the cluster is only busy, and short requests add to that.
+                if now_s() - self._client._crowd_answered_at < self._requests.timeout_s:
+                    continue
             except BadRequest:
-                pass  # The node may allow no such wait. With any other cause, a short request fails too.
+                pass  # The node may allow no such wait.
             return
 
     def _describe_late_grant(self, took_s: float) -> str:
@@ -375,7 +380,7 @@ class Lock:
             f"choose a TTL of at least {KEEPALIVES_PER_TTL} times what a write takes"
         )
 
-    async def _try_acquire(self, wait_s: float, timeout_s: float | None = None) -> Json:
+    async def _try_acquire(self, wait_s: float, *, in_crowd: bool = False) -> Json:
         """Joins the lock's queue, or resumes this lease's place in it. Raises LockHeld after `wait_s`."""
         body = {
             "ttl": f"{self._ttl_s:.3f}s",
@@ -383,7 +388,9 @@ class Lock:
             "value": self._value,
             "lease": self.lease,
         }
-        request = replace(json_request("POST", self._path, body), wait_s=wait_s)
+        # In a crowd, a request may be slow to start behind all the others. Repeating it would add to that.
+        timeout_s = min(wait_s + self._requests.timeout_s, TIMEOUT_SECONDS_MAX) if in_crowd else None
+        request = replace(json_request("POST", self._path, body), wait_s=timeout_s or wait_s)
         # The lease belongs to this lock alone, so a retry is harmless. With idempotency keys, lock waiters
         # would use up the in-flight slots of other writes.
         return (await self._requests.send_to_leader(request, timeout_s)).json()

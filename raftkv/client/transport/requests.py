@@ -122,6 +122,7 @@ class Requests:
         self.idempotent = idempotent  # whether writes get an idempotency key automatically
         self._patient = patient  # whether `read` retries
         self.has_reached_a_node = False  # Until then, silence may mean that the endpoints are wrong.
+        self._stream_opened_at = -math.inf  # when `open` last succeeded
         self.idempotency_keys = IdempotencyKeys(connections)
 
     async def read(
@@ -203,11 +204,15 @@ class Requests:
         request = Request("GET", path, query, headers={} if accept is None else {"Accept": accept})
         deadline = math.inf if deadline is None else deadline
         timeouts = Timeouts(deadline=deadline, pace=Pace.PROMPT, attempt_s=ATTEMPT_SECONDS_FIRST)
-        if deadline == math.inf:
-            timeouts.limit_deadline = self.deadline()
         attempt = partial(self._open_at, attempts, request, waits=waits)
+        clock = asyncio.get_running_loop().time
+        called_at = clock()
         async with self.connections.watch_turn(deadline) if waits else nullcontext():
-            return await fail_over(attempt, attempts, timeouts, self.nodes)
+            if deadline == math.inf:  # The wait for a turn counts only since the queue has last moved.
+                timeouts.limit_deadline = max(called_at, self._stream_opened_at) + self.timeout_s
+            stream = await fail_over(attempt, attempts, timeouts, self.nodes)
+            self._stream_opened_at = clock()
+            return stream
 
     async def open_once(
         self,

@@ -12,10 +12,11 @@ import aiohttp
 import pytest
 
 from cluster.diagnosis.survey import Node, query_node
-from raftkv.client import Client, LockHeld, LockLost, QueueEmpty, Unavailable
-from raftkv.client.responses import Response
+from raftkv.client import Client, LockHeld, LockLost, QueueEmpty, Unavailable, coordination
+from raftkv.client.responses import Response, deadline_exceeded
 from raftkv.client.transport.connections import Connections
 from raftkv.net.resolver import Resolver
+from raftkv.system.clock import now_s
 from tests.unit.client.virtual import NEVER_S, virtual_runner
 from tests.unit.fake_node import FakeNode, problem
 
@@ -153,3 +154,21 @@ async def test_a_lease_that_expires_during_the_last_wait_ends_in_lock_held() -> 
     async with FakeNode(*replies) as node, Client(node.url) as client:
         with pytest.raises(LockHeld):
             await client.lock("jobs", wait_s=0).__aenter__()
+
+
+@pytest.mark.parametrize(("others_are_answered", "expected_s"), [(False, [10, 2]), (True, [10, 10, 2])])
+async def test_a_waiter_in_a_crowd_gives_up_only_if_no_other_gets_a_response(
+    monkeypatch, others_are_answered: bool, expected_s: list[float]
+) -> None:
+    async def try_acquire(_: object, wait_s: float, **__: object) -> dict:
+        client._crowd_answered_at = now_s() - (0 if others_are_answered and not waits_s else NEVER_S)
+        waits_s.append(wait_s)
+        raise deadline_exceeded()
+
+    waits_s: list[float] = []
+    monkeypatch.setattr(coordination, "LOCK_REQUESTS_PER_S", 0.1)
+    monkeypatch.setattr(coordination.Lock, "_try_acquire", try_acquire)
+    async with FakeNode(problem(404, "lease_not_found")) as node, Client(node.url) as client:
+        with pytest.raises(Unavailable):
+            await client.lock("jobs").__aenter__()
+    assert waits_s == expected_s
