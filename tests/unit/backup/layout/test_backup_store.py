@@ -431,3 +431,28 @@ def test_the_warning_about_tokens_names_the_first_entry_that_is_missing(source: 
 
     recover(source.store, Target(to_index=4), reports.append)
     assert reports[-1].endswith("check `raftkv token list`: log entry 8 is not in the store")
+
+
+def test_an_upload_is_committed_once_and_only_while_it_is_listed() -> None:
+    upload = replace(make_snapshot(1), state="uploading")
+    with pytest.raises(StoreFenced):
+        publishing.commit(make_catalogue(), upload)
+    committed = publishing.commit(publishing.claim(make_catalogue(), upload, 0), upload)
+
+    assert publishing.commit(committed, upload) is committed
+
+
+def test_a_later_leader_has_abandoned_the_uploads_before_it() -> None:
+    upload = replace(make_snapshot(1), state="uploading")
+    known = replace(publishing.claim(make_catalogue(), upload, 0), term=upload.term + 1)
+
+    assert [each.state for each in publishing.give_up_abandoned(known, None, 0).uploads] == ["gone"]
+
+
+@pytest.mark.parametrize(("first", "kept"), [(10, [10, 20]), (12, [])])
+def test_the_sections_of_a_pruned_log_begin_where_it_does(first: int, kept: list[int]) -> None:
+    sections = tuple(catalogue.Section(each, each + 9, 0, 0, 0) for each in (0, 10, 20))
+
+    (chain,) = catalogue.drop_log(Catalogue(cluster=CLUSTER, log=(Chain(0, sections),)), first).log
+
+    assert [each.first for each in chain.sections] == kept

@@ -1,0 +1,352 @@
+"""When the rounds of the scrub, the mirror and a move do nothing, and what they remember from earlier
+ones."""
+
+from __future__ import annotations
+
+from dataclasses import replace as replace_field
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv.backup.buckets.bucket import WrappedBucket
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.status import MoveStatus
+from raftkv.errors import StoreFenced, StoreUnavailable
+from raftkv.kv.operations.values import ReserveObject
+from raftkv.model import StoreIdentity
+from raftkv.replicas import migration, mirroring
+from raftkv.replicas.backups import StoredBackups
+from raftkv.replicas.jobs import CONFLICTS_MAX
+from raftkv.replicas.migration import Votes
+from raftkv.replicas.replica import SUSPECT_MS, Replica
+from raftkv.values.inventory import BackedUp
+from tests.unit.leader import MIRROR, NEW, OLD, Leader
+from tests.unit.replicas.test_repair import run_jobs
+
+
+@pytest.fixture
+def leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Leader:
+    monkeypatch.setattr(migration, "POLL_S", 0)
+    return Leader(tmp_path, mirror=MIRROR)
+
+
+@pytest.fixture
+def spy(monkeypatch: pytest.MonkeyPatch):
+    def spy(owner: type, name: str) -> Mock:
+        calls = Mock(side_effect=getattr(owner, name))
+        monkeypatch.setattr(owner, name, lambda *given, **named: calls(*given, **named))
+        return calls
+
+    return spy
+
+
+@pytest.mark.parametrize("has_membership", [False, True])
+async def test_nothing_runs_before_the_cluster_has_a_store(leader, spy, has_membership: bool) -> None:
+    maintenance, loads = leader.maintenance, spy(WrappedBucket, "load")
+    leader.membership = replace(leader.membership, store=None) if has_membership else None
+    for job in (maintenance._scrub_job, maintenance._mirror_job, maintenance._move_job):
+        job.begin(1)
+
+    for job in (maintenance.scrub, maintenance._mirror, maintenance.migration):
+        assert await job.round() is False
+
+    assert (maintenance.migration.status(), maintenance.migration.other_agreed_store()) == (None, "")
+    assert (maintenance.wanted_stores() is not None, loads.called) == (has_membership, False)
+
+
+def test_a_node_wants_no_store_before_its_backups_have_found_one(leader: Leader) -> None:
+    leader.membership = replace(leader.membership, store=None)
+    leader._backup = Mock(identity=None)
+    assert leader.maintenance.wanted_stores() is None
+    leader._backup = None
+    assert leader.maintenance.wanted_stores() is None
+
+
+@pytest.mark.parametrize("job", ["scrub", "mirror"])
+@pytest.mark.parametrize("may_delete", [False, True])
+async def test_no_pass_runs_before_the_history_is_confirmed(
+    leader, spy, monkeypatch, job, may_delete
+) -> None:
+    passes = spy(Replica, "run")
+    monkeypatch.setattr(leader.values, "may_delete", lambda: may_delete)
+
+    await leader.jobs[job]()
+
+    assert passes.called == may_delete
+
+
+@pytest.mark.parametrize("job", ["scrub", "mirror"])
+async def test_no_pass_runs_if_the_store_was_emptied(leader: Leader, spy, job: str) -> None:
+    passes = spy(Replica, "run")
+    leader.buckets[OLD].intact.objects.clear()
+
+    await leader.jobs[job]()
+
+    assert (passes.called, leader.buckets[OLD].intact.objects) == (False, {})
+
+
+@pytest.mark.parametrize("job", ["scrub", "mirror"])
+async def test_a_leader_trusts_what_it_knows_only_within_its_term(leader: Leader, spy, job: str) -> None:
+    passes = spy(Replica, "run")
+    for leader.term in (1, 1, 2):
+        await leader.run(job)
+
+    first, second, third = (call.args[0] for call in passes.call_args_list)
+    assert first is second is not third
+
+
+async def test_a_follower_forgets_what_it_knew_as_the_leader(leader: Leader) -> None:
+    leader.objects(OLD).remove(number := leader.upload(b"a"), 5)
+    await run_jobs(leader)
+    await leader.run("scrub")
+    assert (leader.values.lost, leader.maintenance.mirror_status().lag_s is None) == ({number}, False)
+
+    leader.term = None
+    await run_jobs(leader)
+
+    assert (leader.values.lost, leader.maintenance.scrub.status().lost) == (set(), 0)
+    assert leader.maintenance.mirror_status().lag_s is None
+
+
+async def test_damage_is_tried_again_at_once_when_the_mirror_is_back(leader: Leader, spy) -> None:
+    retries, counts = spy(Replica, "retry_now"), []
+    for job in ("scrub", "mirror", "scrub", "scrub"):
+        await leader.run(job)
+        counts.append(retries.call_count)
+
+    assert counts == [0, 0, 1, 1]
+
+
+@pytest.mark.parametrize(
+    ("error", "doubts"),
+    [
+        (StoreUnavailable("down", reason="io"), True),
+        (StoreUnavailable("full", reason="full"), False),
+        (ValueError("a bug"), False),
+    ],
+)
+async def test_a_mirror_that_fails_is_no_source(leader, spy, monkeypatch, error: Exception, doubts) -> None:
+    await leader.run("mirror")
+    mirror, doubt = leader.maintenance._mirror, spy(Replica, "doubt")
+    assert mirror.is_copy_of(leader.membership.store)
+    assert not mirror.is_copy_of(StoreIdentity(NEW, "other"))
+    leader.term = 2
+    assert not mirror.is_copy_of(leader.membership.store)
+    leader.term = 1
+    monkeypatch.setattr(Replica, "run", AsyncMock(side_effect=error))
+
+    await leader.run("mirror")
+
+    assert (mirror.is_copy_of(leader.membership.store), doubt.called) == (False, doubts)
+    assert leader.values.mirror.is_failing == isinstance(error, StoreUnavailable)
+    assert [each.url for each in leader.membership.copies] == [MIRROR]
+
+
+async def test_the_mirror_is_pruned_after_a_change_or_a_long_pause(leader, spy, monkeypatch) -> None:
+    monkeypatch.setattr(mirroring, "time", Mock(monotonic=lambda: leader.now_s))
+    prunes, counts = spy(StoredBackups, "prune"), []
+    for event in ("first", "", "snapshot", "", "pause"):
+        if event == "snapshot":
+            leader.take_snapshot()
+        leader.now_s += int(mirroring.PRUNE_S) * (event == "pause")
+        await leader.run("mirror")
+        counts.append(prunes.call_count)
+
+    assert counts == [1, 1, 2, 2, 3]
+
+
+async def test_a_round_that_is_always_fenced_is_reported(leader: Leader, monkeypatch) -> None:
+    monkeypatch.setattr(Replica, "run", AsyncMock(side_effect=StoreFenced("fenced")))
+    for _ in range(CONFLICTS_MAX + 1):
+        await leader.run("scrub")
+
+    assert leader.maintenance.scrub.status().error == "fenced"
+
+
+@pytest.mark.parametrize(("names", "is_reported"), [(["n1"], False), (["n1", "n2"], True)])
+def test_only_the_mirrors_of_others_are_missed(leader, monkeypatch, names: list[str], is_reported) -> None:
+    leader.restart(OLD)
+    monkeypatch.setattr(leader.values.mirror, "named_only_by_others", lambda _: dict.fromkeys(names, MIRROR))
+
+    assert (leader.maintenance.mirror_status() is not None) == is_reported
+
+
+@pytest.mark.parametrize(("term", "mismatch"), [(1, "they differ"), (None, "")])
+def test_only_the_leader_reports_that_retentions_differ(leader, monkeypatch, term, mismatch: str) -> None:
+    monkeypatch.setattr(leader.values.retention, "mismatch", lambda: "they differ")
+    leader.term = term
+
+    assert leader.maintenance.explained(leader.values.backup.status()).retention_mismatch == mismatch
+
+
+@pytest.mark.parametrize(
+    ("state", "wanted", "attempted_term", "expected"),
+    [
+        ("idle", NEW, 1, ("idle", "old")),
+        ("failing", None, 1, ("failing", "old")),
+        ("failing", OLD, 1, ("failing", "old")),
+        ("failing", NEW, None, ("publishing", "")),
+        ("failing", NEW, 1, ("failing", "move")),
+    ],
+)
+def test_a_failing_store_is_explained_by_the_move(leader, state, wanted, attempted_term, expected) -> None:
+    move = wanted and MoveStatus(store=OLD, wanted=wanted, needed=(), error="move")
+    leader.maintenance.migration = Mock(status=lambda: move, attempted_term=attempted_term)
+
+    archive = leader.maintenance.explained(
+        replace_field(leader.values.backup.status(), state=state, error="old")
+    )
+
+    assert (archive.state, archive.error) == expected
+
+
+@pytest.mark.parametrize(("url", "has_same_id"), [(OLD, False), (NEW, False), (NEW, True)])
+async def test_only_a_store_with_the_recorded_id_is_an_alias(
+    leader, spy, url: str, has_same_id: bool
+) -> None:
+    if has_same_id:
+        leader.buckets[NEW].intact.objects.update(leader.buckets[OLD].intact.objects)
+    leader.term = None
+    leader.restart(url)
+    leader.buckets[OLD].reachable = url == OLD
+    await leader.jobs["switch_store"]()
+    looks = spy(type(leader.values.stores), "look_at_own")
+
+    await leader.jobs["switch_store"]()
+
+    assert (leader.maintenance.migration.status() is None) == (url == OLD or has_same_id)
+    assert looks.called == (url == NEW)
+
+
+@pytest.mark.parametrize("stage", ["finished", "the switch is not applied", "another history"])
+async def test_a_move_finishes_only_on_a_table_that_it_can_trust(leader, monkeypatch, stage: str) -> None:
+    leader.upload(b"a")
+    leader.restart(NEW)
+    await leader.run("switch_store")
+    if stage == "the switch is not applied":
+        leader.membership = replace(leader.membership, index=leader.machine.applied_index + 1)
+    if stage == "another history":
+        monkeypatch.setattr(type(leader.values), "divergence", "it differs", raising=False)
+
+    await leader.jobs["switch_store"]()
+
+    assert leader.maintenance.migration.is_finishing == (stage != "finished")
+
+
+async def test_only_an_early_upload_that_has_not_expired_is_awaited(leader: Leader) -> None:
+    has_early_uploads, store = leader.maintenance.migration._has_early_uploads, leader.membership.store
+    leader.apply(ReserveObject(5, 60_000))
+    assert await has_early_uploads(store)
+    leader.apply(ReserveObject(5, 600_000))
+
+    leader.now_s += 100
+
+    assert not await has_early_uploads(store)
+
+
+async def test_a_follower_takes_no_step_of_a_move(leader: Leader) -> None:
+    leader.upload(b"a")
+    leader.term = None
+    leader.restart(NEW)
+
+    await leader.jobs["switch_store"]()
+
+    assert leader.buckets[NEW].intact.objects == {}
+
+
+@pytest.mark.parametrize(
+    ("own", "nominees", "agrees", "other"),
+    [
+        (NEW, {}, False, OLD),
+        (NEW, {"n2": NEW}, True, ""),
+        (NEW, {"n2": MIRROR}, False, ""),
+        (OLD, {"n2": NEW, "n3": NEW}, False, NEW),
+    ],
+)
+def test_the_votes(own: str, nominees: dict[str, str], agrees: bool, other: str) -> None:
+    table = Mock(nominee=lambda voter: nominees.get(voter, ""), found_store=lambda voter: "id")
+    votes = Votes("n1", own, StoreIdentity(OLD, "id"), ("n1", "n2", "n3"), table)
+
+    assert (votes.agree_on_own_store(), votes.other_agreed_url()) == (agrees, other)
+
+
+async def test_a_move_does_not_wait_for_a_history_that_is_known_to_differ(leader, monkeypatch) -> None:
+    monkeypatch.setattr(migration, "asyncio", sleeps := AsyncMock())
+    backup = Mock(is_confirmed=False, divergence="it differs")
+
+    assert not await leader.maintenance.migration._takes_backups(backup, leader.membership.cluster)
+    assert not sleeps.sleep.called
+
+
+async def test_a_waiting_move_tries_again_at_once_when_a_source_is_back(leader: Leader, spy) -> None:
+    leader.objects(OLD).remove(leader.upload(b"a"), 5)
+    leader.restart(NEW, MIRROR)
+    retries, counts = spy(Replica, "retry_now"), []
+    leader.buckets[MIRROR].reachable = False
+    for step in range(3):
+        if step == 2:
+            leader.buckets[MIRROR].heal()
+            await leader.run("mirror")
+        await leader.run("switch_store")
+        counts.append(retries.call_count)
+
+    assert counts == [1, 1, 2]
+
+
+async def test_a_pass_with_nothing_due_reads_no_value_and_writes_nothing(leader: Leader, spy) -> None:
+    leader.upload(b"a")
+    await leader.run("scrub")
+    leader.restart(OLD, scrub_interval_s=10**9)
+    await leader.run("scrub")
+    findings = spy(BackupStore, "record_finding")
+
+    await leader.run("scrub")
+
+    assert (leader.maintenance.scrub.status().bytes, findings.called) == (0, False)
+
+
+async def test_a_cluster_without_values_reads_no_table_of_a_pin(leader: Leader, spy) -> None:
+    tables = spy(BackedUp, "pinned")
+    await leader.run("scrub")
+    assert not tables.called
+    leader.upload(b"a")
+    await leader.run("scrub")
+    assert tables.called
+
+
+async def test_the_end_of_a_lost_values_use_is_searched_once(leader: Leader, spy) -> None:
+    number = leader.upload(b"a")
+    leader.take_snapshot()
+    leader.delete(b"a")
+    retired_index = leader.machine.applied_index
+    leader.append_no_op()
+    leader.objects(OLD).remove(number, 5)
+    searches = spy(BackedUp, "last_use")
+
+    for _ in range(2):
+        await leader.run("scrub")
+
+    assert [call.args[2].last for call in searches.call_args_list] == [retired_index - 1]
+
+
+async def test_a_value_that_blocks_is_logged_when_it_counts_as_lost(leader: Leader, caplog) -> None:
+    leader.buckets[OLD].blocked.add(leader.objects(OLD).part_name(leader.upload(b"a"), 0))
+    counts = []
+    for _ in range(3):
+        await leader.run("scrub")
+        counts.append(sum(each.startswith("object_lost") for each in caplog.messages))
+        leader.now_s += SUSPECT_MS // 1000
+
+    assert counts == [0, 1, 1]
+
+
+@pytest.mark.parametrize("suspects", [set(), {1}])
+async def test_a_follower_uses_the_store_only_to_report_suspects(leader, spy, suspects: set[int]) -> None:
+    leader.term, checks = None, spy(BackupStore, "ensure_identity")
+    leader.values.suspects.update(suspects)
+
+    await leader.jobs["scrub"]()
+
+    assert (checks.called, leader.values.suspects) == (bool(suspects), set())
