@@ -145,23 +145,27 @@ class QuotaTable:
 
     def charge(self, key: Key, old: Record | None, new: Record) -> BeyondQuota | None:
         """Counts a write, or refuses it and counts nothing. A deletion, whose `new` is `DELETED`, is never
-        refused. This runs for every put, so it spells out `accounts_of` and `Account.add`."""
+        refused. This runs for every put, so it spells out `accounts_of`."""
         accounts = self._segments[bisect_right(self._bounds, key) - 1]
-        if not accounts:
-            return None
-        keys, size = _growth(key, old, new)
-        if size > 0 or keys > 0:
-            for account in accounts:
-                if (refused := account.refusal(keys, size)) is not None:
-                    return refused
-        for account in accounts:
-            used = account.used
-            used.keys += keys
-            used.bytes += size
-        return None
+        return _charge(accounts, _growth(key, old, new)) if accounts else None
 
     def charge_all(self, changes: Changes) -> BeyondQuota | None:
-        """Like `charge`, for the net effect of a transaction."""
+        """Like `charge`, for the net effect of a transaction. Most stay within one segment, which saves the
+        sums for each account."""
+        if changes.runs or not changes.singles:
+            return self._charge_across_segments(changes)
+        bounds, (_, first, _, _) = self._bounds, changes.singles[0]
+        following = bisect_right(bounds, first)
+        keys = size = 0
+        for _, key, old, new in changes.singles:
+            if key < bounds[following - 1] or (following < len(bounds) and key >= bounds[following]):
+                return self._charge_across_segments(changes)
+            more_keys, more_size = _growth(key, old, new)
+            keys += more_keys
+            size += more_size
+        return _charge(self._segments[following - 1], (keys, size))
+
+    def _charge_across_segments(self, changes: Changes) -> BeyondQuota | None:
         totals: dict[Account, _Growth] = {}
         growths = [(self.accounts_of(key), _growth(key, old, new)) for _, key, old, new in changes.singles]
         for _, run in changes.runs:
@@ -266,6 +270,20 @@ class QuotaTable:
         self.tokens = dict(other.tokens)
         for account in other.accounts.values():
             self._open(Account(account.prefix, account.quota, replace(account.used)))
+
+
+def _charge(accounts: tuple[Account, ...], growth: _Growth) -> BeyondQuota | None:
+    """Counts the growth in all of the accounts, or in none."""
+    keys, size = growth
+    if size > 0 or keys > 0:
+        for account in accounts:
+            if (refused := account.refusal(keys, size)) is not None:
+                return refused
+    for account in accounts:
+        used = account.used  # `Account.add` would cost every put a call.
+        used.keys += keys
+        used.bytes += size
+    return None
 
 
 def _growth(key: Key, old: Record | None, new: Record) -> _Growth:

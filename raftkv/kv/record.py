@@ -49,6 +49,7 @@ _LARGE_AT = -1  # in a record with a reference
 _pack_head = _HEAD.pack
 unpack_head = _HEAD.unpack_from  # the first four fields, for hot paths
 _unpack_u64 = _U64.unpack_from
+_unpack_u32 = struct.Struct("<I").unpack_from
 assert _HEAD.size == HEAD_BYTES
 assert _REFERENCE.size == REFERENCE_BYTES
 
@@ -149,7 +150,7 @@ def has_value(record: Record, expected: bytes) -> bool:
 
 def value_length(record: Record) -> int:
     """Returns the value's length, wherever it is."""
-    extras: int = unpack_head(record)[3]
+    extras: int = _unpack_u32(record, _EXTRAS_AT)[0]
     if extras < _IN_STORE:
         return len(record) - HEAD_BYTES - extras
     stored_at = reference(record)

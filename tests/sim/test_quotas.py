@@ -17,7 +17,8 @@ pytestmark = pytest.mark.interpreted  # It patches the engine.
 MUTANTS = {
     "a delete frees nothing": Edit(Machine, "remove", "self.quotas.charge(key, old, DELETED)", "pass"),
     "a range delete frees nothing": Edit(Machine, "remove_range", "self.quotas.release_run(run)", "pass"),
-    "a transaction ignores its ranges": Edit(QuotaTable, "charge_all", "in changes.runs", "in ()"),
+    "a transaction ignores its ranges": Edit(QuotaTable, "charge_all", "changes.runs or ", ""),
+    "a transaction has one segment": Edit(QuotaTable, "charge_all", "key < bounds[following - 1] or ", ""),
     "a snapshot is not recounted": Edit(QuotaTable, "load", "account.used.add(used)", "pass"),
     "a copy counts from zero": Edit(QuotaTable, "copy_derived", "replace(account.used)", "Usage()"),
     "one key too many": Edit(Account, "refusal", "used.keys + keys > quota.keys", "used.keys > quota.keys"),
