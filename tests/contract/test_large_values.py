@@ -10,8 +10,9 @@ import pytest
 
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader
-from raftkv.kv.operations import Put
+from raftkv.kv.operations import Put, SetPrefixQuota
 from raftkv.kv.operations.values import AbandonObject, ExtendReservation, SetValueMode
+from raftkv.kv.quotas import PrefixQuota
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import Security
 from raftkv.service import reservations
@@ -158,6 +159,15 @@ async def test_an_invalid_upload_is_rejected_before_its_body(node, head, code):
     reply = await node.http.raw(head)
     assert (reply.json["code"], reply.json["outcome"], reply.continued) == (code, "not_applied", False)
     assert not states(node)
+
+
+async def test_an_upload_beyond_a_quota_is_rejected_before_its_body(node):
+    await node.service.write(SetPrefixQuota(b"a", PrefixQuota(1 + len(LARGE))), deadline=deadline_in(60))
+    reply = await node.http.raw(put_headers("/v1/kv/ab"))
+    assert (reply.json["code"], reply.continued, states(node)) == ("over_quota", False, [])
+    assert (await node.http.raw(chunked_put("/v1/kv/ab", LARGE))).json["code"] == "over_quota"
+    await until(lambda: states(node) == ["retired"])
+    assert [(await node.http("PUT", "/v1/kv/a", LARGE)).status for _ in range(2)] == [201, 200]
 
 
 async def test_an_upload_is_authorized_before_its_body(bucket):

@@ -66,7 +66,7 @@ def usage(
     """Show the largest folders under PREFIX, as du does, and the heaviest clients on all nodes."""
 
     async def measure() -> tuple[Mapping[str, Any] | None, list[ClientLoad] | None]:
-        async with Client(endpoints, timeout_s=timeout_s, **client_settings()) as client:
+        async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
             # One after the other, or counting the keys would make this command the busiest client.
             keys = None if only == "clients" else await client.usage(prefix, depth=depth, limit=limit, by=by)
             return keys, None if only == "prefixes" else (await _client_loads(client, interval_s))[:limit]
