@@ -14,7 +14,7 @@ error's `outcome` says whether the write may have been applied.
 `Connections.adopt_loop` enforces that. Threads can share a `SyncClient`, which hands each call to its loop.
 
     asynchronous.py    `Client`, which inherits its methods from:
-      reads.py           get, list and export
+      reads.py           get, list, history and export
       writes.py          put, delete and their relatives
       transactions.py    atomic transactions
       batch.py           many operations in one stream
@@ -40,33 +40,32 @@ So those classes stay in their modules, at the top of this package.
 """
 
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
-
-from raftkv.client.environment import DEFAULT_ENDPOINTS, parse_endpoints
-from raftkv.client.responses import (
-    Appended,
-    BadRequest,
-    ClientError,
-    Compacted,
-    Deleted,
-    Incremented,
-    Item,
-    LockHeld,
-    LockLost,
-    NotARaftkv,
-    NotFound,
-    OutcomeUnknown,
-    OverQuota,
-    PreconditionFailed,
-    Problem,
-    QueueEmpty,
-    StreamCut,
-    TransactionResult,
-    Unavailable,
-    Value,
-    Written,
-)
+from raftkv.client.environment import DEFAULT_ENDPOINTS
+from raftkv.client.environment import parse_endpoints
+from raftkv.client.responses import Appended
+from raftkv.client.responses import BadRequest
+from raftkv.client.responses import ClientError
+from raftkv.client.responses import Compacted
+from raftkv.client.responses import Deleted
+from raftkv.client.responses import Incremented
+from raftkv.client.responses import Item
+from raftkv.client.responses import LockHeld
+from raftkv.client.responses import LockLost
+from raftkv.client.responses import NotARaftkv
+from raftkv.client.responses import NotFound
+from raftkv.client.responses import OutcomeUnknown
+from raftkv.client.responses import OverQuota
+from raftkv.client.responses import PreconditionFailed
+from raftkv.client.responses import Problem
+from raftkv.client.responses import QueueEmpty
+from raftkv.client.responses import StreamCut
+from raftkv.client.responses import TransactionResult
+from raftkv.client.responses import Unavailable
+from raftkv.client.responses import Value
+from raftkv.client.responses import Written
 from raftkv.net.tls.contexts import client_context as tls_context
+from typing import Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from raftkv.client.asynchronous import Client
@@ -74,6 +73,7 @@ if TYPE_CHECKING:
     from raftkv.client.coordination import HeldLock, Lock
     from raftkv.client.mirror import Mirror, Snapshot
     from raftkv.client.queues import Job, JobStatus, Queue
+    from raftkv.client.reads import PastChange
     from raftkv.client.synchronous import SyncClient
     from raftkv.client.transactions import Append, Compare, Delete, Get, Increment, Put
     from raftkv.client.transport.downloads import ValueReader
@@ -108,6 +108,7 @@ __all__ = [
     "NotFound",
     "OutcomeUnknown",
     "OverQuota",
+    "PastChange",
     "PreconditionFailed",
     "Problem",
     "Put",
@@ -139,6 +140,7 @@ _LAZY_IMPORTS = {
     "ValueReader": "transport.downloads",
     **dict.fromkeys(("Append", "Compare", "Delete", "Get", "Increment", "Put"), "transactions"),
     "Change": "watching",
+    "PastChange": "reads",
 }
 
 

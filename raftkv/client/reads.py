@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass
+from datetime import datetime
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import aiohttp
 import msgspec
@@ -41,6 +43,19 @@ RAISE: Final[Any] = NotFound  # the sentinel for "no default", since None is a u
 
 PAGE_ITEMS: Final = 1000  # in one request of `list`
 SILENCE_S: Final = 25.0  # the read timeout during an export
+
+
+@dataclass(frozen=True, slots=True)
+class PastChange:
+    """A change in a key's history. `time` is in UTC, by the clock of the leader at that time. A delete has no
+    `item`, and its `cause` is "deleted" or "expired"."""
+
+    revision: int
+    time: datetime
+    type: Literal["put", "delete"]
+    key: str
+    item: Item | None
+    cause: str = ""
 
 
 class Reads(Mixin):
@@ -170,6 +185,8 @@ class Reads(Mixin):
         *,
         start: str | None = None,
         end: str | None = None,
+        glob: str | None = None,
+        descending: bool = False,
         limit: int | None = None,
         keys_only: bool = False,
         stale: bool = False,
@@ -182,11 +199,18 @@ class Reads(Mixin):
         ...     print(item.key, item.value)
         app/colour b'red'
 
+        `glob` is a pattern that the whole key must match, such as `services/*/leader`. `descending=True`
+        begins with the highest key.
+
         The items are loaded page by page, so later pages can include later writes. `export` has all items at
         one revision.
         """
         remaining = limit
         query = _freshness(stale) | fields_of_keys(prefix=prefix, start=start, end=end)
+        if glob is not None:
+            query["glob"] = glob
+        if descending:
+            query["descending"] = "true"
         if keys_only:
             query["keys_only"] = "true"
         while remaining is None or remaining > 0:
@@ -200,6 +224,30 @@ class Reads(Mixin):
             query["cursor"] = page["next_cursor"]
             if remaining is not None:
                 remaining -= len(items)
+
+    async def history(
+        self, key: str, *, limit: int | None = None, stale: bool = False, timeout_s: float | None = None
+    ) -> AsyncIterator[PastChange]:
+        """Yields up to `limit` changes of the key, newest first, as far back as the cluster keeps them.
+
+        >>> written = await client.put("app/colour", "red")
+        >>> deleted = await client.delete("app/colour")
+        >>> [change.type async for change in client.history("app/colour", limit=2)]
+        ['delete', 'put']
+        """
+        remaining = limit
+        query = _freshness(stale) | fields_of_key(key)
+        while remaining is None or remaining > 0:
+            query["limit"] = PAGE_ITEMS if remaining is None else min(remaining, PAGE_ITEMS)
+            page = (await self._requests.read("/v1/history", query, timeout_s=timeout_s)).json()
+            changes = [_past_change(key, document) for document in page["changes"]]
+            if not changes:  # A short page is no sign of the end, because its bytes are limited too.
+                return
+            for change in changes:
+                yield change
+            query["before"] = changes[-1].revision
+            if remaining is not None:
+                remaining -= len(changes)
 
     async def export(self, prefix: str = "") -> AsyncIterator[Item]:
         """Yields all items with the prefix in the order of their keys, as they were at one revision. Raises
@@ -291,6 +339,17 @@ def _freshness(
     if stale:  # A linearizable read meets any bound, and a node rejects one that names a bound.
         numbers["max_staleness_ms"] = max_staleness_ms
     return query | {name: value for name, value in numbers.items() if value is not None}
+
+
+def _past_change(key: str, document: Mapping[str, Any]) -> PastChange:
+    return PastChange(
+        revision=document["revision"],
+        time=datetime.fromisoformat(document["time"]),
+        type=document["type"],
+        key=key,
+        item=item_of(document) if document["type"] == "put" else None,
+        cause=document.get("cause", ""),
+    )
 
 
 def _inline_value(response: Response) -> Value:

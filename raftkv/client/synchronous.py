@@ -124,6 +124,7 @@ class SyncClient(Synchronous):
     incr = writing(Client.incr)
 
     list = listing(Client.list)
+    history = listing(Client.history)
     delete_prefix = writing(Client.delete_prefix)
     txn = writing(Client.txn)
     batch = calling_back(Client.batch)  # `on_result` is called on the client's own thread

@@ -75,6 +75,31 @@ def read_pairs(
     return Pairs(keys, values, next_start)
 
 
+def read_pairs_backward(
+    last_slice: Callable[[bytes, bytes | None], BlockSlice],
+    start: bytes,
+    end: bytes | None,
+    *,
+    count: int,
+    bytes_max: int | None,
+    extra_bytes: ExtraBytes | None,
+) -> tuple[list[bytes], list[bytes]]:
+    """Like `read_pairs`, from the highest key down. The next read ends at the last key of this one."""
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    room = sys.maxsize if bytes_max is None else max(bytes_max, 1)
+    while (end is None or start < end) and len(keys) < count and room > 0:
+        block_slice = last_slice(start, end)
+        new_keys = block_slice.sorted_keys()[::-1][: count - len(keys)]
+        new_values = list(map(block_slice.block.__getitem__, new_keys))
+        if bytes_max is not None:
+            room -= _truncate(new_keys, new_values, room, extra_bytes)
+        keys += new_keys
+        values += new_values
+        end = block_slice.start
+    return keys, values
+
+
 def _truncate(keys: list[bytes], values: list[bytes], room: int, extra_bytes: ExtraBytes | None) -> int:
     """Removes the pairs after the one that fills `room`. Returns the size of those that remain."""
     if extra_bytes is None:  # Most slices fit, which is cheaper to see than where one must be cut.

@@ -31,7 +31,15 @@ from collections.abc import Collection, Iterator, Sequence
 from operator import lt
 from weakref import WeakSet
 
-from raftkv.kv.block_slices import Block, BlockSlice, ExtraBytes, Pairs, keys_within, read_pairs
+from raftkv.kv.block_slices import (
+    Block,
+    BlockSlice,
+    ExtraBytes,
+    Pairs,
+    keys_within,
+    read_pairs,
+    read_pairs_backward,
+)
 from raftkv.kv.collector import release, untracked
 
 __all__ = ["Block", "Table", "TableView", "append_sorted"]
@@ -208,6 +216,19 @@ class Table:
         return read_pairs(
             self.first_slice, start, end, count=count, bytes_max=bytes_max, extra_bytes=self.extra_bytes
         )
+
+    def read_backward(
+        self, start: bytes, end: bytes | None, count: int, bytes_max: int | None = None
+    ) -> tuple[list[bytes], list[bytes]]:
+        """Like `read`, for the last keys in [start, end) and their values, the highest first."""
+        return read_pairs_backward(
+            self._last_slice, start, end, count=count, bytes_max=bytes_max, extra_bytes=self.extra_bytes
+        )
+
+    def _last_slice(self, start: bytes, end: bytes | None) -> BlockSlice:
+        """Returns the part of [start, end), which is not empty, that lies in the last of its blocks."""
+        at = len(self._lows) - 1 if end is None else bisect_left(self._lows, end) - 1
+        return self._slice(at, max(start, self._lows[at]), end)
 
     def first_slice(self, start: bytes, end: bytes | None) -> BlockSlice:
         """Returns the part of [start, end) that lies in the block of `start`."""

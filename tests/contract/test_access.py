@@ -121,6 +121,8 @@ RANGES = [
     for case in (
         Case("GET", f"/v1/kv?prefix={prefix}&consistency=stale&keys_only=true", reads(raw)),
         Case("GET", f"/v1/kv?prefix={prefix}&start=app/a&end=app/b&delimiter=/", reads(raw)),
+        Case("GET", f"/v1/kv?prefix=&glob={prefix}*/leader&descending=true", reads(raw)),
+        Case("GET", f"/v1/kv?prefix={prefix}&glob=**/leader", reads(raw)),
         Case("GET", f"/v1/export?prefix={prefix}&consistency=stale", reads(raw)),
         Case("DELETE", f"/v1/kv?prefix={prefix}" + ("" if prefix else "&all=true"), writes(raw)),
     )

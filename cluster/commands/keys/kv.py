@@ -40,7 +40,7 @@ from cluster.commands.output import (
     writing_to,
 )
 from cluster.commands.progress import copy_value, upload_progress
-from raftkv.client import ClientError, HeldLock, Item, SyncClient, ValueFile
+from raftkv.client import ClientError, HeldLock, Item, PastChange, SyncClient, ValueFile
 from raftkv.client.encoding import fields_of_key, key_text, to_json
 from raftkv.system.text_files import NotText, decode_text, strip_json_comments
 
@@ -55,7 +55,7 @@ from raftkv.system.text_files import NotText, decode_text, strip_json_comments
         "diff": "cluster.commands.keys.edit:diff",
     },
     sections={
-        "Read": ("get", "list", "tree", "diff"),
+        "Read": ("get", "list", "history", "tree", "diff"),
         "Write": ("put", "del", "edit", "cas", "incr", "append", "touch", "txn"),
         "Move many keys": ("import", "export"),
     },
@@ -323,11 +323,20 @@ def _delete_prefix(client: SyncClient, prefix: str, lock: HeldLock | None, outpu
     print_done(output, revision=done.revision, deleted=count)
 
 
-@kv.command(name="list", epilog="Example: raftkv kv list app/ --limit 20")
+@kv.command(
+    name="list",
+    epilog="""\b
+Examples:
+  raftkv kv list app/ --limit 20
+  raftkv kv list --glob 'services/*/leader'
+  raftkv kv list events/ --descending --limit 1""",
+)
 @click.argument("prefix", default="", shell_complete=complete_key)
 @click.option("--prefix", "prefix_option", help="The same as PREFIX.")
 @click.option("--start", help="Start at this key.")
 @click.option("--end", help="Stop before this key.")
+@click.option("--glob", metavar="PATTERN", help="Only keys that match. * stays between slashes, ** does not.")
+@click.option("--descending", is_flag=True, help="Begin with the highest key.")
 @click.option("--limit", type=click.IntRange(1), help="Maximum number of keys to list.")
 @click.option("--keys-only", is_flag=True, help="Omit the values.")
 @_STALE
@@ -338,6 +347,8 @@ def list_(
     prefix_option: str | None,
     start: str | None,
     end: str | None,
+    glob: str | None,
+    descending: bool,
     limit: int | None,
     keys_only: bool,
     stale: bool,
@@ -349,7 +360,16 @@ def list_(
         if prefix and prefix != prefix_option:  # An error would break scripts that pass both.
             click.echo(f"raftkv: warning: {prefix!r} is ignored, because --prefix is given", err=True)
         prefix = prefix_option
-    items = client.list(prefix, start=start, end=end, limit=limit, keys_only=keys_only, stale=stale)
+    items = client.list(
+        prefix,
+        start=start,
+        end=end,
+        glob=glob,
+        descending=descending,
+        limit=limit,
+        keys_only=keys_only,
+        stale=stale,
+    )
     if output == "json":
         for item in items:
             print_json(_item_json(item))
@@ -366,6 +386,44 @@ def _row(item: Item) -> list[object]:
     if item.is_large:
         return [*row, item.size, large_value(item)]
     return row if item.value is None else [*row, len(item.value), preview(item.value)]
+
+
+@kv.command(
+    epilog="""\b
+Examples:
+  raftkv kv history app/config
+  raftkv kv history app/config --limit 5 -o json"""
+)
+@_KEY
+@click.option("--limit", type=click.IntRange(1), help="Maximum number of changes to list.")
+@_STALE
+@output_option
+@with_client
+def history(key: str, limit: int | None, stale: bool, output: str, client: SyncClient) -> None:
+    """List the changes of KEY that the cluster still keeps, newest first, with their times in UTC.
+
+    `raftkv kv get KEY --revision N` prints one of the values in full.
+    """
+    changes = client.history(key, limit=limit, stale=stale)
+    if output == "json":
+        for change in changes:
+            details = {"cause": change.cause} if change.item is None else _item_json(change.item)
+            head = {"revision": change.revision, "time": _time_of(change), "type": change.type}
+            print_json({**head, **fields_of_key(change.key), **details})
+    else:
+        print_table(["revision", "time", "change", "value"], map(_history_row, changes))
+
+
+def _history_row(change: PastChange) -> list[object]:
+    item = change.item
+    if item is None:
+        return [change.revision, _time_of(change), change.cause, ""]
+    value = large_value(item) if item.is_large else preview(item.value)
+    return [change.revision, _time_of(change), "created" if item.version == 1 else "changed", value]
+
+
+def _time_of(change: PastChange) -> str:
+    return change.time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 @kv.command(

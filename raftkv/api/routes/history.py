@@ -17,12 +17,12 @@ ROUTES: tuple[Route, ...] = (
         access="read_range",
         parameters=(
             *query.RANGE,
-            query.GLOB,
             query.AFTER,
             Parameter("initial", "boolean", "Send the current items first, then the changes."),
             query.PREVIOUS,
             Parameter("types", "choice", "Only changes of this type.", choices=("put", "delete")),
             *query.FRESHNESS,
+            query.GLOB,
         ),
         headers=("Accept", "Last-Event-ID"),
         produces=(EVENTS, NDJSON),
@@ -34,7 +34,13 @@ ROUTES: tuple[Route, ...] = (
         "List the latest changes, newest first",
         {200: "Each change with its revision and the leader's time."},
         access="read_range",
-        parameters=(*query.RANGE, query.LIMIT, query.PREVIOUS, *query.FRESHNESS),
+        parameters=(
+            *query.RANGE,
+            query.LIMIT,
+            query.PREVIOUS,
+            *query.FRESHNESS,
+            Parameter("before", "integer", "Only the changes of revisions below this one."),
+        ),
         problems=("too_stale", *codes.COLD),
     ),
     write_route(

@@ -129,6 +129,8 @@ ROUTES: tuple[Route, ...] = (
             query.REVISION,
             query.POLL,
             *query.FRESHNESS,
+            query.GLOB,
+            Parameter("descending", "boolean", "The highest key first."),
         ),
         headers=("Accept",),
         produces=(JSON, NDJSON),

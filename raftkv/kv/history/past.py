@@ -1,4 +1,4 @@
-"""Reads the first items of a range as they were at an earlier revision.
+"""Reads the first or the last items of a range as they were at an earlier revision.
 
 Each such item is either unchanged, as its `mod_revision` shows, or is in the history as the old record of the
 change that replaced it. The work is done in steps, and writes may happen between them. A write only moves a
@@ -24,13 +24,14 @@ SCANNED_AT_ONCE = 1_000
 class Past:
     """The state at a `revision` in the history. It is in `items` once `steps` is exhausted.
 
-    `rows` is the number of items wanted, at least one. Of the keys that `fold` maps to the same prefix, only
-    the first is kept. `fold` returns None for a key that stands for itself. Run the steps on the machine's
-    thread, between log entries.
+    `rows` is the number of items wanted, at least one: the first ones, or with `descending` the last ones. Of
+    the keys that `fold` maps to the same prefix, only one is kept. `fold` returns None for a key that stands
+    for itself. Run the steps on the machine's thread, between log entries.
     """
 
     __slots__ = (
         "_changes",
+        "_descending",
         "_end",
         "_first_keys",
         "_fold",
@@ -50,12 +51,15 @@ class Past:
         end: Key | None,
         rows: int,
         fold: Callable[[Key], Key | None] | None = None,
+        *,
+        descending: bool = False,
     ) -> None:
         self.revision = revision
         self.items = Table(extra_bytes=machine.items.extra_bytes)
         self._machine = machine
-        self._start = start
-        self._end = end  # lowered once enough rows have been found
+        self._start = start  # The range is narrowed once enough rows have been found.
+        self._end = end
+        self._descending = descending
         self._rows = rows
         self._fold = fold
         self._first_keys: dict[Key, Key] = {}  # the lowest that was found so far, by folded prefix
@@ -69,13 +73,10 @@ class Past:
 
     def _scan_current(self) -> Iterator[None]:
         """Collects the items that have not changed since the revision."""
-        following: Key | None = self._start
-        while following is not None and self.items.count < self._rows:
-            self._note_changes()
-            keys, records, following = self._machine.items.read(following, self._end, SCANNED_AT_ONCE)
-            unchanged = [revision <= self.revision for revision in Heads(records).column("mod_revision")]
-            keys, records = list(compress(keys, unchanged)), list(compress(records, unchanged))
-            if self._fold is None:
+        for all_keys, all_records in self._current_items():
+            unchanged = [revision <= self.revision for revision in Heads(all_records).column("mod_revision")]
+            keys, records = list(compress(all_keys, unchanged)), list(compress(all_records, unchanged))
+            if self._fold is None and not self._descending:
                 missing = self._rows - self.items.count
                 self.items.extend(keys[:missing], records[:missing])
             else:
@@ -83,6 +84,21 @@ class Past:
                     self._add(key, stored)
             yield
         self._cut()
+
+    def _current_items(self) -> Iterator[tuple[list[Key], list[Record]]]:
+        """Reads on in the range, in the requested direction, until enough rows have been collected."""
+        start: Key | None = self._start
+        end = self._end
+        while start is not None and self.items.count < self._rows:
+            self._note_changes()
+            if self._descending:
+                keys, records = self._machine.items.read_backward(start, end, SCANNED_AT_ONCE)
+                if not keys:
+                    return
+                end = keys[-1]
+            else:
+                keys, records, start = self._machine.items.read(start, end, SCANNED_AT_ONCE)
+            yield keys, records
 
     def _scan_history(self) -> Iterator[None]:
         """Collects the records of that revision which have been overwritten or deleted since."""
@@ -121,6 +137,12 @@ class Past:
 
     def _cut(self) -> None:
         """Drops the rows beyond the requested number."""
-        if self.items.count >= self._rows:
+        excess = self.items.count - self._rows
+        if excess < 0:
+            return
+        if self._descending:
+            self._start = self.items.key_at(excess)
+            self.items.delete_first(b"", self._start, excess)
+        else:
             self._end = self.items.key_at(self._rows - 1) + b"\0"
-            self.items.delete_first(self._end, None, self.items.count - self._rows)
+            self.items.delete_first(self._end, None, excess)

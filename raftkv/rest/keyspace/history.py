@@ -62,7 +62,9 @@ async def get_history(request: Request) -> Response:
     machine = request.service.machine
     check_revision(machine, machine.revision)  # raises NotReady if no history is kept
     revision, oldest = machine.revision, machine.history.floor
-    latest = await latest_changes(machine, start, end, limit, request.service.list_bytes_max)
+    latest = await latest_changes(
+        machine, start, end, limit, request.service.list_bytes_max, request.query.get("before")
+    )
     resolve = request.service.resolver.changes
     resolved = await resolve([change for _, change in latest], request.deadline, previous=previous)
     changes = [

@@ -24,12 +24,13 @@ from raftkv.api.writes import write
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
 from raftkv.kv import record
+from raftkv.kv.glob import Glob
 from raftkv.kv.operations import DeletePrefix, DeleteRange
 from raftkv.kv.operations.delete import Deleted, RangeDeleted
 from raftkv.kv.prefixes import prefix_end
 from raftkv.model import key_fields
 from raftkv.rest.schemas import keys as schemas
-from raftkv.service.reads.scans import FOLDED, Selection, scan
+from raftkv.service.reads.scans import EXAMINED_KEYS_MAX, FOLDED, Selection, scan, select_matches
 from raftkv.values.resolver import stream_deadline
 from raftkv.wire.headers import wants_ndjson
 from raftkv.wire.responses import NDJSON, Response, encode_json, envelope, json_response, key_lists
@@ -51,32 +52,45 @@ async def list_keys(request: Request) -> Response | Streamed:
         start=query.get("start", b""),
         end=query.get("end") or None,
         delimiter=query.get("delimiter", b""),
+        glob=query.get("glob"),
+        descending=query.get("descending", False),
     )
     await no_body(request)
     await read_barrier(request)
     if not await has_changed(request, *key_range.bounds()):
         return not_changed(query["after"])
-    service = request.service
-    page = await scan(
-        lambda: service.machine,
-        *key_range.bounds(query.get("cursor")),
-        pause=partial(turns.take_next, request),
-        revision=query.get("revision"),
-        limit=limit,
-        bytes_max=service.list_bytes_max,
-        fold=key_range.fold if key_range.delimiter else None,
-    )
+    page = await _read_page(request, key_range, limit)
     request.revision = page.revision  # clients start watching from this revision
     cursor = None if page.following is None else key_range.cursor(page.following)
     keys_only = query.get("keys_only", False)
     if not keys_only:  # before the status is sent, so that a store that is down gives 503
-        page = await page.resolved(service.resolver, request.deadline)
+        page = await page.resolved(request.service.resolver, request.deadline)
     return _page_response(request, page, cursor, keys_only=keys_only, folds=bool(key_range.delimiter))
+
+
+async def _read_page(request: Request, key_range: ListedRange, limit: int) -> Selection:
+    service, glob, descending = request.service, key_range.glob, key_range.descending
+    pause, bytes_max = partial(turns.take_next, request), service.list_bytes_max
+    fold = key_range.fold if key_range.delimiter else None
+    read = partial(
+        scan,
+        lambda: service.machine,
+        *key_range.bounds(request.query.get("cursor")),
+        pause=pause,
+        revision=request.query.get("revision"),
+        descending=descending,
+    )
+    if glob is None:
+        return await read(limit=limit, bytes_max=bytes_max, fold=fold)
+    examined = await read(limit=EXAMINED_KEYS_MAX)
+    return await select_matches(
+        examined, glob, pause=pause, limit=limit, bytes_max=bytes_max, fold=fold, descending=descending
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class ListedRange:
-    """The keys that have `prefix` and satisfy `start <= key < end`. An `end` of None is unbounded.
+    """The keys that have `prefix`, match `glob`, and satisfy `start <= key < end`. None is no condition.
 
     A cursor holds all that the next page needs, so any node can serve that page. Its position can only narrow
     the range, so a forged cursor reveals no other keys.
@@ -86,18 +100,20 @@ class ListedRange:
     start: bytes = b""
     end: bytes | None = None
     delimiter: bytes = b""
+    glob: Glob | None = None
+    descending: bool = False
 
     def bounds(self, cursor: str | None = None) -> tuple[bytes, bytes | None]:
         """Returns the rest of the range after the cursor, as `lower <= key < upper`.
 
         Raises BadRequest if the cursor is malformed or belongs to another range."""
-        upper = prefix_end(self.prefix)
-        if self.end is not None:
-            upper = self.end if upper is None else min(upper, self.end)
-        lower = max(self.prefix, self.start)
-        if cursor is not None:
-            lower = max(lower, self._position(cursor))
-        return lower, upper
+        prefixes = (self.prefix, b"" if self.glob is None else self.glob.prefix)
+        lowers, uppers = [self.start, *prefixes], [self.end, *map(prefix_end, prefixes)]
+        if cursor is not None and self.descending:
+            uppers.append(self._position(cursor))
+        elif cursor is not None:
+            lowers.append(self._position(cursor))
+        return max(lowers), min((upper for upper in uppers if upper is not None), default=None)
 
     def fold(self, key: bytes) -> bytes | None:
         """Returns the key up to and including the first delimiter after the prefix, if it has one."""
@@ -121,12 +137,14 @@ class ListedRange:
         if version != _CURSOR_VERSION or range_hash != self._hash():
             raise BadRequest(
                 "query parameter cursor: it belongs to another range; use the next_cursor of a page with "
-                "the same prefix, start, end and delimiter"
+                "the same prefix, start, end and delimiter, and the same glob and order"
             )
         return position
 
     def _hash(self) -> bytes:
-        parts = (self.prefix, self.start, self.end, self.delimiter)
+        parts: list[object] = [self.prefix, self.start, self.end, self.delimiter]
+        if self.glob is not None or self.descending:  # Other cursors must stay those of older releases.
+            parts += [None if self.glob is None else self.glob.pattern, self.descending]
         return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=8).digest()
 
 

@@ -57,7 +57,7 @@ class RangeDeleted(AtRevision):
 
 
 class KeyPage(AtRevision):
-    """One page of a list, in key order, as of `revision`."""
+    """One page of a list, in key order, as of `revision`. With a glob, even an empty page may have a next."""
 
     items: list[Item]
     next_cursor: Cursor

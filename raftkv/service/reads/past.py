@@ -79,12 +79,14 @@ async def table_at(
     end: Key | None,
     rows: int,
     fold: Callable[[Key], Key | None] | None = None,
+    *,
+    descending: bool = False,
 ) -> Table:
-    """Returns the first `rows` rows of a range at `revision`. Of the keys that `fold` maps to the same
-    prefix, it has only the first. Raises like `record_at`."""
+    """Returns the first `rows` rows of a range at `revision`, or with `descending` the last. Of the keys that
+    `fold` maps to the same prefix, it has only one. Raises like `record_at`."""
     original = machine()
     check_revision(original, revision)
-    past = Past(original, revision, start, end, rows, fold)
+    past = Past(original, revision, start, end, rows, fold, descending=descending)
     for _ in past.steps():
         await asyncio.sleep(0)
     _check_not_replaced(machine, original)
@@ -117,15 +119,20 @@ def _check_not_replaced(machine: Callable[[], Machine], original: Machine) -> No
 
 
 async def latest_changes(
-    machine: Machine, start: bytes, end: bytes | None, limit: int, bytes_max: int
+    machine: Machine, start: bytes, end: bytes | None, limit: int, bytes_max: int, before: int | None = None
 ) -> list[ChangeAt]:
     """Returns the latest changes to `start <= key < end`, newest first. Stops after `limit` changes, or after
-    the change whose records bring the total to `bytes_max`."""
+    the change whose records bring the total to `bytes_max`. With `before`, only changes of lower revisions
+    count."""
     history = machine.history
     changes: list[ChangeAt] = []
     size = 0
-    for number, segment in enumerate(reversed(list(history.after(history.floor))), 1):
+    before = machine.revision + 1 if before is None else before
+    segments = [segment for segment in history.after(history.floor) if segment.revisions[0] < before]
+    for number, segment in enumerate(reversed(segments), 1):
         for at in reversed(segment.within(start, end)):
+            if segment.revisions[at] >= before:
+                continue
             change = Change(segment.revisions[at], segment.keys[at], segment.olds[at], segment.news[at])
             changes.append(ChangeAt(history.unix_ms(segment.times[at]), change))
             for stored in (change.old, change.new):

@@ -21,6 +21,7 @@ import msgspec
 
 from raftkv.kv import record
 from raftkv.kv.collector import untracked
+from raftkv.kv.glob import Glob
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, GetRange
 from raftkv.kv.operations.operation import ALL_KEYS
@@ -33,6 +34,10 @@ from raftkv.system.clock import Deadline
 from raftkv.values.resolver import Resolver, references
 
 KEYS_PER_STEP: Final = 1_001  # a page of 1,000 keys, and the key that shows whether more follow
+# A page with a glob examines at most this many keys, and bytes of keys.
+EXAMINED_KEYS_MAX: Final = 10_000
+EXAMINED_BYTES_MAX: Final = 512 << 10
+EXAMINED_BYTES_PER_STEP: Final = 8 << 10
 POINTER_BYTES: Final = 8
 FOLDED: Final = b""  # the record of a row that stands for all keys with a prefix
 
@@ -45,7 +50,7 @@ Fold = Callable[[Key], Key | None]  # returns the prefix that a key is folded in
 @dataclass(frozen=True, slots=True)
 class Selection:
     """Keys and their records, as they were at `revision`. If a limit ended the scan before the end of its
-    range, `following` is the key to continue from."""
+    range, `following` is where the rest of the range starts, or in descending order, where it ends."""
 
     revision: int
     keys: list[Key]
@@ -113,8 +118,9 @@ async def scan(
     limit: int = ALL_KEYS,
     bytes_max: int | None = None,
     fold: Fold | None = None,
+    descending: bool = False,
 ) -> Selection:
-    """Reads `start <= key < end` in key order, at `revision` or else at the current revision.
+    """Reads `start <= key < end` in key order or `descending`, at `revision` or else at the current one.
 
     An `end` or a `bytes_max` of None is no limit. It stops after `limit` rows, or after the row that reaches
     `bytes_max`. Keys that `fold` maps to the same prefix become one row, which takes one seek however many
@@ -128,32 +134,107 @@ async def scan(
     if revision is None:
         revision, table = machine().revision, machine().items
     else:  # One more row shows whether the range goes on.
-        table = await table_at(machine, revision, start, end, limit + 1, fold)
+        table = await table_at(machine, revision, start, end, limit + 1, fold, descending=descending)
     selection = Selection(revision, keys=[], records=[], has_references=table.extra_bytes is not None)
     keys, records = selection.keys, selection.records
     step = KEYS_PER_STEP if fold is None else 1  # Any key may be folded, which skips those after it.
-    with closing(table.view(start, end)) as view:
+    view = _BackwardView(table, start, end) if descending else table.view(start, end)
+    with closing(view):
+        following = end if descending else start
         while len(keys) < limit and (bytes_max is None or bytes_max > 0):
             if keys:  # Python's garbage collector must not walk through a long selection.
                 keys, records = untracked(keys), untracked(records)
+                if isinstance(view, _BackwardView):
+                    view.isolate()
                 await pause()
             more_keys, more_records = view.read(min(step, limit - len(keys)), bytes_max)
             if not more_keys:
                 return selection
-            following: Key | None = more_keys[-1] + b"\0"  # the smallest key after the last one
-            if fold is not None and (prefix := fold(more_keys[0])) is not None:
-                more_keys, more_records, following = [prefix], [FOLDED], prefix_end(prefix)
+            prefix = None if fold is None else fold(more_keys[0])
+            following = _beyond(more_keys[-1], prefix, descending=descending)
+            if prefix is not None:
+                more_keys, more_records = [prefix], [FOLDED]
                 view.skip_to(following)
             keys.extend(more_keys)
             records.extend(more_records)
             if view.is_over:
                 return selection
-            assert following is not None
-            start = following
             if bytes_max is not None:
                 bytes_max -= sum(selection.sizes(slice(-len(more_keys), None)))
         further_keys, _ = view.read(1)
-        return replace(selection, following=start) if further_keys else selection
+        return replace(selection, following=following) if further_keys else selection
+
+
+def _beyond(key: Key, prefix: Key | None, *, descending: bool) -> Key | None:
+    """Returns the `following` of a scan that has passed the key, and all keys of its folded `prefix`."""
+    if descending:
+        return key if prefix is None else prefix
+    return key + b"\0" if prefix is None else prefix_end(prefix)
+
+
+class _BackwardView:
+    """Like a `TableView`, from the highest key down. Call `isolate` before the table can change. Most lists
+    take one step, and so need no copy."""
+
+    def __init__(self, table: Table, start: Key, end: Key | None) -> None:
+        self.is_over = False
+        self._table = table
+        self._is_copy = False
+        self._start = start
+        self._end = end
+
+    def isolate(self) -> None:
+        if not self._is_copy:
+            original, self._table, self._is_copy = self._table, Table(), True
+            self._table.copy_from(original)
+
+    def read(self, count: int, bytes_max: int | None = None) -> tuple[list[Key], list[Record]]:
+        keys, records = self._table.read_backward(self._start, self._end, count, bytes_max)
+        if keys:
+            self._end = keys[-1]
+        self.is_over = not keys or (bytes_max is None and len(keys) < count)
+        return keys, records
+
+    def skip_to(self, key: Key | None) -> None:
+        self._end = key
+
+    def close(self) -> None:
+        self.is_over = True
+
+
+async def select_matches(
+    examined: Selection,
+    glob: Glob,
+    *,
+    pause: Pause,
+    limit: int,
+    bytes_max: int,
+    fold: Fold | None,
+    descending: bool,
+) -> Selection:
+    """Returns the rows of a scan that match the glob, with the limits and the `fold` of `scan`. It also stops
+    after `EXAMINED_BYTES_MAX` of keys, so it may have no rows although more follow."""
+    page = replace(examined, keys=[], records=[])
+    folded: Key | None = None  # the prefix of the last row, while the keys still have it
+    examined_bytes = paused_at = 0
+    for number, (key, data) in enumerate(zip(examined.keys, examined.records, strict=True), 1):
+        examined_bytes += len(key)
+        if folded is None or not key.startswith(folded):
+            folded = None
+            if glob.matches(key):
+                folded = None if fold is None else fold(key)
+                page.keys.append(key if folded is None else folded)
+                page.records.append(data if folded is None else FOLDED)
+                bytes_max -= sum(page.sizes(slice(-1, None)))
+        is_last = number == len(examined.keys)
+        if is_last and examined.following is None:
+            break
+        if is_last or len(page.keys) == limit or bytes_max <= 0 or examined_bytes >= EXAMINED_BYTES_MAX:
+            return replace(page, following=_beyond(key, folded, descending=descending))
+        if examined_bytes - paused_at >= EXAMINED_BYTES_PER_STEP:
+            paused_at = examined_bytes
+            await pause()
+    return page
 
 
 async def select(
