@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
+from functools import partial
 from itertools import accumulate, compress
 from operator import add
 from typing import ClassVar, Final, Self, get_args
@@ -18,6 +19,8 @@ from raftkv.kv import record
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import (
+    RANGE_KEYS_MAX,
+    TOO_MUCH,
     Condition,
     Given,
     Incoming,
@@ -31,12 +34,14 @@ from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.record import Field, Heads, Items, Key, Record
 from raftkv.kv.sorting import Order as Order
 from raftkv.kv.sorting import Sorting
-from raftkv.kv.table import Block
+from raftkv.kv.table import Block, Table
 from raftkv.levels import WITH_RANGES
 from raftkv.model import Item, Reference, Result
 
 ANY_REVISION: Final = (0, 0)  # the bounds that filter out nothing
 _ABOVE_ALL_REVISIONS: Final = 1 << 64
+# A range this small counts in full toward a response, which saves selecting its items twice.
+_ESTIMATED_BYTES_MAX: Final = 16 << 10
 
 
 class Got(Result, frozen=True, gc=False, tag="g"):
@@ -132,8 +137,25 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         return references(records)
 
     def response_bytes(self, incoming: Incoming) -> int:
-        limit = self.limit if self.takes_first_keys else incoming.machine.items.count
-        return incoming.range_bytes(self.start, self.end, limit, self.bytes_max, keys_only=self.keys_only)
+        measure = partial(incoming.range_bytes, self.start, self.end, keys_only=self.keys_only)
+        if self.takes_first_keys:
+            return measure(self.limit, self.bytes_max)
+        items = incoming.machine.items
+        whole = measure(items.count, self.bytes_max)
+        if whole <= _ESTIMATED_BYTES_MAX or whole == TOO_MUCH:
+            return whole
+        written_before = measure(0, None)
+        return self._selected_bytes(items) + written_before
+
+    def _selected_bytes(self, items: Table) -> int:
+        """Returns the size of the items that the filters and the limits leave."""
+        blocks = self.matching(items.blocks(self.start, self.end))
+        count = sum(map(len, blocks))
+        if count <= RANGE_KEYS_MAX or self.limit < count:  # Otherwise a long sort would leave out nothing.
+            selected = self._fitting(*self.sorting.first(blocks))
+            blocks = [dict(zip(selected.keys, selected.records, strict=True))]
+        key_bytes = sum(sum(map(len, block)) for block in blocks)
+        return key_bytes + (0 if self.keys_only else sum(items.bytes_of(block.values()) for block in blocks))
 
     @property
     def only_reads(self) -> bool:

@@ -33,6 +33,7 @@ from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
 
 # The most keys that a transaction's ranges may cover below level 5. That many take 5 to 50 ms.
 RANGE_KEYS_MAX: Final = 10_000
+_MEASURED_KEYS_MAX: Final = 1_001  # a page, and the key that shows whether more follow
 COUNTED_BYTES_MAX: Final = 256 << 20  # where counting the bytes of a large range stops
 ALL_KEYS: Final = 1 << 62  # the limit of a range operation that has none
 TOO_MUCH: Final = 1 << 62  # a size in bytes that exceeds every response limit
@@ -115,11 +116,12 @@ class Incoming(dict[Key, int]):
         if limit > 0 and self._range_keys <= RANGE_KEYS_MAX:
             self._range_keys += min(limit, items.count_within(start, end))
         noted = 0 if keys_only else self._noted_within(start, end)
-        if self._range_keys <= RANGE_KEYS_MAX or limit <= 0:  # few enough keys to measure exactly
+        has_many_keys = self._range_keys > RANGE_KEYS_MAX and limit > 0
+        if has_many_keys and self.machine.level < WITH_UNLIMITED_KEYS:
+            return TOO_MUCH
+        if not has_many_keys or limit <= _MEASURED_KEYS_MAX:  # few enough keys to measure exactly
             keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)
             return sum(map(len, keys)) + (0 if keys_only else items.bytes_of(records)) + noted
-        if self.machine.level < WITH_UNLIMITED_KEYS:
-            return TOO_MUCH
         # Measuring whole blocks needs no sorting, and counts at most a few hundred keys too many.
         rounded_end = items.bound_after(start, end, limit)
         return items.bytes_within(start, rounded_end, COUNTED_BYTES_MAX, keys_only=keys_only) + noted

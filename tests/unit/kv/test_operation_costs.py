@@ -13,8 +13,10 @@ from msgspec.structs import replace
 
 from raftkv.kv import record, work
 from raftkv.kv.history.history import SEGMENT_CHANGES, SEGMENTS_FREED_AT_ONCE
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Append,
+    BeginTerm,
     Compact,
     Compare,
     Condition,
@@ -320,3 +322,30 @@ def test_only_work_that_would_be_done_counts_towards_the_limit(
 ) -> None:
     assert work.visited_keys(command, log.machine.copy(), limit=30) == visited
     assert log.machine.keys == 7
+
+
+@pytest.mark.parametrize("keys_max", [10_000, 3])
+@pytest.mark.parametrize(
+    ("options", "selected"),
+    [
+        ({"limit": 1, "descending": True}, [9]),
+        ({"limit": 2, "order": "mod_revision"}, [0, 1]),
+        ({"limit": ALL_KEYS, "mod_revisions": (6, 0)}, [4, 5, 6, 7, 8, 9]),
+        ({"limit": 0, "descending": True}, []),
+        ({"limit": 1}, [0]),
+    ],
+)
+def test_a_response_counts_only_the_selected_items(
+    monkeypatch: pytest.MonkeyPatch, keys_max: int, options: dict, selected: list[int]
+) -> None:
+    """Each follows a read of the whole range, after which a transaction's keys may be too many to count."""
+    for module in ("get", "operation"):
+        monkeypatch.setattr(f"raftkv.kv.operations.{module}.RANGE_KEYS_MAX", keys_max)
+    machine = Machine()
+    machine.apply(1, 0, BeginTerm(1_000, 1 << 20, 10**9, 0))
+    for number in range(10):
+        machine.apply(2 + number, 0, Put(b"%d" % number, bytes(10_000 - number)))
+    incoming = Incoming(machine)
+    GetRange(b"", None, ALL_KEYS, ALL_KEYS).response_bytes(incoming)
+    size_bytes = GetRange(b"", None, bytes_max=ALL_KEYS, **options).response_bytes(incoming)
+    assert size_bytes == sum(1 + len(machine.lookup(b"%d" % number)) for number in selected)
