@@ -191,6 +191,8 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
 
 def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Limits) -> Any:
     """Builds an operation that has both forms. It applies to a range unless it names a key."""
+    if name == "delete":
+        _refuse_ignored_bounds(payload, at, limits)
     if optional_bytes(payload, "key", at) is None:
         start, end = _range(payload, at, limits)
         ranged = ON_RANGE[name]
@@ -204,11 +206,28 @@ def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Lim
     return key_operation(name, payload, at, limits)
 
 
+def _refuse_ignored_bounds(body: _RangeBody, at: str, limits: Limits) -> None:
+    """Raises BadRequest if `_range` would pick a form that reaches beyond one of the others. A delete would
+    then remove keys that a list with the same parameters does not show."""
+    start, end = _range(body, at, limits)
+    prefix, lower, upper = (optional_bytes(body, name, at) or b"" for name in ("prefix", "start", "end"))
+    for name, low, high in (
+        ("prefix", prefix, prefix_end(prefix)),
+        ("start", lower, None),
+        ("end", b"", upper),
+    ):
+        if start < low or (high and (end is None or end > high)):
+            raise BadRequest(
+                f"{at}.{name}: it would be ignored, and keys beyond it would be deleted; give only one of "
+                "key, prefix, or start and end"
+            )
+
+
 def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | None]:
     """Returns the bounds of `start <= key < end`. An `end` of None is unbounded.
 
     If several forms are given, `key` wins over `prefix`, and `prefix` over `start` and `end`. Rejecting that
-    would break programs, since released versions accept it.
+    would break programs, since released versions accept it. Only a delete is checked further.
     """
     if optional_bytes(body, "key", at) is not None:
         key = parse_key(body, at, limits)

@@ -265,8 +265,30 @@ def test_a_key_wins_over_a_prefix_and_a_prefix_over_bounds(
     def transaction(keys: dict[str, str]) -> object:
         body = {
             "compare": [{**keys, "target": "version", "value": 1}],
-            "success": [{"get": keys}, {"delete": keys}],
+            "success": [{"get": keys}],
         }
         return parse_transaction(json.dumps(body).encode(), Limits())
 
     assert transaction(counts | ignored) == transaction(counts)
+
+
+@pytest.mark.parametrize(
+    ("counts", "harmless", "narrowing"),
+    [
+        ({"prefix": "p"}, {"end": "q"}, {"end": "p2"}),
+        ({"prefix": "p"}, {"start": "p"}, {"start": "p1"}),
+        ({"prefix": ""}, {"start": "", "end": ""}, {"end_base64": "/w=="}),
+        ({"key": "k"}, {"prefix": "k", "start": "a", "end": "l"}, {"prefix": "p"}),
+        ({"key": "k"}, {"end": "k0"}, {"end": "k"}),
+    ],
+)
+def test_a_delete_is_refused_if_it_would_ignore_a_bound(
+    counts: dict[str, str], harmless: dict[str, str], narrowing: dict[str, str]
+) -> None:
+    def transaction(keys: dict[str, str]) -> object:
+        body = {"failure": [{"txn": {"success": [{"delete": keys}]}}]}
+        return parse_transaction(json.dumps(body).encode(), Limits())
+
+    assert transaction(counts | harmless) == transaction(counts)
+    with pytest.raises(BadRequest, match="it would be ignored"):
+        transaction(counts | narrowing)
