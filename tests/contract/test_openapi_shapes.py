@@ -120,3 +120,11 @@ def check_headers(method: str, status: int, response: dict[str, Any]) -> None:
         assert content["examples"].keys() == set(response["x-codes"])
     if method == "head":
         assert "content" not in response
+
+
+@pytest.mark.parametrize("path", ["/v1/kv/{key}", "/v1/kv"])
+def test_a_value_that_was_stored_as_json_matches_the_schema_of_a_get(path: str) -> None:
+    responses = DOCUMENT["paths"][path]["get"]["responses"]
+    for value in ({"version": "1.2"}, [1, 2], True, None):
+        validator(responses["200"]["content"][JSON]["schema"]).validate(value)
+    assert JSON not in responses["206"]["content"]

@@ -28,6 +28,9 @@ from raftkv.wire.parsing import IN_BASE64
 from raftkv.wire.responses import EVENTS, JSON, NDJSON
 
 ANY_TYPE = "*/*"
+# A value is returned with the type that it was stored with. A narrower schema would make generated clients
+# fail on values that are JSON. So would a union with `Item`, which oapi-codegen decodes as an object.
+ANY_JSON = {"description": "A value that was stored as JSON. With `format=json`, it is an `Item` instead."}
 PATH_PARAMETERS = {
     "key": "1 to 4096 bytes of UTF-8, slashes included.",
     "id": "The id.",
@@ -86,7 +89,10 @@ def _either(of_key: Json, of_range: Json) -> Json:
     """Returns content that matches either of two schemas. Generators take the type of `of_range`."""
     merged = {**of_range, **of_key}
     for kind in of_key.keys() & of_range.keys():
-        merged[kind] = {"schema": {"anyOf": [of_range[kind]["schema"], of_key[kind]["schema"]]}}
+        schemas = [of_range[kind]["schema"], of_key[kind]["schema"]]
+        if schemas[1] is ANY_JSON:  # The union can name both types, since it has a member for the rest.
+            schemas.insert(1, RESPONSE_SCHEMAS["get_key"])
+        merged[kind] = {"schema": {"anyOf": schemas}}
         merged[kind]["examples"] = {
             "many": {"value": of_range[kind]["example"]},
             "one": {"value": of_key[kind]["example"]},
@@ -181,13 +187,15 @@ def _response(route: Route, status: int, text: str) -> Json:
     response: Json = {"description": text, "headers": headers.references(headers.of_success(route, status))}
     if status not in (HTTPStatus.NOT_MODIFIED, HTTPStatus.TEMPORARY_REDIRECT):
         response["content"] = {kind: _content(route, kind) for kind in _media_types(*route.produces)}
+    if status == HTTPStatus.PARTIAL_CONTENT:  # A part of a JSON value is not JSON, and is left to `*/*`.
+        response["content"].pop(JSON, None)
     return response
 
 
 def _content(route: Route, kind: str) -> Json:
     if kind == JSON and route.name in RESPONSE_SCHEMAS:
         schema = RESPONSE_SCHEMAS[route.name]
-        return {"schema": schema, "example": example_of(schema)}
+        return {"schema": ANY_JSON if route.name == "get_key" else schema, "example": example_of(schema)}
     if kind == NDJSON and route.name in LINES:
         return {"schema": {**TEXT, "contentMediaType": NDJSON}, "example": LINES[route.name]}
     if kind == EVENTS:
