@@ -154,10 +154,12 @@ class Copy:
         operations = [_operation(pair, ended) for pair in pairs]
 
         def check(result: LineResult) -> None:
-            lease = pairs[result.number - 1].lease
+            pair = pairs[result.number - 1]
+            lease = pair.lease
             if isinstance(result.error, NotFound) and lease != NO_LEASE:
                 self._leases.note_lost(lease)
             elif result.error is not None:
+                self._report(f"raftkv did not take the key {key_text(pair.key)!r}")
                 raise result.error
 
         if operations:

@@ -277,7 +277,7 @@ def make_service(config: Config, node: RaftNode) -> KVService:
         idempotency_bytes_max=limits.idempotency_bytes_max,
         list_bytes_max=limits.list_bytes_max,
         # A response may hold a page, and the value that ends it.
-        response_bytes_max=limits.list_bytes_max + limits.value_bytes_max,
+        response_bytes_max=limits.list_bytes_max + limits.etcd_value_bytes_max,
         exports_max=limits.exports_max,
         values=node.values,
         # Without a quota, the marks follow from the one that the machine's memory would give.

@@ -17,6 +17,7 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, TypeVar
 from urllib.parse import unquote_to_bytes
 
@@ -215,9 +216,11 @@ def check_key(key: bytes, what: str, limits: Limits) -> bytes:
 
 
 def check_value(value: bytes, what: str, limits: Limits) -> bytes:
-    """Returns the value if it is not too large."""
-    if len(value) > limits.value_bytes_max:
-        raise value_too_large(limits, len(value), what)
+    """Returns the value if it is not too large for etcd's API. Transactions and batches have that limit too,
+    so that whatever a cluster has stored can be imported or reverted."""
+    # The second limit is the one that counts. It is never lower than the first, but slower to look up.
+    if len(value) > limits.value_bytes_max and len(value) > limits.etcd_value_bytes_max:
+        raise value_too_large(replace(limits, value_bytes_max=limits.etcd_value_bytes_max), len(value), what)
     return value
 
 

@@ -12,6 +12,8 @@ import yaml
 from hypothesis import HealthCheck, given, settings
 
 from cluster.formats import EXPORT_FORMATS
+from raftkv.client import BadRequest
+from raftkv.config.limits import ETCD_VALUE_BYTES_MAX
 from tests.unit.cluster.commands.test_cli import run
 from tests.unit.cluster.test_import_formats import DATA
 
@@ -262,3 +264,15 @@ def test_a_transaction_file_may_be_utf16_with_comments(kv, client):
     text = '// note\r\n{"success": [{"put": {"key": "a", "value": "é"}}]}\r\n'
     assert kv("txn", "-", stdin=text.encode("utf-16")).exit_code == 0
     assert stored(client) == {"a": "é".encode()}
+
+
+@pytest.mark.parametrize("format", ["ndjson", "dir"])
+def test_the_largest_value_that_etcds_api_stores_can_be_imported(kv, client, tmp_path, format):
+    value = bytes(ETCD_VALUE_BYTES_MAX)  # As text in JSON, it is six times as long.
+    client.txn(success=[{"put": {"key": "big", "value": value}}])
+    assert kv("export", "--format", format, "--file", tmp_path / "out").exit_code == 0
+    result = kv("import", tmp_path / "out", "--prefix", "copy/")
+    assert result.exit_code == 0, result.output
+    assert client.get("copy/big").value == value
+    with pytest.raises(BadRequest, match=f"at most {ETCD_VALUE_BYTES_MAX} are allowed"):
+        client.txn(success=[{"put": {"key": "big", "value": value + b"x"}}])

@@ -12,6 +12,7 @@ A batch is not atomic, so after a failure the message says how much may have bee
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
@@ -47,7 +48,7 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.compat import Compat
-from raftkv.config.limits import LIMIT_BY_NAME
+from raftkv.config.limits import ETCD_VALUE_BYTES_MAX, LIMIT_BY_NAME
 
 if TYPE_CHECKING:
     from cluster.formats.source import Source
@@ -244,8 +245,7 @@ class FileImport:
     async def _upload(self, client: Client, record: Record, path: Path, *, is_partial: bool) -> None:
         """Streams a file that is too long for a line. Such files precede all lines of the batch."""
         try:
-            with path.open("rb") as file, upload_progress(file) as source:
-                await client.put(record.key, source, content_type=record.operation.get("content_type"))
+            await _put_file(client, record, path)
         except OSError as error:
             raise FormatError(f"cannot read {record.location}: {error.strerror or error}") from None
         except BadRequest as error:
@@ -281,6 +281,19 @@ class FileImport:
         while (group := await _next_in_thread(groups)) is not None:
             for record in group:
                 yield record.with_key(prefix + record.key) if prefix else record
+
+
+async def _put_file(client: Client, record: Record, path: Path) -> None:
+    """Without a store, a transaction takes somewhat longer values than a put: all that etcd's API stores."""
+    with path.open("rb") as file:
+        try:
+            with upload_progress(file) as source:
+                await client.put(record.key, source, content_type=record.operation.get("content_type"))
+        except BadRequest as error:
+            if error.problem.code != "value_too_large" or file.seek(0, os.SEEK_END) > ETCD_VALUE_BYTES_MAX:
+                raise
+            file.seek(0)
+            await client.txn(success=[{"put": {**record.operation, "value": file.read()}}])
 
 
 async def _send_batch(

@@ -50,7 +50,7 @@ from raftkv.levels import WITH_LASTING_HISTORY, WITH_UNLIMITED_KEYS
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Result
 from raftkv.service.reads.barrier import LINEARIZABLE, Freshness
 from raftkv.service.reads.scans import KEYS_PER_STEP
-from raftkv.wire.parsing import check_key, value_too_large
+from raftkv.wire.parsing import check_key, check_value
 from raftkv.wire.problems import ConditionFailed
 from raftkv.wire.responses import Response
 
@@ -122,9 +122,7 @@ def put_command(message: pb.PutRequest, limits: Limits, find: Find) -> Put:
         raise EtcdError(VALUE_PROVIDED)
     if keeps_lease and lease:
         raise EtcdError(LEASE_PROVIDED)
-    # The second limit is the one that counts. It is never lower than the first, but slower to look up.
-    if len(value) > limits.value_bytes_max and len(value) > limits.etcd_value_bytes_max:
-        raise value_too_large(limits, len(value))
+    check_value(value, "value", limits)
     content_type, condition = DEFAULT_CONTENT_TYPE, None
     if keeps_value or keeps_lease:
         existing = find(message)

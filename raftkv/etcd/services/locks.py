@@ -40,7 +40,7 @@ from raftkv.service.locks import LockRequest
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import deadline_in
 from raftkv.values.resolver import stream_deadline
-from raftkv.wire.parsing import check_key, value_too_large
+from raftkv.wire.parsing import check_key, check_value
 
 TTL_MS: Final = 60_000  # of the lease that is granted if the client has none
 RELAYED_WAIT_S: Final = 86_400.0  # the request has no time limit, but a relayed one needs a deadline
@@ -60,7 +60,7 @@ async def unlock(request: Request, message: pb.UnlockRequest) -> pb.UnlockRespon
 
 
 async def campaign(request: Request, message: pb.CampaignRequest) -> pb.CampaignResponse:
-    _check_value(request, message.value)
+    check_value(message.value, "value", request.limits)
     acquired = await _acquire(request, message.name, message.lease, message.value)
     item = acquired.item
     leader = pb.LeaderKey(name=message.name, key=item.key, rev=item.create_revision, lease=signed(item.lease))
@@ -154,7 +154,7 @@ def _recheck_observer(request: Request, prefix: bytes) -> None:
 
 async def proclaim(request: Request, message: pb.ProclaimRequest) -> pb.ProclaimResponse:
     """Updates the leader's value without a new election."""
-    _check_value(request, message.value)
+    check_value(message.value, "value", request.limits)
     if message.leader.key and not message.leader.rev:  # This matches an absent key, which the put creates.
         check_key(message.leader.key, "leader.key", request.limits)
     put = LeasedPut(
@@ -180,11 +180,6 @@ async def _as_leader(request: Request, leader: pb.LeaderKey, step: Step) -> Tran
     result = await write(request, Transaction(compare=(is_same_claim,), success=(step,), failure=()))
     assert isinstance(result, TransactionDone)
     return result
-
-
-def _check_value(request: Request, value: bytes) -> None:
-    if len(value) > request.limits.etcd_value_bytes_max:
-        raise value_too_large(request.limits, len(value))
 
 
 def _read_of(prefix: bytes) -> GetRange:
