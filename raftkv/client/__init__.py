@@ -40,32 +40,33 @@ So those classes stay in their modules, at the top of this package.
 """
 
 from importlib import import_module
-from raftkv.client.environment import DEFAULT_ENDPOINTS
-from raftkv.client.environment import parse_endpoints
-from raftkv.client.responses import Appended
-from raftkv.client.responses import BadRequest
-from raftkv.client.responses import ClientError
-from raftkv.client.responses import Compacted
-from raftkv.client.responses import Deleted
-from raftkv.client.responses import Incremented
-from raftkv.client.responses import Item
-from raftkv.client.responses import LockHeld
-from raftkv.client.responses import LockLost
-from raftkv.client.responses import NotARaftkv
-from raftkv.client.responses import NotFound
-from raftkv.client.responses import OutcomeUnknown
-from raftkv.client.responses import OverQuota
-from raftkv.client.responses import PreconditionFailed
-from raftkv.client.responses import Problem
-from raftkv.client.responses import QueueEmpty
-from raftkv.client.responses import StreamCut
-from raftkv.client.responses import TransactionResult
-from raftkv.client.responses import Unavailable
-from raftkv.client.responses import Value
-from raftkv.client.responses import Written
+from typing import TYPE_CHECKING, Any
+
+from raftkv.client.environment import DEFAULT_ENDPOINTS, parse_endpoints
+from raftkv.client.responses import (
+    Appended,
+    BadRequest,
+    ClientError,
+    Compacted,
+    Deleted,
+    Incremented,
+    Item,
+    LockHeld,
+    LockLost,
+    NotARaftkv,
+    NotFound,
+    OutcomeUnknown,
+    OverQuota,
+    PreconditionFailed,
+    Problem,
+    QueueEmpty,
+    StreamCut,
+    TransactionResult,
+    Unavailable,
+    Value,
+    Written,
+)
 from raftkv.net.tls.contexts import client_context as tls_context
-from typing import Any
-from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from raftkv.client.asynchronous import Client

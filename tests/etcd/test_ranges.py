@@ -17,7 +17,7 @@ from raftkv.etcd.errors import Code
 from raftkv.etcd.services import keys, ranges
 from raftkv.etcd.transport import json_mapping
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import BeginTerm, GetRange, Put, operation, transaction
+from raftkv.kv.operations import Adopt, BeginTerm, Compact, GetRange, Put, operation, transaction
 from raftkv.kv.operations import delete as delete_operations
 from raftkv.service.reads import queries, scans
 from raftkv.system.clock import deadline_in
@@ -272,3 +272,31 @@ async def test_a_sorted_range_does_not_see_writes_that_overtake_it(monkeypatch: 
     selection, _ = await scans.select(lambda: machine, query, None, pause=None, rank=None)
     assert machine.revision > selection.revision == 3
     assert selection.keys == [b"b", b"a", b"c"]
+
+
+@pytest.mark.parametrize("has_history", [True, False])
+@pytest.mark.parametrize("jumps", [True, False])
+async def test_a_restored_store_can_be_compacted_at_its_current_revision(
+    node: Node, client: Caller, has_history: bool, jumps: bool
+) -> None:
+    await fill(node, 3)
+    commands = [] if has_history else [Compact(node.service.machine.revision)]
+    for command in commands + [Adopt("old", 1), Adopt("new", 1)] * jumps:
+        await node.service.write(command, deadline=deadline_in(20))
+    current = node.service.machine.revision
+    done = await client.call(
+        f"{KV}/Compact", etcd.CompactionRequest(revision=current), etcd.CompactionResponse
+    )
+    assert done.header.revision == current
+    kept, gone = [
+        await client.call(f"{KV}/Range", etcd.RangeRequest(key=b"p/00000", revision=at), etcd.RangeResponse)
+        for at in (current, 3)
+    ]
+    assert (kept.count, gone[0]) == (1, Code.OUT_OF_RANGE)
+
+
+@pytest.mark.parametrize("keys", [0, 3])
+async def test_the_size_in_use_is_positive_and_within_the_size(node: Node, client: Caller, keys: int) -> None:
+    await fill(node, keys)
+    status = await client.call("/etcdserverpb.Maintenance/Status", etcd.StatusRequest(), etcd.StatusResponse)
+    assert 0 < status.dbSizeInUse <= status.dbSize

@@ -250,14 +250,21 @@ async def compact(request: Request, message: pb.CompactionRequest) -> pb.Compact
     await leader_read(request)
     if message.revision > service.machine.revision:
         raise EtcdError(FUTURE_REVISION)
-    if message.revision == 0 and service.machine.history.is_whole:  # Nothing lies before it.
+    history = service.machine.history
+    if message.revision == 0 and history.is_whole:  # Nothing lies before it.
+        return pb.CompactionResponse(header=header(service))
+    if 1 < message.revision == history.floor == service.machine.revision:  # A restore has left no history.
         return pb.CompactionResponse(header=header(service))
     if message.revision <= compacted(service.machine):
-        is_below_floor = 0 < message.revision <= service.machine.history.floor
+        is_below_floor = 0 < message.revision <= history.floor
         if is_below_floor and service.machine.level >= WITH_LASTING_HISTORY:
             # The command will fail, but the state machine notes the attempt for the alarm `history_cut`.
             with suppress(Compacted):
                 await write(request, Compact(message.revision - 1))
         raise Compacted(message.revision, oldest_revision=compacted(service.machine))
-    await write(request, Compact(max(message.revision - 1, service.machine.history.floor)))
+    # A restore skips revisions, so the first one after it is preceded by the last one before it.
+    preceding = next(
+        (gap.before for gap in history.gaps if gap.after == message.revision), message.revision - 1
+    )
+    await write(request, Compact(max(preceding, history.floor)))
     return pb.CompactionResponse(header=header(service))

@@ -44,11 +44,12 @@ async def status(request: Request, message: pb.StatusRequest) -> pb.StatusRespon
     errors += (
         f"memberID:{member} alarm:{pb.AlarmType.Name(kind)} " for member, kind in local_alarms(service)
     )
+    in_use = max(machine.bytes, 1)  # In etcd it is never 0, nor above the size, and tools divide the two.
     return pb.StatusResponse(
         header=header(service),
         version=VERSION,
-        dbSize=node_status.journal.bytes + node_status.snapshot.bytes,
-        dbSizeInUse=machine.bytes,
+        dbSize=max(node_status.journal.bytes + node_status.snapshot.bytes, in_use),
+        dbSizeInUse=in_use,
         leader=0 if node_status.leader is None else member_id(service, node_status.leader),
         raftIndex=node_status.commit_index,
         raftTerm=node_status.term,
