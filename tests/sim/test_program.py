@@ -49,6 +49,10 @@ EXPECTED_VIOLATIONS = {
     "clone-is-admitted": "clone|service|readiness|fatal",
     "removal-fails-requests": "readiness|exception",  # The operator's own request may be the one to fail.
     "old-copy-votes": "leader completeness|state-machine safety|election safety|old copy",
+    "leader-overfills-followers": "memory",
+    "stalled-voter-is-spare": "tolerance",
+    "stalled-voter-keeps-quorum": "membership",
+    "cut-link-is-spare": "tolerance",
     "garbage-ignores-backups": "dangling reference",
     "move-overwrites-a-newer-value": "response|write|watch",
 }
@@ -101,6 +105,14 @@ def test_unfit_nodes_and_planned_work_break_no_guarantee(words: tuple[str, ...])
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert re.search(r"[1-9]\d* judged probe", result.stdout)
+
+
+@pytest.mark.parametrize("words", [("hung_disk", "remove"), ("small_memory", "grow")], ids=" ".join)
+def test_what_the_cluster_says_about_its_members_holds(words: tuple[str, str]) -> None:
+    result = simulate("--program", "--seed", str(first_seed(plot(*words))))
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert f"1 {' and '.join(words).replace('_', ' ')}" in result.stdout
 
 
 def test_deleting_keys_is_enough_on_full_volumes() -> None:

@@ -27,7 +27,8 @@ The modules:
     administrator.py  membership changes, snapshots and rolling restarts
     planned_work.py   an operator who restarts, moves, removes and copies nodes while nothing else goes wrong
     unfit.py          nodes that are alive, but unfit
-    service.py        the oracles for service and readiness, in those two scenarios
+    claims.py         an operator who acts on what the cluster says about its health
+    service.py        the oracles for service and readiness, for planned work and unfit nodes
     faults.py         fault injection
     small_volumes.py  a client that fills the volumes, and deletes its keys again
     log.py            the log of changes, for the checker

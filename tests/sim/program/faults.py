@@ -81,6 +81,9 @@ def schedule(rng: random.Random, began_s: float, ends_s: float, shape: Shape) ->
         at += rng.expovariate(1 / gap_s)
     if rng.random() < 0.1:
         faults.append(Fault(rng.uniform(began_s, ends_s), "unheard", 0.0, rng.getrandbits(32)))
+    if rng.random() < 0.2:
+        hangs_s = pace * rng.uniform(0.5, 8.0)
+        faults.append(Fault(rng.uniform(began_s, ends_s), "hung_disk", hangs_s, rng.getrandbits(32)))
     return faults
 
 
@@ -187,6 +190,9 @@ class Faults:
                     for name in self._world.nodes.keys() & set(path):
                         self._world.record_disruption(name, max(RETRANSMIT_S))
 
+    def cut_link(self, one: str, other: str, lasts_s: float) -> None:
+        self._cut([(one, other), (other, one)], lasts_s)
+
     def partition(self, names: Iterable[str], lasts_s: float) -> int:
         """Partitions these nodes from all others."""
         group = set(names)
@@ -238,6 +244,12 @@ class Faults:
         self._scheduler.after(lasts_s, None, self._network.speed_up, paths)
 
     # --- disks, clocks and the store ------------------------------------------------------------------------
+
+    def _hung_disk(self, rng: random.Random, lasts_s: float) -> None:
+        """The process goes on responding."""
+        node = self._victim(rng)
+        self._world.log("hang the disk of", node.name)
+        node.host.hangs_until = self._scheduler.now + lasts_s
 
     def _slow_disk(self, rng: random.Random, lasts_s: float) -> None:
         host = self._victim(rng).host

@@ -26,11 +26,11 @@ from raftkv.peers import inbound, transport
 from raftkv.peers.known_members import Moves
 from raftkv.raft import engine, journal_syncs, membership_changes
 from raftkv.raft.core import guards
-from raftkv.raft.health import fitness, fitness_monitor
+from raftkv.raft.health import fitness, fitness_monitor, records
 from raftkv.raft.requests import first_commands, forwarding, lease_deadlines, proposals, read_index
 from raftkv.raft.snapshots import compaction
 from raftkv.rest.keyspace import batch
-from raftkv.service import locks, watches
+from raftkv.service import capacity, locks, watches
 from raftkv.service.reads import barrier
 from raftkv.service.writes import idempotency
 from raftkv.values import garbage
@@ -55,6 +55,12 @@ def scenario(name: str) -> Callable[[Shape], bool]:
 def plot(*words: str) -> Callable[[Shape], bool]:
     return lambda shape: set(words) <= set(shape.plot)
 
+
+ONLY_RESPONSES_COUNT = (
+    Edit(records.MemberRecord, "stores", " and not self.stalled", ""),
+    Edit(records.MemberRecord, "is_dependable", " and self.behind_s is None", ""),
+    Edit(fitness_monitor.FitnessMonitor, "_record", 'lacks_disk="no_room" in', 'lacks_disk="" in'),
+)
 
 MUTANTS: tuple[Mutant, ...] = (
     # --- ranges and transactions ---
@@ -416,6 +422,36 @@ MUTANTS: tuple[Mutant, ...] = (
         "members forget at a restart how far each other's logs have reached",
         (Edit(rollback_detection.RollbackDetector, "__init__", "dict(marks)", "{}"),),
         exposed_by=plot("start_an_old_copy"),
+    ),
+    # --- what the cluster knows of its members ---
+    Mutant(
+        "leader-overfills-followers",
+        "a leader checks only its own memory",
+        (Edit(capacity.Capacity, "read_voter", "VoterMemory(tightest)", "VoterMemory(None)"),),
+        exposed_by=plot("small_memory"),
+    ),
+    Mutant(
+        "stalled-voter-is-spare",
+        "a voter that responds counts for the tolerance of failures, whatever its disk does",
+        ONLY_RESPONSES_COUNT,
+        exposed_by=plot("hung_disk", "stop"),
+    ),
+    Mutant(
+        "stalled-voter-keeps-quorum",
+        "a healthy voter may be removed while another one stores nothing",
+        (
+            *ONLY_RESPONSES_COUNT,
+            Edit(
+                membership_changes.MembershipChanges, "has_proven_quorum", "return is_", "return True or is_"
+            ),
+        ),
+        exposed_by=lambda shape: plot("hung_disk", "remove")(shape) or plot("filled_disk", "remove")(shape),
+    ),
+    Mutant(
+        "cut-link-is-spare",
+        "the tolerance of failures ignores the links between followers",
+        (Edit(records, "_failures_survived", "if not cut:", "if True:"),),
+        exposed_by=plot("cut_link", "stop"),
     ),
     # --- values in the store ---
     Mutant(

@@ -103,7 +103,10 @@ class Host:
         self.has_proxy = False  # Its connections to other such hosts pass through it.
         self.reaches_store = True
         self.blocked_port = 0  # A firewall drops new connections to it.
-        self.memory_available = 1 << 33
+        self.hangs_until = 0.0  # Until this time, no job of the journal ends.
+        self.memory_bytes = 1 << 33
+        self.memory_available = self.memory_bytes  # What other programs leave of it.
+        self.data_memory_bytes: Callable[[], int] = lambda: 0  # What its node's data takes of that.
         self.reads_memory = True  # If False, the attempt raises an error that no code expects.
         self.busy = False  # Its processes take time for their work.
         self.volume_bytes = 1 << 36
@@ -124,10 +127,16 @@ class Host:
         used_bytes = sum(disk.used_bytes for disk in self.disks.values())
         self.foreign_bytes = max(0, self.volume_bytes - used_bytes - free_bytes)
 
+    def draw_size(self, rng: random.Random) -> None:
+        """Machines differ, although each has enough."""
+        self.memory_available = self.memory_bytes = 1 << rng.choice((29, 31, 33))
+        self.volume_bytes = 1 << rng.choice((30, 33, 36))
+
     def cure(self) -> None:
         """Ends what makes the host unfit."""
         self.slowness = self.store_slowness = 1.0
-        self.sync_s, self.memory_available, self.foreign_bytes = 0.0, 1 << 33, 0
+        self.sync_s = self.hangs_until = 0.0
+        self.memory_available, self.foreign_bytes = self.memory_bytes, 0
         self.reaches_store = self.reads_memory = True
         self.blocked_port = 0
 

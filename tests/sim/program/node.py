@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import random
 import shutil
 import signal
 import sys
@@ -68,7 +69,9 @@ class Node:
         # The limit differs from node to node.
         self._value_bytes_max = (VALUE_BYTES_MAX if values else 1 << 20) + len(world.nodes)
         self._values_in_store = values is not None and len(world.nodes) < values.flagged
+        self._memory_limits = {} if values else _draw_memory_limits(world.rng_of(f"limits {host.name}"))
         self._world = world
+        host.data_memory_bytes = lambda: self.data_memory_bytes
 
     # --- process lifecycle ----------------------------------------------------------------------------------
 
@@ -121,7 +124,7 @@ class Node:
             snapshot_spacing_seconds=1,
             values_in_store=self._values_in_store,
             backup_window=2.0 if shape.values else 86_400.0,
-            limits=replace(shape.limits, value_bytes_max=self._value_bytes_max),
+            limits=replace(shape.limits, value_bytes_max=self._value_bytes_max, **self._memory_limits),
         )
 
     def stop(self) -> None:
@@ -182,6 +185,11 @@ class Node:
         """Whether the node knows a leader, which may be itself."""
         return self.formed and self.core.leader is not None
 
+    @property
+    def data_memory_bytes(self) -> int:
+        """The memory that its data takes, with the copies in the history and the log."""
+        return 0 if self.raft is None else 2 * self.raft.machine.bytes
+
     def observe(self) -> None:
         if self.formed:
             self._world.invariants.observe(self)
@@ -217,6 +225,15 @@ class Node:
 
     def fingerprint(self) -> Hashable:
         return fingerprint(self.engine.machine)
+
+
+def _draw_memory_limits(rng: random.Random) -> dict[str, int]:
+    """Members differ in their settings, as while an operator changes them. No run comes near these."""
+    return {
+        "memory_bytes_max": rng.choice((0, 1 << 29, 1 << 31)),
+        "quota_bytes": rng.choice((0, 1 << 27, 1 << 29)),
+        "history_bytes_max": rng.choice((1 << 24, 1 << 26)),
+    }
 
 
 class Clone(Node):

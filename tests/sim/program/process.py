@@ -43,6 +43,7 @@ JOB_MS = {
     "raftkv-values": (0.3, 10.0),
     "": (0.05, 1.0),
 }
+HANG_POLL_S = 0.05  # A hang may be cured early.
 JOB_S_MAX = 3.0  # Slower jobs that began during the faults would outlast the settling period.
 CALLS_BEFORE_CRASH_MAX = 12
 BUSY_S_MAX = 0.001  # How long one iteration of the loop takes on a busy host.
@@ -322,6 +323,9 @@ class Process(asyncio.BaseEventLoop):
         jobs = self._jobs.get(lane)
         if not jobs:
             return  # The process is dead, or the thread was joined.
+        if lane == "raftkv-journal" and self.scheduler.now < self.host.hangs_until:
+            self.scheduler.after(HANG_POLL_S, None, self._end_job, lane)
+            return
         self._do(jobs[0])
         if jobs:
             jobs.popleft()

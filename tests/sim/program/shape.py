@@ -6,6 +6,7 @@ that cannot expose it, however the code has changed.
 
 from __future__ import annotations
 
+import itertools
 import random
 from dataclasses import dataclass, replace
 
@@ -30,9 +31,9 @@ SCENARIOS = {
     "unheard": 0.5,  # A follower forwards writes and never learns their outcome.
     "partition": 0.5,  # A node with watchers is partitioned from its peers for a long time.
 }
-# These take a share of the seeds from the others, and run a plot: see `unfit.py`, `planned_work.py` and
-# `small_volumes.py`.
-PLOTTED_SCENARIOS = {"unfit": 0.05, "planned work": 0.05, "small volumes": 0.02}
+# These take a share of the seeds from the others, and run a plot: see `unfit.py`, `planned_work.py`,
+# `small_volumes.py` and `claims.py`.
+PLOTTED_SCENARIOS = {"unfit": 0.05, "planned work": 0.05, "small volumes": 0.02, "claims": 0.08}
 AILMENTS = ("low_disk", "full_disk", "low_memory", "slow_disk", "no_store", "failing_job", "blocked_api")
 TASKS = (
     "hand_over",
@@ -43,6 +44,12 @@ TASKS = (
     "remove_one",
     "start_a_clone",
     "start_an_old_copy",
+)
+CLAIMS = (
+    *itertools.product(("hung_disk", "filled_disk", "cut_link"), ("stop", "remove")),
+    ("no_ailment", "stop"),
+    ("dead", "remove"),
+    ("small_memory", "grow"),
 )
 WITHOUT_FAULTS = ("calm", "distance", "handovers", *PLOTTED_SCENARIOS)
 # The share of the runs of each scenario that have `--values-in-store`.
@@ -116,6 +123,10 @@ class Shape:
         small_volumes = thresholds.SMALL_VOLUMES if scenario == "small volumes" else {}
         if small_volumes:
             limits = replace(limits, disk_free_bytes_min=24_000)
+        if scenario == "claims":  # A short history would rightly raise an alarm.
+            limits = replace(limits, history_changes_max=100_000)
+        if "small_memory" in plot:
+            limits = replace(limits, memory_available_bytes_min=20_000)
         return cls(
             scenario=scenario,
             archive_interval_s=rng.choice((0.1, 0.5)),
@@ -147,6 +158,8 @@ def _plot(rng: random.Random) -> tuple[str, tuple[str, ...]] | None:
             return "unfit", (ailment, rng.choice((hardest, "leader", "follower", "all")))
         case "planned work":
             return "planned work", tuple(rng.sample(TASKS, 2))
+        case "claims":
+            return "claims", rng.choice(CLAIMS)
         case "small volumes":
             return "small volumes", ("fill", rng.choice(("power cut", "keep running")))
     return None

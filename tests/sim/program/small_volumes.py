@@ -25,7 +25,7 @@ class Filler(Writer):
         self.abandon_probability = 0.0
         volume_bytes = rng.randrange(150_000, 300_000)
         hosts = [node.host for node in world.nodes.values()]
-        roomy_bytes = hosts[0].volume_bytes
+        roomy_bytes = max(host.volume_bytes for host in hosts)
         for host in hosts:
             host.volume_bytes = volume_bytes
         world.history.lacks_room_since = world.history.now()

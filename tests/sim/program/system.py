@@ -110,7 +110,7 @@ def _memory_available(root: object = None) -> int:
     host = _running().host
     if not host.reads_memory:
         raise ValueError("/proc/meminfo has an unknown format")
-    return host.memory_available
+    return max(0, host.memory_available - host.data_memory_bytes())
 
 
 class OrderedSet(dict[Any, None]):

@@ -48,6 +48,7 @@ from tests.sim.invariants import Invariants
 from tests.sim.invariants import Violation as RaftViolation
 from tests.sim.program import system
 from tests.sim.program.administrator import Administrator
+from tests.sim.program.claims import Sceptic
 from tests.sim.program.clients import Fleet, FormerHolder, Holder, LeasedWriter, ScopedClient, Waiter
 from tests.sim.program.faults import Faults, schedule
 from tests.sim.program.library import LibraryClient
@@ -101,6 +102,7 @@ class World:
         for number in range(1, nodes + 1 + (SPARES if self.shape.scenario == "members" else 0)):
             host = self.network.add_host(f"n{number}", f"10.0.0.{number}", self.rng_of(f"host {number}"))
             host.busy = self.shape.busy
+            host.draw_size(self.rng_of(f"size {number}"))
             self.nodes[host.name] = Node(self, host, joining=number > nodes)
         if self.shape.scenario == "distance":
             self.network.distance_s = dict.fromkeys(itertools.permutations(self.nodes, 2), DISTANCE_S)
@@ -185,6 +187,7 @@ class World:
             "switcher": (Switcher, bool(values and values.switches)),
             "affliction": (Affliction, scenario == "unfit"),
             "operator": (Operator, scenario == "planned work"),
+            "sceptic": (Sceptic, scenario == "claims"),
             "filler": (Filler, scenario == "small volumes"),
             "holder": (Holder, scenario == "disaster"),
         }
