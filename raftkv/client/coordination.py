@@ -48,8 +48,8 @@ from raftkv.system.clock import now_s
 log = logging.getLogger("raftkv.client")
 
 WAIT_S: Final = 2.0  # the wait per lock request; shorter than the timeout after which the client fails over
-# Each lock request is a write, and makes its node read the lock's whole queue. So if a client has many
-# waiters, each waits longer, and together they send about this many requests per second.
+# Each lock request is a write. So if a client has many waiters, each waits longer, and together they send
+# about this many requests per second.
 LOCK_REQUESTS_PER_S: Final = 50
 WAIT_S_MAX: Final = 30.0  # below the minute after which proxies cut off a silent request
 KEEPALIVES_PER_TTL: Final = 3

@@ -45,6 +45,7 @@ from typing import Any, Final, Literal, NamedTuple
 from raftkv.client.compat import Compat
 from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination, release_lease
 from raftkv.client.encoding import Json, bytes_of, fields_of_key
+from raftkv.client.queue_backlog import Backlogs, free_jobs
 from raftkv.client.reads import Reads
 from raftkv.client.responses import (
     NO_STATUS,
@@ -63,7 +64,6 @@ from raftkv.client.responses import (
 )
 from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, Transactions, nested
 from raftkv.client.transport.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, requests_of
-from raftkv.client.watching import Watching
 from raftkv.client.writes import Writes
 
 log = logging.getLogger("raftkv.client")
@@ -76,10 +76,6 @@ BACKOFF_S: Final = 1.0
 BACKOFF_S_MAX: Final = 300.0
 ERROR_CHARACTERS_MAX: Final = 1000  # of the stored reason for a failed attempt
 
-# How many free jobs a worker lists. If others claim all of them first, it lists the queue again.
-LISTED_JOBS_MIN: Final = 8
-LISTED_JOBS_PER_RIVAL: Final = 2
-LISTED_JOBS_MAX: Final = 32
 TRIED_JOBS_MAX: Final = 8  # in one transaction, which a node lets nest this deep
 
 _DEFAULT: Final[Any] = ...  # stands for `default_attempts_max()`, since None means no limit
@@ -128,7 +124,7 @@ class JobStatus:
     value: bytes
 
 
-class Queues(Reads, Writes, Transactions, Watching, Coordination):
+class Queues(Backlogs, Writes, Transactions, Coordination):
     """The method of `Client` that returns a queue."""
 
     def queue(
@@ -321,7 +317,7 @@ class Queue:
         # waits, so that revision is read only after an empty listing, which is then repeated.
         revision = None
         while True:
-            free, rivals = await self._claimer.free_jobs()
+            free, rivals = await free_jobs(self._client, self._name)
             if not free:
                 remaining_s = until - asyncio.get_running_loop().time()
                 if remaining_s <= 0:
@@ -329,7 +325,7 @@ class Queue:
                     raise QueueEmpty(transient("queue_empty", detail))
                 if revision is not None:
                     await self._wait_for_change(revision, min(WAIT_S, remaining_s))
-                revision = await self._client.revision()
+                revision = await self._client.revision(f"{self._name}/")
                 continue
             claim = await self._claimer.claim_oldest(free, rivals, lease)
             if claim is None:
@@ -459,14 +455,6 @@ class _Claimer:
         self._tried_jobs = 1
         self._tried_jobs_max = TRIED_JOBS_MAX  # lowered for good if the cluster rejects a transaction's size
         self.races_lost = 0  # the transactions that found none of their jobs free
-
-    async def free_jobs(self) -> tuple[list[str], int]:
-        """Returns the numbers of the oldest jobs without a claim, and how many claims there are."""
-        claims = _list_folder(self._client, self._queue, "taken", keys_only=True)
-        taken = {number async for number, claim in claims if _state_of(claim) != "ready"}
-        wanted = min(LISTED_JOBS_MAX, LISTED_JOBS_MIN + LISTED_JOBS_PER_RIVAL * len(taken))
-        oldest = _list_folder(self._client, self._queue, "jobs", keys_only=True, limit=len(taken) + wanted)
-        return [number async for number, _ in oldest if number not in taken], len(taken)
 
     async def claim_oldest(self, free: list[str], rivals: int, lease: str) -> _Claim | None:
         """Claims the first of these jobs that is still free, and counts the attempt. Returns None if other

@@ -178,7 +178,7 @@ class Watching(Mixin):
         If no node responds, it returns False at most a second late. It raises Unavailable instead if this
         client has never had a response, or once successive calls have had none for the client's timeout.
 
-        >>> before = await client.revision()
+        >>> before = await client.revision("app/")
         >>> written = await client.put("app/colour", "blue")
         >>> await client.changed("app/", after=before, timeout_s=5)
         True
@@ -211,14 +211,21 @@ class Watching(Mixin):
         if until - since >= self._requests.timeout_s or not self._requests.has_reached_a_node:
             raise deadline_exceeded() from None
 
-    async def revision(self) -> int:
+    async def revision(self, prefix: str = "") -> int:
         """Returns the revision of the store. It includes every write that was acknowledged before the call.
+
+        The result is the same for each `prefix`. A token that can't read every key must name one that it can.
 
         >>> written = await client.put("hello", "world")
         >>> await client.revision() >= written.revision
         True
         """
-        return integer_of((await self._requests.read("/v1/kv", {"limit": 1})).json(), "revision")
+        query: dict[str, str | int] = {
+            **fields_of_keys(prefix=prefix or None),
+            "limit": 1,
+            "keys_only": "true",
+        }
+        return integer_of((await self._requests.read("/v1/kv", query)).json(), "revision")
 
 
 class _Changes:

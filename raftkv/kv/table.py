@@ -340,13 +340,6 @@ class Table:
             position -= len(block)
         raise IndexError("the table has too few keys")
 
-    def last_below(self, end: bytes | None) -> bytes:
-        """Returns the highest key below `end` (None: no end). There must be one."""
-        at = len(self._blocks) if end is None else bisect_left(self._lows, end)
-        # Block `at - 1` is the last whose lower bound is below `end`, but all its keys may be higher.
-        below = keys_within(self._blocks[at - 1], b"", end)
-        return max(below) if below else max(self._blocks[at - 2])
-
     def extend(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Loads pairs whose keys all come after the table's last. Loading is not recorded as a change.
         Raises ValueError if the keys are out of order, or one has no value."""

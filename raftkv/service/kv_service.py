@@ -27,6 +27,7 @@ from raftkv.raft.status import Leadership
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
 from raftkv.service.leases import Leases
+from raftkv.service.lock_queue import LockQueues
 from raftkv.service.reads.barrier import LINEARIZABLE, Reads
 from raftkv.service.reads.exports import Exports
 from raftkv.service.reads.queries import Queries
@@ -104,6 +105,7 @@ class KVService:
         self.queries = Queries(consensus, self.admission, self.writes.cold, self.resolver)
         self.leases = Leases(consensus, self.writes, self.reads)
         self.exports = Exports(lambda: consensus.machine, self.holds, count_max=exports_max)
+        self.lock_queues = LockQueues(lambda: consensus.machine)
         self.watches = Watches(
             machine=lambda: consensus.machine,
             soon=lambda callback: asyncio.get_running_loop().call_soon(callback),

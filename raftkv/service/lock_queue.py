@@ -15,7 +15,8 @@ An election is a lock whose holder announces the value of its key.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from bisect import bisect_left, insort
+from collections.abc import Callable, Iterator
 from itertools import groupby
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -30,6 +31,8 @@ from raftkv.kv.record import Key, Record
 from raftkv.model import Item
 from raftkv.service.reads.past import STEPS_AT_ONCE
 
+KEPT_QUEUE_KEYS_MIN: Final = 8  # A shorter queue is read again each time.
+KEPT_KEYS_MAX: Final = 3 * LOCK_KEYS_MAX  # of all queues that a node keeps
 HOLDERS_AT_ONCE: Final = 8  # Finding each takes a pass over the queue.
 
 
@@ -51,30 +54,115 @@ def claims(machine: Machine, prefix: bytes) -> list[QueueEntry]:
     return sorted(queue, key=lambda claim: claim.token)
 
 
-def claim_of(machine: Machine, prefix: bytes, token: int | None = None) -> QueueEntry | None:
-    """Returns the claim with `token`, by default the holder's, or None if there is no such claim. It is
-    cheaper than `claims`, because it builds only one item."""
-    queue = claim_records(machine, prefix)
-    if token is not None:
-        queue = [(created, key, data) for created, key, data in queue if created == token]
-    if not queue:
-        return None
-    token, key, stored = min(queue)
-    return QueueEntry(token, record.item(key, stored))
+class LockQueues:
+    """Looks up claims, at a cost that does not grow with the length of their queue.
+
+    Each waiter needs the claim ahead of its own. If each read the whole queue, passing a lock through all of
+    them would cost the square of their number. So long queues are kept in order, and follow the history.
+    """
+
+    def __init__(self, machine: Callable[[], Machine]) -> None:
+        self._machine = machine
+        self._queues: dict[bytes, LockQueue] = {}  # by prefix, the least recently used first
+        self._kept_keys = 0  # in all of those
+
+    def of(self, prefix: bytes) -> LockQueue:
+        """Returns the lock's queue, which is valid until the next write. Raises as `claims` does."""
+        machine, queue = self._machine(), self._take(prefix)
+        if queue is None or not queue.catch_up(machine):
+            queue = LockQueue(machine, prefix)
+        if queue.keys >= KEPT_QUEUE_KEYS_MIN:
+            self._queues[prefix] = queue
+            self._kept_keys += queue.keys
+            while self._kept_keys > KEPT_KEYS_MAX:
+                self._take(next(iter(self._queues)))
+        return queue
+
+    def claim(self, prefix: bytes, token: int | None = None) -> QueueEntry | None:
+        """Returns the claim with `token`, by default the holder's, or None if there is no such claim."""
+        found = self.of(prefix).first_from(token or 0)
+        if found is None or token not in (None, found[0]):
+            return None
+        token, key = found
+        item = self._machine().get(key)
+        assert item is not None
+        return QueueEntry(token, item)
+
+    def _take(self, prefix: bytes) -> LockQueue | None:
+        queue = self._queues.pop(prefix, None)
+        if queue is not None:
+            self._kept_keys -= queue.keys
+        return queue
+
+
+class LockQueue:
+    """The order of one lock's claims, as of one revision. It holds no values."""
+
+    def __init__(self, machine: Machine, prefix: bytes) -> None:
+        self._prefix = prefix
+        self._revision, self._gaps = machine.revision, machine.history.gaps
+        # The token of each key with the prefix. It is 0 for a key that is no claim.
+        self._tokens = {key: _token_of(stored) for key, stored in _records_under(machine, prefix)}
+        self._claims = sorted((token, key) for key, token in self._tokens.items() if token)
+
+    def __len__(self) -> int:
+        return len(self._claims)
+
+    @property
+    def keys(self) -> int:
+        return len(self._tokens)
+
+    def first_from(self, token: int) -> tuple[int, Key] | None:
+        """Returns the token and the key of the oldest claim that is not older than `token`."""
+        at = bisect_left(self._claims, (token,))
+        return self._claims[at] if at < len(self._claims) else None
+
+    def ahead_of(self, token: int) -> Key | None:
+        """Returns the key of the newest claim that is older than `token`."""
+        at = bisect_left(self._claims, (token,))
+        return self._claims[at - 1][1] if at else None
+
+    def catch_up(self, machine: Machine) -> bool:
+        """Applies the changes since its revision. Returns False if the queue must be read afresh: that is
+        cheaper than searching so many revisions, the history lacks some, or there are too many keys now."""
+        history, behind = machine.history, machine.revision - self._revision
+        if not 0 <= behind <= self.keys or history.gaps != self._gaps:
+            return False
+        if behind and (history.window is None or not history.has(self._revision)):
+            return False
+        for segment in history.after(self._revision):
+            for at in segment.within(self._prefix, prefix_end(self._prefix)):
+                self._apply(segment.keys[at], segment.news[at])
+        self._revision = machine.revision
+        return self.keys <= LOCK_KEYS_MAX
+
+    def _apply(self, key: Key, new: Record) -> None:
+        if before := self._tokens.pop(key, 0):
+            del self._claims[bisect_left(self._claims, (before, key))]
+        if not is_gone(new):
+            token = self._tokens[key] = _token_of(new)
+            if token:
+                insort(self._claims, (token, key))
+
+
+def _token_of(stored: Record) -> int:
+    return record.create_revision(stored) if record.lease(stored) else 0
 
 
 def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Record]]:
-    """Returns `(token, key, record)` of each claim, in key order. Raises as `claims` does.
+    """Returns `(token, key, record)` of each claim, in key order. Raises as `claims` does."""
+    pairs = _records_under(machine, prefix)
+    return [(record.create_revision(data), key, data) for key, data in pairs if record.lease(data)]
 
-    They are plain tuples, because each waiter reads the whole queue."""
+
+def _records_under(machine: Machine, prefix: bytes) -> Iterator[tuple[Key, Record]]:
     page = machine.scan_page(prefix, prefix_end(prefix), LOCK_KEYS_MAX + 1)
     if len(page) > LOCK_KEYS_MAX:
         name = prefix.decode(errors="backslashreplace")
         raise BadRequest(
             f"more than {LOCK_KEYS_MAX} keys begin with {name!r}; use a lock name with fewer keys below it"
         )
-    pairs = zip(page.keys, page.records, strict=True)
-    return [(record.create_revision(data), key, data) for key, data in pairs if record.lease(data)]
+    return zip(page.keys, page.records, strict=True)
 
 
 class Holders:

@@ -68,12 +68,12 @@ from raftkv.kv.record import Key, Record
 from raftkv.levels import WITH_LOCK_CLAIMS, WITH_REPEATABLE_CLAIMS
 from raftkv.model import Applied, Item, Result
 from raftkv.service.kv_service import KVService
-from raftkv.service.lock_queue import claim_records
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
 
 RENEWALS_PER_TTL: Final = 3
 RECHECK_S: Final = 1.0  # how often a waiter checks that its client is still there and still authorized
+WATCH_S_MAX: Final = 60.0  # for a waiter that has no deadline and nothing to renew
 HOLDER_FETCH_S: Final = 1.0  # to fetch the holder's value for LockHeld, if that value is cold
 UNAVAILABLE_GRACE_S: Final = 2.0  # an election takes less
 CLOSING_GRACE_S: Final = 1.0  # on a node that stops; most locks are held for less, so the request succeeds
@@ -187,7 +187,8 @@ class _Waiter:
         self._grace_ends = math.inf  # then it raises Draining; set once, when this node begins to stop
 
     async def run(self) -> Acquired:
-        claim_records(self._service.machine, self._request.prefix)  # raises if this cannot be a lock
+        queues, prefix = self._service.lock_queues, self._request.prefix
+        queues.of(prefix)  # raises if this cannot be a lock
         claimed = await self._join_queue()
         # A write that has renewed the lease is a confirmation too, so a free lock costs only that write.
         confirmed = self._claim.renews_lease
@@ -195,7 +196,9 @@ class _Waiter:
         while True:
             self._check_client()
             own = self._claim.stored()
-            predecessor = self._predecessor(predecessor)
+            # New claims join at the end, so none can have come between ours and the one ahead.
+            if predecessor is None or not self._is_ahead(predecessor):
+                predecessor = queues.of(prefix).ahead_of(self._claim.token)
             if predecessor is None and confirmed:
                 return Acquired(record.item(self._request.key, own), claimed, self._ttl_ms)
             if predecessor is None:
@@ -222,15 +225,6 @@ class _Waiter:
             await asyncio.sleep(RETRY_S)
             self._check_client()
 
-    def _predecessor(self, previous: Key | None) -> Key | None:
-        """Returns the claim just ahead of ours, or None if ours is the first. Reads the whole queue only if
-        the `previous` one has gone."""
-        if previous is not None and self._is_ahead(previous):
-            return previous  # New claims join at the end, so none can have come between.
-        queue = claim_records(self._service.machine, self._request.prefix)
-        earlier = {token: key for token, key, _ in queue if token < self._claim.token}
-        return earlier[max(earlier)] if earlier else None
-
     def _is_ahead(self, key: Key) -> bool:
         """Whether the key is still a claim, and older than ours."""
         stored = self._service.machine.lookup(key)
@@ -239,7 +233,7 @@ class _Waiter:
         return record.create_revision(stored) < self._claim.token
 
     async def _wait_for(self, predecessor: Key) -> None:
-        """Returns when that key or our own has changed, and at the latest after `RECHECK_S`."""
+        """Returns when that key or our own has changed, or when there is something else to do."""
         service, began = self._service, monotonic()
         if began >= self._wait_ends:
             raise await self._lock_held()
@@ -250,9 +244,32 @@ class _Waiter:
         if began >= self._renew_at:
             await self._confirm()
         else:
-            next_duty_at = min(self._wait_ends, self._renew_at, self._grace_ends, began + RECHECK_S)
-            await self._watch(predecessor, Deadline(next_duty_at))
+            next_duty_at = min(self._wait_ends, self._renew_at, self._grace_ends, began + WATCH_S_MAX)
+            await self._watch_while_wanted(predecessor, Deadline(next_duty_at))
         self._client.waited(monotonic() - began)
+
+    async def _watch_while_wanted(self, predecessor: Key, deadline: Deadline) -> None:
+        """Like `_watch`, but returns early if `_check_client` would raise. A timer checks that, because it
+        costs far less than waking each waiter, and starting its watch again."""
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def recheck() -> None:
+            nonlocal timer
+            try:
+                self._check_client()
+            except (ConnectionError, RaftkvError):
+                interrupt.reschedule(loop.time())
+            else:
+                timer = loop.call_later(RECHECK_S, recheck)
+
+        timer = loop.call_later(RECHECK_S, recheck)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None) as interrupt:
+                    await self._watch(predecessor, deadline)
+        finally:
+            timer.cancel()
 
     async def _watch(self, predecessor: Key, deadline: Deadline) -> None:
         watches, revision = self._service.watches, self._service.machine.revision
@@ -311,12 +328,13 @@ class _Waiter:
 
     async def _lock_held(self) -> LockHeld:
         """Returns the error for a wait that has timed out. It names the holder."""
-        queue = claim_records(self._service.machine, self._request.prefix)
-        token, key, stored = min(queue)
-        holder = record.item(key, stored)
+        queues, prefix = self._service.lock_queues, self._request.prefix
+        others = len(queues.of(prefix)) - 2  # without the holder and this request
+        claim = queues.claim(prefix)
+        assert claim is not None
+        token, holder = claim
         with suppress(StoreUnavailable, ValueLost):  # locks work without the store; the holder is only a hint
             holder = await self._service.resolver.items(holder, self._request.step_deadline(HOLDER_FETCH_S))
-        others = len(queue) - 2  # without the holder and this request
         return LockHeld(
             f"the lock is held with token {token}, and {others} others are waiting for it",
             token=token,

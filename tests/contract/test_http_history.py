@@ -106,3 +106,15 @@ async def test_history_is_rejected_until_every_member_supports_it(node: Node) ->
         refused = await node.http("GET", target)
         assert (refused.status, refused.json["code"]) == (503, "not_ready")
         assert "keeps no history yet" in refused.json["detail"]
+
+
+async def test_the_history_after_a_revision_says_whether_it_is_whole(node: Node) -> None:
+    node.consensus.keep_history()
+    first, *later = [(await node.http("PUT", "/v1/kv/k", b"v")).json["revision"] for _ in range(3)]
+    whole = (await node.http("GET", f"/v1/history?after={first}")).json
+    assert ([change["revision"] for change in whole["changes"]], whole["truncated"]) == (later[::-1], False)
+    assert (await node.http("GET", f"/v1/history?after={first}&limit=1")).json["truncated"]
+    node.service.list_bytes_max = 1
+    assert (await node.http("GET", f"/v1/history?after={first}")).json["truncated"]
+    await node.http("DELETE", f"/v1/history?before={later[-1]}")
+    assert (await node.http("GET", f"/v1/history?after={first}")).status == 410

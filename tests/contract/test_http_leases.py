@@ -347,12 +347,12 @@ async def test_a_waiter_rescans_claims_only_when_its_predecessor_leaves(
     """Otherwise a thousand waiters would repeatedly scan a million claims."""
     scans, keepalives = 0, 0
     renewed_often = asyncio.Event()
-    claim_records, keep = lock_queue.claim_records, node.consensus.keep_lease
+    queue_of, keep = node.service.lock_queues.of, node.consensus.keep_lease
 
     def claims(*arguments: Any) -> Any:
         nonlocal scans
         scans += 1
-        return claim_records(*arguments)
+        return queue_of(*arguments)
 
     def keep_lease(lease: int) -> int | None:
         nonlocal keepalives
@@ -362,7 +362,7 @@ async def test_a_waiter_rescans_claims_only_when_its_predecessor_leaves(
         return keep(lease)
 
     await post(node.http, "/v1/locks/jobs", {"ttl": "60s"})
-    monkeypatch.setattr(locks, "claim_records", claims)
+    monkeypatch.setattr(node.service.lock_queues, "of", claims)
     monkeypatch.setattr(node.consensus, "keep_lease", keep_lease)
     monkeypatch.setattr(locks, "RENEWALS_PER_TTL", 10_000)
     waiting = asyncio.create_task(post(node.http, "/v1/locks/jobs", {"wait": "50s", "ttl": "60s"}))

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -345,3 +346,13 @@ async def test_a_removal_that_could_hit_a_newer_claim_is_not_retried(monkeypatch
     consensus.commit_error = Draining("the leader hands over")
     await claim.remove()
     assert consensus.proposed.count(EndLease(1)) == 1
+
+
+async def test_checking_on_a_client_does_not_start_its_watch_again(node: Node, monkeypatch) -> None:
+    checks, follow = [], Mock(wraps=node.service.watches.follow)
+    await start_acquire(node, 1)
+    monkeypatch.setattr(node.service.watches, "follow", follow)
+    client = locks.WaitingClient(lambda: len(checks) >= 5, lambda: checks.append(1), lambda seconds: None)
+    with pytest.raises(ConnectionResetError):
+        await locks.acquire(node.service, lock_request(2), client)
+    assert (follow.call_count, queue(node)) == (1, [b"jobs/1"])

@@ -13,6 +13,8 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from raftkv.client import Client, Compare, JobStatus, LockLost, NotFound, Put, Queue, QueueEmpty
+from raftkv.client.queue_backlog import Backlog
+from raftkv.client.transport.requests import Request, requests_of
 
 HOUR_S = 3600
 CLAIM = "mail/taken/000000000001"
@@ -234,3 +236,64 @@ def test_the_command_line_runs_lists_retries_and_deletes_jobs(raftkv_node, tmp_p
     run("delete", "mail", "2")
     assert "has no job 2" in run("delete", "mail", "2", code=3)
     assert run("list", "mail") == "id\tstate\tattempts\tvalue\terror\n"
+
+
+async def delay_jobs(client: Client, name: str, count: int) -> Queue:
+    """Returns a queue that begins with `count` delayed jobs."""
+    lease = await client.grant_lease(HOUR_S)
+    for number in range(1, count + 1):
+        claim = Put(f"{name}/taken/{number:012}", "backoff", lease=lease)
+        await client.txn(
+            success=[Put(f"{name}/jobs/{number:012}", ""), claim, Put(f"{name}/last", str(number))]
+        )
+    return client.queue(name)
+
+
+async def take_all(queue: Queue) -> list[int]:
+    ids = []
+    with suppress(QueueEmpty):
+        while True:
+            async with queue.take(timeout_s=0) as job:
+                ids.append(job.id)
+    return ids
+
+
+@pytest.mark.slow
+async def test_ten_times_the_delayed_jobs_cost_ten_times_as_much(client: Client, monkeypatch) -> None:
+    """The work is the number of keys and changes that the worker receives, while every job fails."""
+    monkeypatch.setattr("raftkv.client.queue_backlog.LONG_CLAIMS_MIN", 1)
+    monkeypatch.setattr("raftkv.client.queue_backlog.LISTED_JOBS_MAX", 2)
+    note, received = Backlog._note, []
+    monkeypatch.setattr(Backlog, "_note", lambda *given, **how: received.append(1) or note(*given, **how))
+
+    async def work(count: int) -> int:
+        received.clear()
+        await asyncio.gather(*(client.queue(f"q{count}").put("") for _ in range(count)))
+        for _ in range(count):
+            assert await fail(client.queue(f"q{count}", backoff_s=HOUR_S, backoff_s_max=HOUR_S)) == 1
+        return len(received)
+
+    assert await work(80) <= 12 * await work(8)
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+async def test_a_worker_notices_every_change_among_delayed_jobs(
+    client: Client, monkeypatch, is_compacted: bool
+) -> None:
+    monkeypatch.setattr("raftkv.client.queue_backlog.LONG_CLAIMS_MIN", 1)
+    queue = await delay_jobs(client, "mail", 6)
+    await queue.delete(2)
+    for expected in (7, 8):
+        await queue.put("")
+        assert await take_all(queue) == [expected]
+
+    await client.delete("mail/taken/000000000005")  # Its delay is over.
+    await client.put("mail/jobs/000000000002", "")  # as for a dead letter that is retried
+    await client.put("mail/taken/000000000003", "")  # An import leaves a claim without a lease.
+    await queue.delete(1)
+    await queue.put("")
+    if is_compacted:
+        await requests_of(client).send_to_leader(
+            Request("DELETE", "/v1/history", {"before": await client.revision()}), None
+        )
+    assert await take_all(queue) == [2, 3, 5, 9]

@@ -40,8 +40,9 @@ ROUTES: tuple[Route, ...] = (
             query.PREVIOUS,
             *query.FRESHNESS,
             Parameter("before", "integer", "Only the changes of revisions below this one."),
+            Parameter("after", "integer", "Only the changes after this revision. 410 if it is too old."),
         ),
-        problems=("too_stale", *codes.COLD),
+        problems=("too_stale", "compacted", *codes.COLD),
     ),
     write_route(
         "compact_history",

@@ -35,7 +35,7 @@ from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.kv.prefixes import prefix_end
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service import locks
-from raftkv.service.lock_queue import Holders, claim_of, lock_prefix
+from raftkv.service.lock_queue import Holders, lock_prefix
 from raftkv.service.locks import LockRequest
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import deadline_in
@@ -104,7 +104,7 @@ async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderRespon
     await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
     await turns.take(request)
     request.recheck_rights()
-    claim = claim_of(request.service.machine, prefix)
+    claim = request.service.lock_queues.claim(prefix)
     if claim is None:
         raise EtcdError(ELECTION_NO_LEADER)
     claim_header = header(request.service)  # The revision may move on while a cold value is fetched.

@@ -17,7 +17,7 @@ from raftkv.kv.operations.history import HistoryKept
 from raftkv.kv.prefixes import prefix_end
 from raftkv.model import key_fields
 from raftkv.rest.schemas import keys as schemas
-from raftkv.service.reads.past import check_revision, latest_changes
+from raftkv.service.reads.past import check_after, check_revision, latest_changes, size_of
 from raftkv.wire.responses import Response, envelope, json_response
 
 
@@ -62,16 +62,20 @@ async def get_history(request: Request) -> Response:
     machine = request.service.machine
     check_revision(machine, machine.revision)  # raises NotReady if no history is kept
     revision, oldest = machine.revision, machine.history.floor
-    latest = await latest_changes(
-        machine, start, end, limit, request.service.list_bytes_max, request.query.get("before")
-    )
+    after, bytes_max = request.query.get("after"), request.service.list_bytes_max
+    if after is not None:
+        after = check_after(machine, after, linearizable=request.parsed.freshness.consistency != "stale")
+    latest = await latest_changes(machine, start, end, limit, bytes_max, request.query.get("before"), after)
     resolve = request.service.resolver.changes
     resolved = await resolve([change for _, change in latest], request.deadline, previous=previous)
     changes = [
         {"revision": change.revision, "time": text_of(unix_ms), **change_body(change, previous=previous)}
         for (unix_ms, _), change in zip(latest, resolved, strict=True)
     ]
-    return json_response(200, {"revision": revision, "oldest_revision": oldest, "changes": changes})
+    body: dict[str, Any] = {"revision": revision, "oldest_revision": oldest, "changes": changes}
+    if after is not None:
+        body["truncated"] = len(latest) == limit or sum(size_of(change) for _, change in latest) >= bytes_max
+    return json_response(200, body)
 
 
 async def compact_history(request: Request) -> Response:

@@ -31,7 +31,7 @@ from raftkv.kv.operations.locks import has_own_lease
 from raftkv.model import Item
 from raftkv.rest.schemas import leases as schemas
 from raftkv.service.kv_service import KVService
-from raftkv.service.lock_queue import claim_of, claims, lock_prefix, was_released
+from raftkv.service.lock_queue import claims, lock_prefix, was_released
 from raftkv.service.locks import Comeback, LockRequest
 from raftkv.service.reads.past import check_kept
 from raftkv.wire.parsing import check_key, check_value, lease_of, parse_ttl_ms, parse_wait_s, quoted
@@ -171,7 +171,7 @@ async def release_lock(request: Request) -> Response:
     request.check_writable()
     await linearizable_read(request)
     await lock_turn(request, prefix)
-    claim = claim_of(request.service.machine, prefix, token)
+    claim = request.service.lock_queues.claim(prefix, token)
     if claim is not None:
         permit(request, Put(claim.item.key, b""))
         result = await write(request, _release_command(request.service, claim.item))

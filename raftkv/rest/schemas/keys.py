@@ -101,3 +101,8 @@ class History(AtRevision, Compacted):
     """The latest changes, newest first."""
 
     changes: list[PastChange]
+    truncated: NotRequired[
+        Annotated[
+            bool, doc("Only with `after`: whether a limit was reached, so older changes may be missing.")
+        ]
+    ]

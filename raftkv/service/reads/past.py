@@ -118,26 +118,37 @@ def _check_not_replaced(machine: Callable[[], Machine], original: Machine) -> No
         raise NotReady("this node installed a snapshot during the request; try again")
 
 
+def size_of(change: Change) -> int:
+    """Returns the bytes of both records. A cold value counts at the size that it has once it is fetched."""
+    records = (stored for stored in (change.old, change.new) if stored is not None)
+    return sum(len(stored) + (0 if is_gone(stored) else cold_bytes(stored)) for stored in records)
+
+
 async def latest_changes(
-    machine: Machine, start: bytes, end: bytes | None, limit: int, bytes_max: int, before: int | None = None
+    machine: Machine,
+    start: bytes,
+    end: bytes | None,
+    limit: int,
+    bytes_max: int,
+    before: int | None = None,
+    after: int | None = None,
 ) -> list[ChangeAt]:
     """Returns the latest changes to `start <= key < end`, newest first. Stops after `limit` changes, or after
     the change whose records bring the total to `bytes_max`. With `before`, only changes of lower revisions
-    count."""
+    count. With `after`, which the history must have, only those of higher ones do."""
     history = machine.history
     changes: list[ChangeAt] = []
     size = 0
     before = machine.revision + 1 if before is None else before
-    segments = [segment for segment in history.after(history.floor) if segment.revisions[0] < before]
+    after = history.floor if after is None else after
+    segments = [segment for segment in history.after(after) if segment.revisions[0] < before]
     for number, segment in enumerate(reversed(segments), 1):
         for at in reversed(segment.within(start, end)):
             if segment.revisions[at] >= before:
                 continue
             change = Change(segment.revisions[at], segment.keys[at], segment.olds[at], segment.news[at])
             changes.append(ChangeAt(history.unix_ms(segment.times[at]), change))
-            for stored in (change.old, change.new):
-                if stored is not None:  # A cold value counts at the size that it has once it is fetched.
-                    size += len(stored) + (0 if is_gone(stored) else cold_bytes(stored))
+            size += size_of(change)
             if len(changes) == limit or size >= bytes_max:
                 return changes
         if number % STEPS_AT_ONCE == 0:

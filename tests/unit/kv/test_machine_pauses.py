@@ -108,7 +108,7 @@ def test_the_keys_of_a_deleted_range_are_hidden_from_the_collector_at_once() -> 
 def test_a_view_copies_no_block_for_a_change_in_another() -> None:
     items = filled(1_000).items
     view = items.view()
-    items.set(items.last_below(None), b"new")
+    items.set(items.key_at(items.count - 1), b"new")
     block_slice = view._first_old_slice(b"", None)
     assert block_slice.block is items.locate(b"")
     assert block_slice.is_whole

@@ -344,4 +344,3 @@ def test_range_sizes_and_bounds_agree_with_a_scan(keys: list[bytes], start: byte
         actual = table.read(start, end, table.count)[0]
         assert table.bytes_within(start, end, 1 << 30) == sum(map(len, actual)) + 5 * len(actual)
         assert table.read(start, table.bound_after(start, end, count), count)[0] == actual[:count]
-        assert table.last_below(end) == max(key for key in kept if end is None or key < end)

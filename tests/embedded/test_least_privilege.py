@@ -1,0 +1,155 @@
+"""The client, the objects and the commands work with a token for one prefix, while its role is being changed.
+
+The role always permits `team/`. It gains and loses another prefix for as long as a test runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+from pysyncobj.batteries import ReplCounter
+
+from cluster.cli import cli
+from raftkv.access.secret import new_token
+from raftkv.client import BadRequest, Client, Compare, Get, QueueEmpty, SyncClient
+from raftkv.embedded import Node
+from raftkv.objects import Replica, replica
+from tests.waiting import HANG_S
+
+ADMIN = new_token().text
+OWN = [("read", "team/"), ("write", "team/")]
+
+
+@pytest.fixture
+def raftkv_settings(tmp_path: Path) -> dict[str, Any]:
+    (tmp_path / "first").write_text(ADMIN)
+    (tmp_path / "first").chmod(0o600)
+    return {"auth": "tokens", "bootstrap_token_file": tmp_path / "first"}
+
+
+@pytest.fixture
+def token(raftkv_node: Node) -> Iterator[str]:
+    with SyncClient(raftkv_node.url, token=ADMIN, timeout_s=100) as admin, ThreadPoolExecutor(1) as pool:
+        admin.set_role("team", OWN)
+        is_over = Event()
+
+        def change_role() -> None:
+            for more in itertools.cycle([[("read", "shared/")], []]):
+                if is_over.is_set():
+                    return
+                admin.set_role("team", OWN + more)
+
+        changing = pool.submit(change_role)
+        try:
+            yield admin.create_token("service", ["team"])["token"]
+        finally:
+            is_over.set()
+        changing.result()
+
+
+@pytest.fixture
+async def client(raftkv_node: Node, token: str) -> AsyncIterator[Client]:
+    async with Client(raftkv_node.url, token=token, timeout_s=100) as client:
+        yield client
+
+
+async def test_reads_and_writes(client: Client) -> None:
+    await client.put_json("team/a", 1)
+    await client.append("team/b", "x")
+    await client.incr("team/c")
+    await client.touch("team/c", ttl_s=HANG_S)
+    assert (await client.txn([Compare("team/a", "exists", "==", True)], [Get("team/b")])).succeeded
+    await client.batch([{"key": "team/d", "value": ""}], lambda result: None)
+    assert (await client.get_json("team/a"), (await client.get_item("team/b")).value) == (1, b"x")
+    listed = [item.key async for item in client.list("team/")]
+    assert [item.key async for item in client.export("team/")] == listed
+    assert (await client.delete_prefix("team/")).deleted == len(listed) == 4
+    with pytest.raises(BadRequest, match="has no write"):
+        await client.put("shared/a", "")
+
+
+async def test_watches_and_mirrors(client: Client) -> None:
+    before = await client.revision("team/")
+    poll = asyncio.create_task(client.changed("team/", after=before, timeout_s=HANG_S))
+    async with client.mirror("team/") as mirror:
+        written = await client.put("team/a", "1")
+        await mirror.wait(written.revision)
+        assert list(mirror.current) == ["a"]
+    changes = client.watch(prefix="team/", after=before)
+    assert ((await anext(changes)).key, await poll) == ("team/a", True)
+    await changes.aclose()
+
+
+async def test_leases_locks_and_elections(client: Client) -> None:
+    async def hold(name: str) -> int:
+        async with client.lock(name) as lock:
+            await client.put("team/fenced", "", lock=lock)
+            return lock.token
+
+    assert len(set(await asyncio.gather(*(hold("team/job") for _ in range(4))))) == 4
+    async with client.election("team/primary", "me"):
+        assert await client.leader_of("team/primary") is not None
+    lease = await client.grant_lease(HANG_S)
+    await client.put("team/up", "", lease=lease)
+    await client.keep_lease(lease)
+    assert len(await client.leases()) == 1
+    await client.end_lease(lease)
+
+
+async def test_a_worker_outlasts_an_empty_queue(client: Client, monkeypatch) -> None:
+    queue, changed = client.queue("team/mail"), client.changed
+
+    async def add_job_while_waiting(*prefix: str, **options: Any) -> bool:
+        await queue.put("a letter")
+        return await changed(*prefix, **options)
+
+    with pytest.raises(QueueEmpty):
+        await queue.take(timeout_s=0).__aenter__()
+    monkeypatch.setattr(client, "changed", add_job_while_waiting)
+    async with queue.take() as job:
+        assert [status.id async for status in queue.jobs("running")] == [job.id]
+
+
+async def test_replicated_objects(client: Client, monkeypatch) -> None:
+    monkeypatch.setattr(replica, "SEGMENT_ENTRIES_MAX", 3)  # so that it also writes checkpoints
+    for total in (5, 10):
+        counter = ReplCounter()
+        async with Replica(client, "team/shop", {"counter": counter}):
+            assert [await counter.inc() for _ in range(5)][-1] == total
+
+
+def test_commands(raftkv_node: Node, token: str, tmp_path: Path) -> None:
+    def run(*words: str) -> str:
+        variables = {"RAFTKV_ENDPOINTS": raftkv_node.url, "RAFTKV_TOKEN": token}
+        result = CliRunner().invoke(cli, words, env=variables)
+        assert result.exit_code == 0, result.output
+        return result.stdout
+
+    exported = str(tmp_path / "keys.ndjson")
+    revision = json.loads(run("kv", "put", "team/a", "1", "-o", "json"))["revision"]
+    run("kv", "cas", "team/a", "2", "--expected", "1")
+    assert "team/a" in run("watch", "--prefix", "team/", "--after", str(revision), "--count", "1")
+    run("kv", "export", "--prefix", "team/", "--file", exported)
+    run("kv", "del", "--prefix", "team/", "--yes")
+    run("kv", "import", exported)
+    assert (run("kv", "get", "team/a").strip(), "team/a" in run("kv", "list", "--prefix", "team/")) == (
+        "2",
+        True,
+    )
+    run("lease", "end", run("lease", "grant", "60s").strip())
+    run("lease", "list")
+    run("lock", "team/job", "--", "true")
+    run("elect", "team/primary", "me", "--", "true")
+    run("queue", "put", "team/mail", "a letter")
+    assert "ready" in run("queue", "list", "team/mail")
+    run("queue", "work", "team/mail", "--count", "1", "--", "true")
+    run("status")

@@ -1,0 +1,91 @@
+"""The order of a lock's claims, which a node keeps up to date from the history."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.errors import BadRequest
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import Command, Compact, Delete, DeletePrefix, GrantLease, LeasedPut, Put
+from raftkv.service import lock_queue
+from raftkv.service.lock_queue import KEPT_QUEUE_KEYS_MIN, LockQueues, claims
+from tests.contract.local import LocalConsensus
+
+LOCK = b"jobs/"
+
+
+class Bench:
+    def __init__(self, waiters: int, lock: bytes = LOCK) -> None:
+        consensus = LocalConsensus()
+        consensus.keep_history()
+        self.machine: Machine = consensus.machine
+        self.queues = LockQueues(lambda: self.machine)
+        self.run(GrantLease(60_000, 1))
+        self.join(waiters, lock)
+
+    def run(self, command: Command) -> None:
+        self.machine.apply(self.machine.applied_index + 1, 0, command)
+
+    def join(self, waiters: int, lock: bytes) -> None:
+        for number in reversed(range(waiters)):  # so that the order of the keys is not that of the queue
+            self.run(LeasedPut(lock + b"%04d" % number, b"", lease=1))
+            self.queues.of(lock)
+
+
+KEYS = st.builds(b"%b%04d".__mod__, st.tuples(st.sampled_from([LOCK, b"jobs0"]), st.integers(0, 14)))
+COMMANDS = st.one_of(
+    KEYS.map(lambda key: LeasedPut(key, b"v", lease=1)),
+    KEYS.map(lambda key: Put(key, b"")),
+    KEYS.map(Delete),
+    st.just(DeletePrefix(LOCK + b"001", 100)),
+    st.integers(1, 30).map(Compact),
+)
+
+
+@given(st.lists(st.lists(COMMANDS, max_size=4), max_size=8))
+def test_a_kept_queue_equals_one_that_is_read_afresh(rounds: list[list[Command]]) -> None:
+    bench = Bench(12)
+    for commands in rounds:
+        for command in commands:
+            bench.run(command)
+        expected, queue = claims(bench.machine, LOCK), bench.queues.of(LOCK)
+        keys = [claim.item.key for claim in expected]
+        assert [bench.queues.claim(LOCK, claim.token) for claim in expected] == expected
+        assert [queue.ahead_of(claim.token) for claim in expected] == [None, *keys][: len(keys)]
+        assert (len(queue), bench.queues.claim(LOCK)) == (len(keys), next(iter(expected), None))
+        assert bench.queues.claim(LOCK, 0) is None
+
+
+def test_ten_times_the_waiters_cost_ten_times_as_much(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The work is the number of records that are read while all of them join, and pass the lock on."""
+    read = Mock(wraps=lock_queue._token_of)
+    monkeypatch.setattr(lock_queue, "_token_of", read)
+
+    def work(waiters: int) -> int:
+        read.reset_mock()
+        bench = Bench(waiters)
+        while (holder := bench.queues.claim(LOCK)) is not None:
+            bench.run(Delete(holder.item.key))
+        return read.call_count
+
+    assert 0 < work(500) <= 12 * work(50)
+
+
+def test_a_kept_queue_that_grows_too_long_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lock_queue, "LOCK_KEYS_MAX", KEPT_QUEUE_KEYS_MIN)
+    bench = Bench(KEPT_QUEUE_KEYS_MIN)
+    bench.run(Put(LOCK + b"one more", b""))
+    with pytest.raises(BadRequest, match="use a lock name with fewer keys"):
+        bench.queues.of(LOCK)
+
+
+def test_only_the_latest_queues_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lock_queue, "KEPT_KEYS_MAX", 2 * KEPT_QUEUE_KEYS_MIN)
+    bench = Bench(KEPT_QUEUE_KEYS_MIN, b"a/")
+    for lock in (b"b/", b"c/"):
+        bench.join(KEPT_QUEUE_KEYS_MIN, lock)
+    assert list(bench.queues._queues) == [b"b/", b"c/"]
