@@ -1,19 +1,19 @@
 """Records a release in `tests/golden/releases/<commit>/`. Run it once, when the release is made:
 
-    python -m tests.releases.record COMMIT
+    .venv/bin/python -m tests.releases.record COMMIT
 
 When `surface.py` or `deployments.py` learns to see more, record the surfaces of all releases again:
 
-    python -m tests.releases.record --surfaces
+    .venv/bin/python -m tests.releases.record --surfaces
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import socket
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -99,8 +99,7 @@ def record_surfaces() -> None:
             record_surface(release, Path(directory))
 
 
-def record_release(commit: str) -> None:
-    (release,) = (release for release in RELEASES if release.commit == commit)
+def record_release(release: Release) -> None:
     release.golden.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as directory:
         record_surface(release, Path(directory))
@@ -114,8 +113,22 @@ def record_release(commit: str) -> None:
             record_values(checkout(release), Path(directory), archive, encrypted=kind == "encrypted")
 
 
-if __name__ == "__main__":
-    if sys.argv[1:] == ["--surfaces"]:
+def main() -> None:
+    releases = {release.commit: release for release in RELEASES}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    choice = parser.add_mutually_exclusive_group(required=True)
+    choice.add_argument("commit", nargs="?", help="a release's commit, as history.py spells it")
+    choice.add_argument("--surfaces", action="store_true", help="record the surfaces of all releases again")
+    arguments = parser.parse_args()
+    if arguments.surfaces:
         record_surfaces()
+    elif arguments.commit in releases:
+        record_release(releases[arguments.commit])
     else:
-        record_release(*sys.argv[1:])
+        parser.error(
+            f"add {arguments.commit} to RELEASES in history.py first, which has {', '.join(releases)}"
+        )
+
+
+if __name__ == "__main__":
+    main()
