@@ -1,6 +1,6 @@
 """The command line, as a script sees it: exit codes, standard output, and the files that it writes.
 
-`python -m tests.releases.workload.commands FILE` runs the steps in the current directory, against the nodes
+`python -m tests.releases.workload.commands FILE TABLE` runs steps in the current directory, against the nodes
 at RAFTKV_ENDPOINTS, and writes what it saw into FILE. It runs under either build, so it imports only the
 entry point of the command.
 """
@@ -34,14 +34,17 @@ FILES = {
     "bad.json": "{",
     "txn.json": '{"compare": [{"key": "c/a", "target": "version", "op": "==", "value": 99}],'
     '"failure": [{"get": {"key": "c/a"}}]}',
+    "failing.json": '{"compare": [{"key": "c/a", "target": "version", "op": "==", "value": 99}]}',
+    "editor": '#!/bin/sh\necho edited > "$1"\n',
     "node.toml": 'name = "n1"\ndata_dir = "data"\nmember = ["n1=127.0.0.1:1,http://127.0.0.1:2"]\n',
     "typo.toml": 'nmae = "n1"\n',
 }
 # "cat" and "ls" show files. "NAME=" remembers the output, and variables in front go into the environment.
 # After "?", the output is for people, and only the exit code counts. After "head" only the first line counts,
-# and after "settings" only the assignments, in any order. $CLOSED is a port that refuses connections.
+# and after "settings" only the assignments, in any order. $CLOSED is a port that refuses connections,
+# and $MUTE one that accepts them and never responds.
 STEPS = r"""
-kv del --all --yes -o json
+kv del --prefix p/ -o json
 kv put c/a one
 kv put c/a two -o json
 kv put c/b @in.json --content-type application/json -o json
@@ -76,6 +79,26 @@ kv list
 kv list c/ --keys-only
 kv list --start c/b --end c/o --limit 2 -o json
 kv list none/
+kv tree
+kv tree c/ --depth 1
+kv list --prefix c/ --stale --keys-only -o json
+kv get c/a --stale --min-revision 1
+kv get c/a --revision 99999
+kv cas c/n 7 --revision 1
+kv diff c/none v
+kv diff c/n --revision 2
+kv put c/ttl v --ttl 1d
+kv touch c/ttl --ttl 2d -o json
+kv touch c/ttl
+kv touch c/none --ttl 1d
+kv put c/a no --lease ff
+kv put c/a no --lock job
+RAFTKV_LOCK_TOKEN=1 kv put c/a no --lock job
+kv txn failing.json
+EDITOR=./editor VISUAL=./editor ? kv edit c/ttl
+EDITOR=false VISUAL=false ? kv edit c/ttl
+kv get c/ttl
+kv del c/ttl -o json
 kv del c/new
 kv del c/new
 kv del c/a --if-revision 1
@@ -103,16 +126,33 @@ ls keys
 ? kv export --prefix i/ --file out.yaml
 cat out.yaml
 ls out.yaml
+? kv export --prefix c/ --file out.ndjson
+kv import out.ndjson --prefix f/copy/ -o json
+kv import keys --prefix f/dir/ -o json
+kv import in.env --prefix f/env/ --strict --dry-run -o json
+? kv import missing.json
 kv del --prefix f/ -o json
 
 LEASE= lease grant 86400
 kv put c/leased v --lease $LEASE -o json
 lease list $LEASE -o json
 lease end $LEASE
+lease keep $LEASE
+lease list $LEASE
+lease grant never
 lease end $LEASE
 lock job --ttl 600 -- sh -c 'env | grep ^RAFTKV_LOCK | sort > lock.out; exit 7'
 cat lock.out
 lock job -- no-such-program
+lock job --ttl 600 -- sh -c 'kill -TERM $$$$'
+lock job --ttl 600 -- sh -c 'kill -KILL $$$$'
+lock job --ttl 600 -- ./in.json
+lock held --wait 0 -- true
+elect held me --wait 0 -- true
+elect held --show
+elect db me --ttl 600 -- sh -c 'env | grep "^RAFTKV_\(LOCK\|ELEC\|LEAD\)" | sort > elect.out; exit 9'
+cat elect.out
+elect db me --ttl 600 -- sh -c 'kill -TERM $$$$'
 elect db me --ttl 600 -- true
 elect db --show
 queue put mail one
@@ -123,6 +163,12 @@ queue list mail
 queue list mail -o json
 queue delete mail 2
 queue retry mail 9
+queue delete mail 9
+queue put mail three
+queue work mail --count 1 --ttl 600 --attempts 1 -- sh -c 'exit 3'
+queue list mail --state dead -o json
+queue retry mail --all
+queue list mail
 
 role set team --read c/ --write c/w/ -o json
 role list
@@ -136,10 +182,18 @@ RAFTKV_TOKEN_FILE=token kv put c/a no
 ? token generate
 token revoke 0123456789abcdef
 role delete none
+role set ops --operator --admin c/ -o json
+role delete ops
+token create named --admin c/ --write w/ --rate 5 --issuer i --subject other -o json
+token create none --role none
+kv get c/a --token-file missing
 
 context add other --endpoints http://127.0.0.1:1
 context list
 context list -o json
+context use other
+context list
+kv get c/a --context none
 context remove other
 context use other
 head member list
@@ -147,6 +201,21 @@ head token list
 head lease list
 member remove n9
 member promote n9
+member add n4 --peer $CLOSED --client-url http://$CLOSED --dry-run -o json
+member add n2 --peer $CLOSED --client-url http://$CLOSED
+member remove n3 --dry-run -o json
+? member replace n3 --by n4 --peer $CLOSED --client-url http://$CLOSED --dry-run
+member replace n9 --by n4 --peer $CLOSED --client-url http://$CLOSED --dry-run
+member transfer-leader --to n9
+? member transfer-leader --from n2
+? member reconcile
+? status
+? top --once --interval 0.2
+? debug bundle --file bundle.tar.gz
+? debug bundle --file none.tar.gz --endpoints $CLOSED --timeout 0.1
+ls bundle.tar.gz
+? doctor --snapshots $STORE
+? doctor --endpoints $CLOSED
 cluster values -o json
 ? snapshot create
 ? backup verify latest --from $STORE
@@ -154,15 +223,45 @@ backup export c/a --from $STORE
 head snapshot list
 ? backup revert c/a --to-revision 99999 --from $STORE
 snapshot inspect missing
+? snapshot verify latest
+? snapshot verify missing --from $STORE
+? snapshot download latest downloaded
+? backup download missing nowhere --from $STORE
+? backup create
+? backup changes c/a --from $STORE
+? backup changes c/none --from $STORE
+? backup diff --from never --store $STORE
+backup export --prefix i/ --from $STORE
+backup export c/none --from $STORE
+? backup pin missing --reason test --from $STORE
+? backup unpin missing --from $STORE
+? snapshot prune --keep 9 --from $STORE --yes
+? backup new-key
+? backup create-store --store file://$PWD/new --store-id 0123456789abcdef0123456789abcdef
+? backup create-store --store $STORE --store-id 0123456789abcdef0123456789abcdef
+? backup rekey --store file://$PWD/empty
+? backup accept-loss --store file://$PWD/empty --yes
+? backup remove-cluster none --store file://$PWD/empty --yes
+? backup drill --from file://$PWD/empty
+? snapshot drill --from file://$PWD/empty
+? restore --from file://$PWD/empty --data-dir nothing --nodes 1
+? cluster recover --from missing --data-dir recovered
+? up --nodes 0
 ? backup restore --from $STORE --data-dir restored --nodes 1
 ? backup restore --from $STORE --data-dir restored --nodes 1
 ? backup status --from file://$PWD/no-store
 journal verify missing
+? journal inspect missing
+? journal inspect restored/n1
+? journal verify restored/n1
 ? certs dev --out certs --member n1
 ls certs
 ? cluster health --endpoints $CLOSED --timeout 0.1
 ? status --endpoints $CLOSED --timeout 0.1
 kv put c/a no --endpoints $CLOSED --timeout 0.1
+kv put c/a no --endpoints $MUTE --timeout 2
+kv get c/a --endpoints $MUTE --timeout 0.1
+? probe readyz --address $NODE
 ? probe livez --address $CLOSED
 ? completion bash
 unknown
@@ -178,23 +277,42 @@ ls hosts
 settings hosts/n1/raftkv.toml
 settings hosts/n1/raftkv.service
 settings etcd-config -- --name n1 --listen-client-urls http://127.0.0.1:2379 --quota-backend-bytes 1073741824
+etcd-config -- --name n1 --unknown-flag
+? etcd-config -- --name n1 --cipher-suites TLS_RSA_WITH_AES_128_CBC_SHA
+kv del --all
+kv del --all --yes -o json
+"""
+LEADERLESS = """
+kv get later --timeout 0.2
+kv get later --stale
+kv list --timeout 0.2
+? status --timeout 1
+? member list --timeout 1
+? cluster health --timeout 1
+cluster health --quiet --timeout 1
+? probe livez --address $NODE
 """
 
 
-def observe() -> dict[str, Any]:
+def observe(table: str) -> dict[str, Any]:
     for name, text in FILES.items():
         Path(name).write_text(text)
-    with socket.socket() as closed:
+    Path("editor").chmod(0o700)
+    with socket.socket() as closed, socket.create_server(("127.0.0.1", 0)) as mute:
         closed.bind(("127.0.0.1", 0))
-        variables = {**os.environ, "PWD": os.getcwd(), "CLOSED": f"127.0.0.1:{closed.getsockname()[1]}"}
+        addresses = {"CLOSED": closed.getsockname(), "MUTE": mute.getsockname()}
+        variables = {**os.environ, "PWD": os.getcwd()}
+        variables |= {name: f"{host}:{port}" for name, (host, port) in addresses.items()}
         return {
             name: _run(shlex.split(Template(line).substitute(variables)), variables)
-            for name, line in steps(STEPS)
+            for name, line in steps(table)
         }
 
 
 def _run(words: list[str], variables: dict[str, str]) -> Any:
     match words:
+        case ["cat" | "ls" | "settings", name] if not Path(name).exists():
+            return "missing"
         case ["cat", name]:
             return describe_text(Path(name).read_text())
         case ["settings", name]:
@@ -223,4 +341,4 @@ def _settings(text: str) -> list[str]:
 
 
 if __name__ == "__main__":
-    Path(sys.argv[1]).write_text(json.dumps(observe()))
+    Path(sys.argv[1]).write_text(json.dumps(observe(globals()[sys.argv[2]])))

@@ -71,6 +71,24 @@ Txn success { request_put { key: "e/1" } } success { request_put { key: "e/1" } 
 Txn
 Watch 2 create_request { key: "e/3" start_revision: {NOW} prev_kv: true }
 Watch 2 create_request { key: "e/" range_end: "e0" start_revision: {NOW} filters: NODELETE watch_id: 5 }
+Range key: "e/" range_end: "e0" sort_order: ASCEND sort_target: VALUE limit: 2
+Range key: "e/" range_end: "e0" sort_order: DESCEND sort_target: VERSION limit: 1
+Range key: "e/" range_end: "e0" sort_order: DESCEND sort_target: CREATE limit: 1
+Range key: "e/" range_end: "e0" min_create_revision: {NOW}
+Range key: "e/" range_end: "e0" max_create_revision: {START}
+Range key: "e/" range_end: "e0" max_mod_revision: {START}
+Range key: "e/2" range_end: "\\000" limit: 1 keys_only: true
+Range key: "e/2" range_end: "e/1"
+Range
+Txn compare { key: "e/" range_end: "e0" target: MOD result: GREATER mod_revision: {START} }
+Txn compare { key: "e/none" target: CREATE create_revision: 0 } compare { key: "e/1" target: LEASE lease: 0 }
+Txn compare { key: "e/none" target: VALUE result: NOT_EQUAL value: "v" }
+Txn compare { key: "e/1" target: VERSION result: LESS version: 3 }
+Watch 2 create_request { key: "e/" range_end: "e0" start_revision: {NOW} filters: NOPUT }
+Watch 1 create_request { key: "e/2" range_end: "e/1" }
+Put key: "e/1" value: "no" ignore_value: true
+Put key: "e/1" lease: 99 ignore_lease: true
+DeleteRange
 HashKV
 Compact revision: {NOW}
 Compact revision: {START}
@@ -130,6 +148,10 @@ Authenticate name: "ann" password: "one"
 UserGet name: "ann"
 UserGet name: "none"
 UserList
+UserDelete name: "none"
+UserRevokeRole name: "ann" role: "none"
+RoleGet role: "none"
+RoleDelete role: "none"
 RoleGet role: "team"
 RoleList
 RoleRevokePermission role: "team" key: "e/" range_end: "e0"

@@ -18,6 +18,7 @@ import raftkv.client
 from tests.releases.workload.observing import describe, steps
 
 # Each line is an expression. `enter` begins a `with` block, and `leave` ends the latest one.
+# `fields` is for a result whose values differ from run to run.
 STEPS = """
 c.delete_prefix("", all=True)
 (first := c.put("p/a", "one"))
@@ -53,10 +54,35 @@ islice(c.watch(prefix="p/", initial=True), 2)
 islice(c.watch("p/a", after=1), 1)
 c.changed("p/", after=first.revision, timeout_s=60)
 c.revision()
+c.changed("none/", after=c.revision(), timeout_s=0.05)
+c.get("p/a", stale=True, min_revision=c.revision(), max_staleness_ms=60000)
+c.get("p/a", revision=99999)
+c.get_item("p/none")
+c.get_json("p/none", 5)
+c.put("p/c", "v", content_type="text/x", if_exists=False, ttl_s=86400)
+c.get_item("p/c").content_type
+c.put("p/none", "no", if_exists=True)
+c.put("p/z", b"\\xff")
+c.put_json("p/c", 1, if_revision=1)
+c.put_json("p/c", object())
+c.append("p/none", "no", if_exists=True)
+c.incr("p/n", if_revision=1)
+c.incr("p/n", 4, idempotency_key="mine")
+c.touch("p/c")
+c.touch("p/none", ttl_s=60)
+c.delete("p/c", if_revision=1)
+c.delete("p/none", if_exists=True)
+c.export_lines("p/a")
+islice(c.watch(start="p/b", end="p/d", after=first.revision), 2)
+c.open("p/none").__enter__()
+(file := enter(c.open("p/a"))).seek(-2, 2), file.read(), file.tell()
+leave()
 enter(c.open("p/a")).read(2)
 leave()
 (mirror := enter(c.mirror("p/"))).current
 mirror.current.text("none")
+mirror.wait(c.put("p/m", "1").revision, timeout_s=60) and None
+mirror.current.text("m"), mirror.error
 leave()
 c.delete("p/b", previous=True)
 c.delete("p/b")
@@ -69,7 +95,12 @@ c.get_item("p/leased")
 c.lease(lease)
 c.keep_lease(lease)
 c.touch("p/leased", ttl_s=86400)
+c.grant_lease(86400, lease=lease)
+[each for each in c.leases() if each["id"] == lease]
 c.end_lease(lease)
+c.end_lease(lease)
+c.lease(lease)
+c.put("p/leased", "no", lease=lease)
 c.keep_lease(lease)
 (held := enter(c.lock("job", ttl_s=600, value="me"))).held
 c.lock_holder("job")
@@ -89,6 +120,14 @@ queue.jobs()
 leave()
 enter(queue.take(timeout_s=0))
 queue.retry(9)
+queue.delete(9)
+(queue := c.queue("failing", ttl_s=600, attempts_max=1)).put(b"one")
+enter(queue.take())
+leave(ValueError("why"))
+queue.jobs(state="dead")
+queue.retry(1)
+queue.delete(1)
+queue.jobs()
 
 c.set_role("python", [("read", "p/")])
 (token := c.create_token("python", [("read", "p/")]))
@@ -97,12 +136,37 @@ leave()
 c.revoke_token(token["id"])
 enter(SyncClient(token=token["token"])).get("p/a")
 leave()
+c.revoke_token(token["id"])
+[role for role in c.roles() if role["name"] == "python"]
+sorted(each["name"] for each in c.tokens())
+c.create_token("short", [("write", "p/")], rate=5, expires_in_s=86400)
 c.delete_role("python")
+c.delete_role("python")
+c.add_member("n2", peer="127.0.0.1:1", client_url="http://127.0.0.1:1", dry_run=True)
+c.promote_member("n9")
+c.remove_member("n3", dry_run=True)
+c.transfer_leadership("n9")
+c.status((n2 := c.endpoints[1]))["name"]
+c.check_ready(n2, timeout_s=60)
+[member["name"] for member in c.cluster(n2)["members"]]
+type(c.limits(n2)).__name__, type(c.metrics(n2)).__name__
+c.values_in_store()
+c.set_values_in_store(False)
+c.start_snapshot(c.endpoints[0]).keys() >= {"id", "state"}
+fields(c.create_snapshot(c.endpoints[0]))
+fields(latest := c.snapshots()[0])
+fields(c.snapshot(latest["id"]))
+fields(c.snapshot_manifest(latest["id"])), fields(c.snapshot_chunk(latest["id"], 0))
+fields(c.verify_snapshot(latest["id"]))
+c.delete_snapshot("missing")
 c.remove_member("n9")
 c.snapshot("missing")
 parse_endpoints("a:1, https://b:2/")
 parse_endpoints("ftp://a")
 SyncClient([])
+enter(SyncClient(token="wrong")).get("p/a")
+leave()
+SyncClient(c.endpoints).close()
 """
 
 
@@ -114,14 +178,18 @@ def observe() -> dict[str, Any]:
         blocks.append(block)
         return value
 
-    def leave() -> None:
-        blocks.pop().__exit__(None, None, None)
+    def leave(error: Exception | None = None) -> Any:
+        return bool(blocks.pop().__exit__(error and type(error), error, None))
 
     token = Path(os.environ["RAFTKV_TOKEN_FILE"]).read_text().strip()
     with raftkv.client.SyncClient(token=token, timeout_s=100) as client:
         names = {name: getattr(raftkv.client, name) for name in raftkv.client.__all__}
-        names |= {"c": client, "enter": enter, "leave": leave, "islice": islice}
+        names |= {"c": client, "enter": enter, "leave": leave, "islice": islice, "fields": _fields}
         return {name: describe(_evaluate(line, names)) for name, line in steps(STEPS)}
+
+
+def _fields(value: Any) -> Any:
+    return dict.fromkeys(value, True) if isinstance(value, Mapping) else type(value).__name__
 
 
 def _evaluate(line: str, names: dict[str, Any]) -> Any:

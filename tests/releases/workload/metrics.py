@@ -20,6 +20,8 @@ Series = dict[str, tuple[str, float]]  # from a name with its labels to the metr
 # A series must be equal unless it matches one of these patterns. The first match counts.
 # These come and go, or have random labels.
 PASSING = re.compile(r"_info|_by_cause|_gc_coll|restorable_since|peer_round_trip|peer_contact.*n3")
+# Only the workload calls these routes. Others are also polled, by the setup and by the nodes themselves.
+OWN_ROUTES = re.compile(r"route=/?(v1/(?!status|cluster[,}])|v3|etcd)")
 # Two digits of a Unix time show its unit.
 DATES = re.compile(r"_time_seconds|_timestamp_seconds")
 DURATIONS = re.compile(r"_seconds(_sum|_total)?\{")
@@ -55,7 +57,7 @@ def observe(before: Series, after: Series, began_s: float) -> dict[str, Any]:
     observed: dict[str, Any] = {}
     for name, (kind, value) in after.items():
         change = value if kind == "gauge" else value - before.get(name, (kind, 0))[1]
-        if PASSING.search(name) or ("route=" in name and not change):  # The start has polled some routes.
+        if PASSING.search(name) or ("route=" in name and not (change and OWN_ROUTES.search(name))):
             continue
         if DATES.search(name):
             observed[name] = f"{value:.2g}"

@@ -23,6 +23,8 @@ def describe(value: Any, key: str = "") -> Any:
         return {RANDOM.sub("ID", name): describe(child, name) for name, child in value.items()}
     if isinstance(value, list):
         return {"length": len(value), **{str(number): describe(item) for number, item in enumerate(value)}}
+    if key in ("lease", "id") and str(value).endswith("00000"):
+        return "ID"  # A lease that comes with a key is named after its place in the log.
     if key == "expires_in_ms" and isinstance(value, int):
         return f"{value:.2g}"  # Leases last for a day, so two digits outlast the test.
     text = RANDOM.sub("ID", json.dumps(value, ensure_ascii=False))
