@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+import os
 import ssl
 from pathlib import Path
 
@@ -10,6 +12,8 @@ import pytest
 
 from cluster.local import LocalCluster, find_base_port
 from cluster.local.nodes import get
+from raftkv.client import ClientError
+from raftkv.raft.core.election_timer import Timing
 from tests.certificates import reissue
 from tests.cluster.advice import operating
 from tests.waiting import wait_until
@@ -71,3 +75,52 @@ def test_a_leader_with_yesterdays_settings_steps_aside(
         cluster.flags["n1"] = flags(current)
         operator.restart("n1")
         operator.finds_all_well()
+
+
+def test_a_disk_that_hangs_in_a_quiet_cluster_is_found_before_a_removal_depends_on_it(tmp_path: Path) -> None:
+    env = {
+        "PYTHONPATH": str(Path(__file__).with_name("slow_disk")),
+        "SLOW_DISK_MARKER": str(tmp_path / "slow"),
+    }
+    with operating(tmp_path, nodes=3, env=env) as operator:
+        cluster = operator.cluster
+        leader = cluster.wait_leader()
+        hung, working = (name for name in cluster.names if name != leader)
+        quiet_from = cluster.status(leader)["time"] + Timing().lag_s_max
+        wait_until(lambda: cluster.status(leader)["time"] > quiet_from + 1)
+        marker = tmp_path / f"slow.hangs.{cluster.pid(hung)}"
+        marker.touch()
+        with operator.client(leader) as client:
+            with pytest.raises(ClientError, match=f"quorum_at_risk.*{hung} "):
+                client.remove_member(working)
+            client.remove_member(hung)
+            client.put("a", b"")
+        marker.unlink()
+
+
+@pytest.mark.soak
+def test_memory_is_added_node_by_node_under_a_writer(tmp_path: Path) -> None:
+    def write_until_rejected() -> str:
+        with operator.client() as client:
+            try:
+                for key in keys:
+                    client.put(f"large/{key}", os.urandom(1_000_000))
+            except ClientError as error:
+                return str(error)
+        raise AssertionError("the keys never end")
+
+    keys = itertools.count()
+    with operating(tmp_path, "--memory-bytes-max", "256MiB", nodes=3) as operator:
+        cluster = operator.cluster
+        assert "quota_exceeded" in write_until_rejected()
+        for name in cluster.names[:-1]:
+            cluster.flags[name] = ("--memory-bytes-max", "320MiB")
+            operator.restart(name)
+            wait_until(lambda: "the memory of n" in write_until_rejected())
+            assert cluster.status("n3")["room"]["memory_resident_bytes"] < 256 << 20
+        assert "add memory to n3" in write_until_rejected()
+        cluster.flags["n3"] = cluster.flags["n1"]
+        full_bytes = cluster.status("n3")["bytes"]
+        operator.restart("n3")
+        assert "quota_exceeded" in write_until_rejected()
+        assert cluster.status(cluster.wait_leader())["bytes"] > full_bytes + (20 << 20)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from cluster.cli import cli
 from raftkv.client import ClientError, SyncClient
 from raftkv.snapshot.codec import FORMAT_WITH_SHARED_RECORDS, decode_manifest
 from tests.campaigns.rolling import Rolling
@@ -123,6 +126,28 @@ def test_a_new_member_with_an_old_release_is_upgraded(tmp_path: Path) -> None:
         cluster.builds["n3"] = TODAY
         operator.restart("n3")
         operator.finds_all_well()
+
+
+def test_the_health_of_a_mixed_cluster_is_the_same_under_either_leader(tmp_path: Path) -> None:
+    def verdicts() -> set[tuple[str, int]]:
+        command = ("cluster", "health", "--json", "--endpoints", cluster.api_url("n3"))
+        found = (json.loads(CliRunner().invoke(cli, command).stdout), cluster.status("n1")["health"])
+        return {(health["state"], health["failures_tolerated"]) for health in found}
+
+    with MixedCluster(tmp_path, TODAY) as cluster:
+        older = checkout([each for each in RELEASES if each.level < TODAY.level][-1])
+        cluster.builds["n2"] = cluster.builds["n3"] = older
+        cluster.start_all()
+        for leader in ("n3", "n1"):
+            cluster.wait_ready()
+            with SyncClient(cluster.api_urls(), timeout_s=100) as client:
+                wait_until(partial(try_to_elect, cluster, leader, client))
+                wait_until(lambda: verdicts() == {("healthy", 1)})
+                cluster.kill("n2")
+                wait_until(lambda: verdicts() == {("degraded", 0)})
+                with pytest.raises(ClientError, match="quorum_at_risk"):
+                    client.remove_member("n1" if leader == "n3" else "n3")
+            cluster.start("n2")
 
 
 @pytest.mark.parametrize("workers", [0, 2])
