@@ -8,7 +8,7 @@ token once and caches the result until the token's record in the replicated stat
 
     caller.py          what a token permits, and at what rate: the only place that decides it
     guard.py           resolves a presented token to a caller, and verifies one that it has not seen yet
-    token_cache.py     what the guard remembers, and what a change of the tokens leaves of it
+    token_cache.py     what the guard remembers, and how that follows a change of the tokens
     hasher.py          runs slow hashes in a thread, and throttles guessing
     secret.py          the token format, hashing, and password-derived tokens
     sign_ins.py        users' tokens that expire

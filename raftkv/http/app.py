@@ -349,8 +349,7 @@ class ApiServer:
         self.service.consensus.on_tunnel(lambda: None)  # No protocol means that a tunnel is refused.
 
     def _take_last_client(self) -> str | None:
-        """Returns who has sent the last fast-path request over HTTP/1.1, or None if there was none since the
-        previous call."""
+        """Returns who has sent the last fast-path request, or None if there was none since the last call."""
         client_id, self.last_client = self.last_client, None
         return client_id
 

@@ -71,7 +71,7 @@ class Server(BodyServer, Protocol):
     connections: MutableSet[AnyConnection]
     ops_slots: Budget  # for probes and metrics, so that a client flood can't get the node restarted
     requests_in_flight: int
-    last_client: str | None  # of the last HTTP/1.1 request on the fast path, for the scheduler
+    last_client: str | None  # of the last request on the fast path, for the scheduler
     bytes_received: int
     bytes_sent: int
     phase: Phase

@@ -94,6 +94,14 @@ async def test_a_connection_with_several_tokens_belongs_to_its_address(node: Nod
     assert held(node, ADDRESS) == Usage(connections=1)
 
 
+async def test_short_grpc_calls_make_the_long_requests_of_others_yield(node: Node, caller: Caller) -> None:
+    token = team(node, b"a/")
+    caller.use(token.text)
+    for _ in range(2):  # The first call takes a task, to verify the token.
+        await caller.call("/etcdserverpb.KV/Put", etcd.PutRequest(key=b"a/1"), etcd.PutResponse)
+    assert node.api.last_client == token.record.id
+
+
 async def test_native_watches_waiters_and_requests_are_counted(node: Node) -> None:
     token = team(node, b"a/")
     owner, headers = token.record.id, list(token.headers.items())

@@ -51,6 +51,7 @@ class Server(BodyServer, Protocol):
 
     pipeline: Pipeline
     new_request_id: Callable[[], str]
+    last_client: str | None  # of the last request on the fast path, for the scheduler
 
 
 class Call:
@@ -144,6 +145,8 @@ class UnaryCalls:
         needs_task = compressed or len(message) > LONG_BYTES or endpoint.decode is None
         if needs_task or not pipeline.start(request):
             pipeline.spawn(self._respond(request, stream, compressed=compressed))
+        else:
+            self.server.last_client = stream.who
 
     def check_wanted_leader(self, stream: Stream) -> None:
         """Raises NoLeader if the call's metadata requires a leader, and there is none."""
