@@ -21,6 +21,7 @@ from raftkv.replicas.backups import StoredBackups
 from raftkv.replicas.jobs import CONFLICTS_MAX
 from raftkv.replicas.migration import Votes
 from raftkv.replicas.replica import SUSPECT_MS, Replica
+from raftkv.values.garbage import Collector
 from raftkv.values.inventory import BackedUp
 from tests.unit.leader import MIRROR, NEW, OLD, Leader
 from tests.unit.replicas.test_repair import run_jobs
@@ -350,3 +351,19 @@ async def test_a_follower_uses_the_store_only_to_report_suspects(leader, spy, su
     await leader.jobs["scrub"]()
 
     assert (checks.called, leader.values.suspects) == (bool(suspects), set())
+
+
+async def test_nothing_is_collected_before_the_history_is_confirmed() -> None:
+    store, machine = Mock(may_delete=lambda: False), Mock()
+
+    await Collector(store, machine, AsyncMock(), restorable=Mock(), log_time_ms=Mock()).collect()
+
+    assert not machine.called
+
+
+async def test_a_node_without_a_mirror_writes_no_part_to_one(leader: Leader) -> None:
+    await leader.run("mirror")
+    leader.restart(OLD)
+
+    with pytest.raises(StoreUnavailable, match="--mirror"):
+        await leader.values.mirror.write_part(1, 0, bytearray(5))

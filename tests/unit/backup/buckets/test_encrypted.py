@@ -12,7 +12,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from raftkv.backup.buckets.encrypted import EncryptedBucket, UnencryptedBucket
+from raftkv.backup.buckets.encrypted import MAGIC, EncryptedBucket, UnencryptedBucket
 from raftkv.backup.layout import stored_log
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.recovery import Target, recover
@@ -262,3 +262,12 @@ def test_nothing_can_be_read_without_a_key(written: tuple[Source, _Versions]) ->
     assert len(stored) > 10_000
     for word in (b"key/", b"last", b"cluster", b"\x28\xb5\x2f\xfd"):  # the last is zstd's magic number
         assert word not in stored
+
+
+@pytest.mark.parametrize("stored", [b"\xff" * 100, MAGIC])
+def test_an_object_without_a_whole_header_is_damaged(stored: bytes) -> None:
+    memory = MemoryBucket()
+    memory.write([("a", stored)])
+
+    with pytest.raises(SnapshotDamaged, match="is not encrypted"):
+        encrypted(memory).read("a")

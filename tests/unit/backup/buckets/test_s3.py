@@ -1,0 +1,126 @@
+"""How `S3Bucket` uses boto3's client. `tests/contract/` uses real servers."""
+
+from __future__ import annotations
+
+import io
+import threading
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from raftkv.backup.buckets import s3
+from raftkv.errors import SnapshotMissing, StoreUnavailable
+from tests.unit.backup.buckets.test_store_errors import refusal
+
+
+class Client:
+    """Stands in for boto3's. It disregards the conditions that are in `ignores`."""
+
+    def __init__(self) -> None:
+        self.objects: dict[str, bytes] = {}
+        self.ignores = ""
+        self.close = Mock()
+        self._lock = threading.Lock()
+
+    def put_object(
+        self, Key: str, Body: bytes, IfMatch: str = "", IfNoneMatch: str = "", **_: object
+    ) -> dict:
+        with self._lock:
+            stored = self.objects.get(Key)
+            false_conditions = {
+                "absence": IfNoneMatch and stored is not None,
+                "the version of a missing object": IfMatch and stored is None,
+                "the version": IfMatch and stored is not None and IfMatch != f'"{stored.hex()}"',
+            }
+            if any(is_false for name, is_false in false_conditions.items() if name != self.ignores):
+                raise refusal(412, "PreconditionFailed")
+            self.objects[Key] = Body
+            return {"ETag": f'"{Body.hex()}"'}
+
+    def get_object(self, Key: str, Range: str = "", **_: object) -> dict:
+        if Key not in self.objects:
+            raise refusal(404, "NoSuchKey")
+        data = whole = self.objects[Key]
+        if Range:
+            first, last = Range.removeprefix("bytes=").split("-")
+            if int(first) >= len(whole):
+                raise refusal(416, "InvalidRange")
+            data = whole[int(first) : int(last or len(whole)) + 1]
+        return {"ETag": f'"{whole.hex()}"', "Body": io.BytesIO(data)}
+
+    def delete_object(self, Key: str, **_: object) -> None:
+        self.objects.pop(Key, None)
+
+    def get_paginator(self, _: str) -> SimpleNamespace:
+        def paginate(Prefix: str, **_: object) -> list[dict]:
+            return [{}, *({"Contents": [{"Key": key}]} for key in self.objects if key.startswith(Prefix))]
+
+        return SimpleNamespace(paginate=paginate)
+
+
+@pytest.fixture
+def client() -> Client:
+    return Client()
+
+
+@pytest.fixture
+def bucket(client: Client, monkeypatch: pytest.MonkeyPatch) -> s3.S3Bucket:
+    monkeypatch.setattr(s3.boto3.session, "Session", lambda: Mock(**{"client.return_value": client}))
+    monkeypatch.setattr(s3, "RETRY_S", -1)
+    return s3.S3Bucket.at("s3://backups/prod")
+
+
+def test_objects_are_written_listed_and_removed(client: Client, bucket: s3.S3Bucket) -> None:
+    bucket.prepare()
+    bucket.write([("a2", b"2"), ("b", b"3")])
+    bucket.create("a1", b"1")
+    with pytest.raises(FileExistsError):
+        bucket.create("a1", b"other")
+    assert bucket.names("a") == ["a1", "a2"]
+
+    bucket.remove(["a2"])
+    bucket.close()
+
+    assert (client.objects, client.close.call_count) == ({"prod/a1": b"1", "prod/b": b"3"}, 1)
+    assert (bucket.load("a2"), bucket.swap("a2", b"", "version")) == (None, None)
+    with pytest.raises(SnapshotMissing):
+        bucket.read("a2")
+
+
+@pytest.mark.parametrize("offset", [0, 2, 4])
+@pytest.mark.parametrize("size", [None, 0, 1, 9])
+def test_any_range_is_read(bucket: s3.S3Bucket, offset: int, size: int | None) -> None:
+    bucket.create("a", b"data")
+
+    assert bucket.read("a", offset, size) == b"data"[offset:][:size]
+
+
+@pytest.mark.parametrize("ignored", ["absence", "the version", "the version of a missing object"])
+def test_a_server_that_ignores_a_condition_is_rejected(client, bucket, ignored: str) -> None:
+    client.ignores = ignored
+
+    with pytest.raises(StoreUnavailable, match="doesn't honour"):
+        bucket.prepare()
+
+    assert client.objects == {}
+
+
+@pytest.mark.parametrize(("status", "concerns_object"), [(500, True), (503, False)])
+def test_only_an_internal_error_may_concern_one_object(client, bucket, status: int, concerns_object) -> None:
+    client.get_object = Mock(side_effect=refusal(status))
+
+    with pytest.raises(StoreUnavailable) as raised:
+        bucket.read("a")
+
+    assert (raised.value.reason == "io") == concerns_object
+    assert bucket._connection._refused_at is None
+
+
+def test_a_setting_that_is_absent_is_harmless_but_a_forbidden_one_is_unknown(client, bucket) -> None:
+    client.get_bucket_lifecycle_configuration = Mock(side_effect=refusal(404))
+    client.get_bucket_versioning = Mock(side_effect=[{"Status": "Enabled"}, refusal(403, "AccessDenied")])
+
+    assert bucket.check_settings() == s3.Findings([], keeps_old_versions=True)
+    with pytest.raises(StoreUnavailable):
+        bucket.check_settings()
