@@ -24,6 +24,7 @@ from raftkv.http.app import OPS_CONNECTIONS_MAX
 from raftkv.http.listeners import connections_within
 from raftkv.kv.image import Image
 from raftkv.kv.operations import Put
+from raftkv.metrics import RequestTimes
 from raftkv.rest.keyspace.batch import BatchRunner
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
@@ -790,6 +791,7 @@ async def test_a_batch_closed_between_results_ends_silently(node: Node) -> None:
         deadline=deadline_in(60),
         restart_deadline=lambda seconds: None,
         parsed=SimpleNamespace(values={}),
+        endpoint=SimpleNamespace(times=RequestTimes()),
         pipeline=node.api.pipeline,
         touched=None,
         admission=node.api.admission,
