@@ -1,8 +1,11 @@
 """Keeps the cluster's stores complete: the scrub, the mirror, and moves to another store.
 
-All three are the same work with other settings: one *pass* for each store, which finds out what the store
-lacks, and supplies that from any other. What no store has goes into the store's record of damage
-(`backup/layout/damage.py`), from which the status, the alarms and the restorable spans derive.
+**The problem.** A store can lose objects, and separate repairs would disagree about what is lost. So all
+three are the same work with other settings: one *pass* for each store, which finds out what the store lacks,
+and supplies that from any other.
+
+What no store has goes into the store's record of damage (`backup/layout/damage.py`), from which the status,
+the alarms and the restorable spans derive.
 
     replica.py       the pass; start here
     backups.py       what it does with snapshots and the log
