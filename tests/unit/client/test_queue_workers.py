@@ -47,7 +47,7 @@ class Cluster(Client):
     async def end_lease(self, lease: str, **_: object) -> None:
         self.calls.append(("end", lease))
 
-    async def revision(self) -> int:
+    async def revision(self, *_: object) -> int:
         return 57
 
     async def changed(self, prefix: str, *, after: int, timeout_s: float) -> None:

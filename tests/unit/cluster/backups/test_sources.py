@@ -8,13 +8,16 @@ import pytest
 
 from cluster.backups.etcd_snapshot import read_snapshot, snapshot_path
 from cluster.backups.node_snapshots import NodeReader
+from cluster.backups.restore import NewCluster, restore_from
+from cluster.backups.values import Destination
 from raftkv.backup.restore.recovery import Target
 from raftkv.errors import SnapshotMissing
-from raftkv.kv.operations import users
+from raftkv.kv.operations import Put, users
 from raftkv.kv.tokens import User
 from raftkv.snapshot.codec import encode_manifest
 from tests.etcd.test_snapshot_file import machine_of, saved
 from tests.unit.backup_samples import Source
+from tests.unit.cluster.backups.test_restore import MEMBERS, NEW
 
 HASH_BYTES = 32
 
@@ -88,3 +91,15 @@ def test_damage_is_blamed_on_the_node_that_sent_the_manifest(tmp_path: Path) -> 
     reader.manifest(manifest.id)
     client.node = "second"
     assert reader.location("chunk") == "chunk of first"
+
+
+def test_machines_that_restore_different_files_get_different_ids(tmp_path: Path) -> None:
+    """No store holds a plan, so only the id keeps such members from forming one cluster."""
+    clusters = []
+    for number, value in enumerate((b"same", b"same", b"other")):
+        (file := tmp_path / f"{number}.db").write_bytes(saved(machine_of([Put(b"key", value)])))
+        directories = {"n1": tmp_path / str(number)}
+        new = NewCluster(members=MEMBERS, directories=directories, store=Destination(""), shared_id=NEW)
+        _, restored = restore_from(str(file), Target(), new, print)
+        clusters.append(restored.membership.cluster)
+    assert clusters[0] == clusters[1] != clusters[2]
