@@ -47,6 +47,7 @@ class _Known:
     backed_up: BackedUp
     index: int = 0  # The mirror's backups reach at least this far.
     losses: tuple[str, ...] = ()  # What the last round could not repair.
+    damaged_in_store: frozenset[int] = frozenset()  # those objects of values whose copies here were read
     # The store's catalogue and the forgotten objects after the last pruning. While both stay the same, only
     # the passing of time can make more of the mirror obsolete.
     pruned_for: tuple[Catalogue, list[int]] | None = None
@@ -153,10 +154,13 @@ class Mirroring:
         """Runs a pass, and prunes the mirror. A full mirror is pruned all the same."""
         keep, now_log_ms = self._values.retention.agreed, self._member.log_time_ms()
         prune = partial(self._prune, known, compared, keep, now_log_ms)
+        # The store's pass may have found the copy here unreadable too, but records only its own store.
+        damaged_in_store = frozenset(each.number for each in compared.origin.catalogue.damaged_values)
         settings = Pass(
             compared=compared,
             sources=sources,
             backup_sources=lambda: sources[:1],
+            suspects=damaged_in_store - known.damaged_in_store,
             interval_ms=int(self._scrub_interval_s * 1000),
             due_bytes_max=DUE_BYTES_MAX,
         )
@@ -169,7 +173,7 @@ class Mirroring:
             raise
         self._values.suspects.update(done.unavailable)
         self.repaired += len(done.repaired)
-        known.losses = done.catalogue.losses
+        known.losses, known.damaged_in_store = done.catalogue.losses, damaged_in_store
         await self._job.call(prune)
         return done
 

@@ -164,6 +164,39 @@ async def test_a_new_mirror_does_not_offer_what_it_could_not_get(start) -> None:
     assert snapshots_in(leader, MIRROR).catalogue().snapshots
 
 
+@pytest.mark.parametrize("in_mirror", ["missing", "damaged"])
+async def test_a_value_that_the_mirror_could_not_supply_is_lost_there_too(start, in_mirror: str) -> None:
+    leader = start(mirror=MIRROR, **NEVER)
+    number = leader.upload(b"a", bytes(50))
+    leader.take_snapshot()
+    for _ in range(2):
+        await run_jobs(leader)
+    leader.objects(OLD).remove(number, 50)
+    if in_mirror == "missing":
+        leader.objects(MIRROR).remove(number, 50)
+    else:
+        damage(leader.objects(MIRROR), number)
+
+    leader.values.suspects.add(number)
+    await leader.run("scrub")
+    await leader.run("mirror")
+
+    assert [each.number for each in recorded(leader, MIRROR)] == [number]
+    assert restores_what_it_offers(leader, MIRROR)
+
+
+async def test_the_mirror_reads_its_copy_of_a_lost_value_only_once(start) -> None:
+    leader = start(mirror=MIRROR, **NEVER)
+    number = leader.upload(b"a")
+    await run_jobs(leader)
+    record_lost(leader.store(OLD), CLUSTER, leader.machine, {number: ""})
+
+    reads = [await reads_of(leader, "mirror") for _ in range(2)]
+
+    assert [part(leader, number) in dict(each) for each in reads] == [True, False]
+    assert recorded(leader, MIRROR) == ()
+
+
 async def test_a_value_that_only_a_pin_of_the_mirror_needs_is_scrubbed(start) -> None:
     leader = start(mirror=MIRROR)
     number, pinned = leader.upload(b"a"), leader.take_snapshot()
