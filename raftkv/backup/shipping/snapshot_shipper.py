@@ -35,7 +35,7 @@ from raftkv.backup.layout.catalogue import Catalogue, restorable_since_s
 from raftkv.backup.layout.publishing import OLD_MS
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.stored_log import StoredLog
-from raftkv.backup.layout.uploads import Upload
+from raftkv.backup.layout.uploads import Pin, Upload
 from raftkv.backup.shipping.worker import LONG_AGO, Failures, Run, Worker
 from raftkv.backup.status import ArchiveStatus
 from raftkv.errors import RaftkvError, SnapshotMissing, StoreFenced, StoreUnavailable
@@ -571,7 +571,10 @@ class SnapshotJob:
         """Applies retention. If a step fails, the outcome still has the results of those before it."""
         keep, now_log_ms = self.schedule.keep(), self.schedule.now.log_time_ms
         try:
-            pruned = prune(self.snapshots, keep, term=self.term, now_log_ms=now_log_ms, step=self.on_chunk)
+            spared = () if is_full(outcome.error) else self._just_unpinned()
+            pruned = prune(
+                self.snapshots, keep, term=self.term, now_log_ms=now_log_ms, spared=spared, step=self.on_chunk
+            )
             outcome = replace(outcome, pruned=pruned)
             outcome = replace(outcome, restorable=self._release_values(pruned))
             catalogue = self.log.enter_sections()
@@ -582,6 +585,15 @@ class SnapshotJob:
             catalogue = raise_floor(self.snapshots.catalogue(), outcome.restorable.floor)
             return replace(outcome, restorable=Restorable.of(catalogue, horizon_ms(keep, now_log_ms)))
         return outcome
+
+    def _just_unpinned(self) -> set[str]:
+        """These snapshots stay until the next job. A mirror that never saw their pins removed would take them
+        for lost, and keep them for ever."""
+
+        def unpinned(catalogue: Catalogue) -> set[str]:
+            return {each.snapshot for each in catalogue.snapshots if each.pin is Pin.REMOVED}
+
+        return unpinned(self.snapshots.catalogue()) - unpinned(self.schedule.catalogue)
 
     def _release_values(self, pruned: Pruned) -> Restorable:
         """Gives up the moments that retention doesn't need, but only if an object waits for that."""

@@ -15,6 +15,7 @@ from raftkv.backup.layout.ranges import object_name
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.older.markers import _ScrubRecord, report_suspects
 from raftkv.backup.restore.recovery import History, Target
+from raftkv.backup.shipping.snapshot_shipper import HOUSEKEEPING_S
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, Put
 from raftkv.replicas import replica, scrub
@@ -195,6 +196,26 @@ async def test_the_mirror_reads_its_copy_of_a_lost_value_only_once(start) -> Non
 
     assert [part(leader, number) in dict(each) for each in reads] == [True, False]
     assert recorded(leader, MIRROR) == ()
+
+
+async def test_the_mirror_learns_of_an_unpin_before_the_snapshot_expires(start) -> None:
+    leader = start(mirror=MIRROR)
+    snapshots_in(leader).pin(pinned := leader.take_snapshot(), "audit")
+    await run_jobs(leader)
+    leader.apply(Put(b"later", b""))
+    newest = leader.take_snapshot()
+
+    def expire() -> list[str]:
+        leader.now_s += 2 * KEEP.seconds + HOUSEKEEPING_S
+        leader.back_up()
+        return [each.snapshot for each in snapshots_in(leader).catalogue().snapshots]
+
+    snapshots_in(leader).unpin(pinned)
+    expire()
+    await leader.run("mirror")
+
+    assert not any(each.pinned for each in snapshots_in(leader, MIRROR).catalogue().snapshots)
+    assert expire() == [newest]
 
 
 async def test_a_value_that_only_a_pin_of_the_mirror_needs_is_scrubbed(start) -> None:
