@@ -91,7 +91,7 @@ kv put c/ttl v --ttl 1d
 kv touch c/ttl --ttl 2d -o json
 kv touch c/ttl
 kv touch c/none --ttl 1d
-kv put c/a no --lease ff
+kv put c/a no --lease 7abcdef012345678
 kv put c/a no --lock job
 RAFTKV_LOCK_TOKEN=1 kv put c/a no --lock job
 kv txn failing.json

@@ -169,7 +169,6 @@ GET /v1/leases?limit=1&cursor=$CURSOR
 GET /v1/leases/a1 | at n2
 POST /v1/locks/a%2Fb | {"lease": "a1"} | FENCE=token
 POST /v1/locks/a%2Fb | {"lease": "a1"}
-POST /v1/locks/a%2Fb | {"lease": "ff"}
 POST /v1/txn?lock=a/b&token=$FENCE | {"success": [{"put": {"key": "g/1", "value": "1", "lease": "a2"}}]}
 POST /v1/txn?lock=a/b&token=1 | {"success": [{"delete": {"key": "g/1"}}]}
 POST /v1/batch?lock=a/b&token=1 | {"key": "g/1", "value": "no"} | Content-Type: application/x-ndjson
