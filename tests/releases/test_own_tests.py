@@ -18,6 +18,7 @@ MISSING = {
     "e1de67b": ("import", "objects", "embedding", "etcd", "manual"),
     "683bbb5": ("import", "objects", "embedding"),
 }
+SINCE_0_4 = ("operating", "failover")  # The gate runs these parts only from 0.4.0 on.
 # A test is skipped when an internal name that it uses is gone. If a whole file depends on that name, the gate
 # would shrink unnoticed. So this many of the latest release's tests must pass: nine tenths of what did.
 PASSED_MIN = {
@@ -28,6 +29,8 @@ PASSED_MIN = {
     "embedding": 34,
     "http": 335,
     "etcd": 94,
+    "operating": 115,
+    "failover": 39,
     "chart": 200,
     "manual": 9,
 }
@@ -39,7 +42,7 @@ PASSED_MIN = {
         pytest.param(release, part, marks=() if release is RELEASES[-1] else pytest.mark.soak)
         for release in RELEASES
         for part in own_tests.PARTS
-        if part not in MISSING.get(release.commit, ())
+        if part not in MISSING.get(release.commit, ()) and (release.level >= 7 or part not in SINCE_0_4)
     ],
     ids=str,
 )
