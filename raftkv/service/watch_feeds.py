@@ -1,6 +1,6 @@
 """Turns the history of changes into messages for watchers, independent of protocol and I/O.
 
-Watchers with the same ranges and message format share a `Feed`, which encodes each message once.
+Watchers with the same keys and message format share a `Feed`, which encodes each message once.
 `service/watches.py` schedules them. If a message needs cold values, the feed stops at that change, and
 `Watches` has them fetched. Its other watchers, and all other feeds, go on meanwhile.
 
@@ -14,11 +14,12 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, groupby
+from itertools import accumulate, groupby, islice
 from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
 from raftkv.errors import Compacted, ValueNotInline
+from raftkv.kv.glob import Glob
 from raftkv.kv.history.history import Change, Segment
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record
@@ -39,6 +40,8 @@ CHANGES_ENCODED_PER_WORK_UNIT: Final = 2
 CHANGES_SCANNED_PER_WORK_UNIT: Final = 160
 SEGMENTS_SKIPPED_PER_WORK_UNIT: Final = 8
 BYTES_SENT_PER_WORK_UNIT: Final = 16 << 10  # beyond the first
+KEY_BYTES_MATCHED_PER_WORK_UNIT: Final = 64
+MATCHED_AHEAD_MAX: Final = 64  # changes that are matched with a glob only to fetch their cold values early
 
 INDEXED_CHANGES_MIN: Final = 64  # A shorter segment is simply scanned.
 POSITIONS_MAX: Final = 16  # Each keeps two copied segments.
@@ -81,15 +84,22 @@ class _Unfinished:
 
 
 class Feed:
-    """The messages for all watchers with the same ranges and form."""
+    """The messages for all watchers with the same ranges, form and glob. A glob narrows the ranges."""
 
     def __init__(
-        self, machine: Callable[[], Machine], ranges: tuple[Range, ...], form: Form, backlog: Backlog
+        self,
+        machine: Callable[[], Machine],
+        ranges: tuple[Range, ...],
+        form: Form,
+        backlog: Backlog,
+        glob: Glob | None = None,
     ) -> None:
         self.ranges = ranges
         self.form = form
+        self.glob = glob
         self.watchers = Roster()
         self.work = 0.0  # spent on encoding and sending, since the start
+        self._step_work_max = 0.0  # the `work` at which the current step should end
         self._machine = machine
         self._backlog = backlog
         self._batches: dict[int, EventBatch] = {}  # by the position that they follow, for other watchers
@@ -150,6 +160,7 @@ class Feed:
         """Runs one step of the batch after `position`. Returns an empty batch if more steps are needed."""
         unfinished = self._unfinished.pop(position, None)
         steps = self._build(position) if unfinished is None else unfinished.steps
+        self._step_work_max = self.work + STEP_WORK
         try:
             needs = next(steps) if unfinished is None else steps.send(unfinished.fetched)
         except StopIteration as finished:
@@ -168,20 +179,19 @@ class Feed:
         """Builds the batch after `position`, which always ends between two revisions.
 
         It ends once it has `PIECE_BYTES`, or has used up the work of one step. Further steps only serve to
-        complete a revision that spans several segments of the history, or to wait for cold values.
+        complete a segment of the history or a revision that spans several, or to wait for cold values.
         """
         machine = self._machine()
         segments, newest = self._backlog.after(machine, position), machine.revision
         parts: dict[int, list[bytes]] = {}  # the encoded changes, by revision
         size = 0  # of all parts
         scanned = position  # The last revision of the previous segment. It may continue in the next one.
-        batch_work_max = step_work_max = self.work + STEP_WORK
+        batch_work_max = self._step_work_max
         for segment in segments:
             if self.work >= batch_work_max and segment.revisions[0] != scanned:
                 return self._make_batch(scanned, parts)
-            if self.work >= step_work_max:
+            if self.work >= self._step_work_max:
                 yield ()
-                step_work_max = self.work + STEP_WORK
             scanned = segment.revisions[-1]
             if not self._may_match(segment):
                 self.work += 1 / SEGMENTS_SKIPPED_PER_WORK_UNIT
@@ -190,6 +200,10 @@ class Feed:
                 if size >= PIECE_BYTES and revision not in parts:
                     return self._make_batch(max(parts), parts)
                 changes = list(group)
+                if self.glob is not None:
+                    changes = yield from self._matching(self.glob, changes)
+                if not changes:
+                    continue
                 if machine.objects.count:
                     changes = yield from self._with_cold_values(changes, segment, size)
                 part = self._encode(changes)
@@ -197,6 +211,22 @@ class Feed:
                     parts.setdefault(revision, []).append(part)
                     size += len(part)
         return self._make_batch(max(newest, position), parts)
+
+    def _matching(
+        self, glob: Glob, changes: Iterable[Change]
+    ) -> Generator[Sequence[Reference], Values, list[Change]]:
+        """Returns the changes whose keys match. A segment of long keys takes a second, and so many steps."""
+        matching = []
+        for change in changes:
+            if self.work >= self._step_work_max:
+                yield ()
+            if self._matches(glob, change):
+                matching.append(change)
+        return matching
+
+    def _matches(self, glob: Glob, change: Change) -> bool:
+        self.work += len(change.key) / KEY_BYTES_MATCHED_PER_WORK_UNIT
+        return glob.matches(change.key)
 
     def _with_cold_values(
         self, changes: list[Change], segment: Segment, batch_bytes: int
@@ -219,7 +249,10 @@ class Feed:
     def _cold_after(self, segment: Segment, revision: int) -> list[Reference]:
         """Returns what the next batches need, so that a watcher does not wait for the store at each
         change."""
-        cold = self._cold(change for change in self._search(segment) if change.revision > revision)
+        later: Iterable[Change] = (change for change in self._search(segment) if change.revision > revision)
+        if self.glob is not None:
+            later = [each for each in islice(later, MATCHED_AHEAD_MAX) if self._matches(self.glob, each)]
+        cold = self._cold(later)
         total_bytes = list(accumulate(reference.length for reference in cold))
         return cold[: bisect_right(total_bytes, BATCH_BYTES)]
 

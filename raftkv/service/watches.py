@@ -79,7 +79,8 @@ class Watches:
         self._resolver = resolver or Resolver()
         self._fetches: set[asyncio.Task[None]] = set()  # each ends within `STALE_S`
 
-        self._feeds: dict[tuple[tuple[Range, ...], Hashable], Feed] = {}  # each has at least one watcher
+        # Each feed has at least one watcher.
+        self._feeds: dict[tuple[tuple[Range, ...], Hashable, Glob | None], Feed] = {}
         self._index = FeedIndex()  # of the same feeds
         self._backlog = Backlog()  # shared by them
         self._announced = 0  # feeds have been woken for all changes up to this revision
@@ -94,13 +95,15 @@ class Watches:
         self._unconfirmed_ticks = 0  # since a barrier last succeeded; 1 is normal while the next one runs
         self._overflow_ticks = 0  # in a row at which the history had an overflow
 
-    def follow(self, watcher: Watcher, ranges: tuple[Range, ...], form: Form) -> Feed:
+    def follow(
+        self, watcher: Watcher, ranges: tuple[Range, ...], form: Form, glob: Glob | None = None
+    ) -> Feed:
         """Starts a watcher at its position. Its first turn comes soon. End it with `leave`."""
-        feed = self._feeds.get((ranges, form))
+        feed = self._feeds.get((ranges, form, glob))
         if feed is None:
             if not self._feeds:
                 self._announced = self._machine().revision
-            feed = self._feeds[ranges, form] = Feed(self._machine, ranges, form, self._backlog)
+            feed = self._feeds[ranges, form, glob] = Feed(self._machine, ranges, form, self._backlog, glob)
             self._index.add(feed)
         self.count += 1
         self._progress.add(watcher, feed)
@@ -115,7 +118,7 @@ class Watches:
         feed.watchers.remove(watcher)
         self._progress.remove(watcher)
         if not feed.watchers:
-            del self._feeds[feed.ranges, feed.form]
+            del self._feeds[feed.ranges, feed.form, feed.glob]
             self._index.remove(feed)
 
     def resume(self, feed: Feed, watcher: Watcher) -> None:
@@ -143,7 +146,7 @@ class Watches:
         """Returns True as soon as a key in the ranges has changed after that revision, and False when the
         time is up or, unless it `outlasts_close`, the node is about to stop. Raises Compacted, and NoLeader
         if the node is cut off. With a `glob`, only the keys that match it count."""
-        follow = partial(self.follow, ranges=ranges, form=_AnyChange(glob))
+        follow = partial(self.follow, ranges=ranges, form=_AnyChange(), glob=glob)
         waiter = _FirstChange(after, follow, outlasts_close=outlasts_close)
         try:
             async with asyncio.timeout(max(seconds_until(deadline), WAIT_S_MIN)):
@@ -405,11 +408,8 @@ class _ProgressQueue:
 class _AnyChange:
     """The form of callers that only need to know that something has changed. Any bytes will do."""
 
-    glob: Glob | None
-
     def encode(self, changes: Sequence[Change]) -> bytes:
-        glob = self.glob
-        return b"x" if glob is None or any(glob.matches(change.key) for change in changes) else b""
+        return b"x"
 
     def records(self, change: Change) -> tuple[()]:
         return ()

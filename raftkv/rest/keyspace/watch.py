@@ -129,8 +129,8 @@ class _Opening:
             chunked=False,  # Until the handover, the connection frames the chunks itself.
             previous=request.query.get("previous", False),
             only=request.query.get("types"),
-            glob=request.query.get("glob"),
         )
+        self._glob: Glob | None = request.query.get("glob")
         self._position = request.service.machine.revision  # The changes begin after this revision.
 
     def after(self, revision: int) -> Streamed:
@@ -174,7 +174,7 @@ class _Opening:
                     yield await self._page(keys, records, cache_values=not is_long)
                     silent_since = now_s()
                 # Both let other requests run. Without output, no slow client would limit this one's share.
-                await (asyncio.sleep(0) if self._form.glob is None else turns.take_next(self._request))
+                await (asyncio.sleep(0) if self._glob is None else turns.take_next(self._request))
                 keys, records = self._next_items(view)
         if keys:  # The view is released before the last page, which may wait for the client.
             yield await self._page(keys, records, cache_values=not is_long)
@@ -182,9 +182,9 @@ class _Opening:
 
     def _next_items(self, view: TableView) -> tuple[list[bytes], list[Record]]:
         keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
-        if self._form.glob is None:
+        if self._glob is None:
             return keys, records
-        matches = list(map(self._form.glob.matches, keys))
+        matches = list(map(self._glob.matches, keys))
         return list(compress(keys, matches)), list(compress(records, matches))
 
     async def _page(self, keys: Sequence[bytes], records: list[Record], *, cache_values: bool) -> bytes:
@@ -202,6 +202,7 @@ class _Opening:
             ranges=((self._start, self._end),),
             form=replace(self._form, chunked=chunked),
             position=self._position,
+            glob=self._glob,
             check_access=RouteRights(request).recheck,
             request=request,
         )
@@ -231,6 +232,7 @@ class WatchStream(asyncio.Protocol):
         "_check_access",
         "_ended",
         "_feed",
+        "_glob",
         "_memory",
         "_paused",
         "_server",
@@ -250,6 +252,7 @@ class WatchStream(asyncio.Protocol):
         form: Form,
         *,
         position: int,
+        glob: Glob | None = None,
         check_access: Callable[[], None],
         request: Request,
     ) -> None:
@@ -257,6 +260,7 @@ class WatchStream(asyncio.Protocol):
         self._server = server
         self.ranges = ranges
         self.form = form
+        self._glob = glob
         self._check_access = check_access
         self._slot = Part(server.slots, request.client, self, request.connection.slot_use)
         self._memory = Part(server.memory, request.client, self)  # charged while the client is not reading
@@ -273,7 +277,7 @@ class WatchStream(asyncio.Protocol):
         server = self._server
         self._slot.resize(1)  # takes over the request's connection slot
         server.watch_streams.add(self)
-        self._feed = server.service.watches.follow(self, self.ranges, self.form)
+        self._feed = server.service.watches.follow(self, self.ranges, self.form, self._glob)
         try:
             self._charge.add(self.ranges)
         except RaftkvError as error:  # Other watches have taken the room since the request was admitted.
@@ -397,12 +401,11 @@ class Form:
     chunked: bool  # Messages are framed as HTTP/1.1 chunks.
     previous: bool = False  # A change includes the item that it replaced.
     only: Literal["put", "delete"] | None = None  # leaves out changes of the other type
-    glob: Glob | None = None  # leaves out the keys that don't match
 
     def encode(self, changes: Sequence[Change]) -> bytes:
         """Returns the changes as the members of a JSON array, without its brackets. `changes` joins such
         parts."""
-        matching = changes if self.only is None and self.glob is None else filter(self._wants, changes)
+        matching = changes if self.only is None else filter(self._wants, changes)
         return encode_json([change_body(change, previous=self.previous) for change in matching])[1:-1]
 
     def records(self, change: Change) -> tuple[Record, ...]:
@@ -410,8 +413,7 @@ class Form:
         return records_of(change, previous=self.previous) if self._wants(change) else ()
 
     def _wants(self, change: Change) -> bool:
-        has_type = self.only is None or self.only == ("delete" if is_gone(change.new) else "put")
-        return has_type and (self.glob is None or self.glob.matches(change.key))
+        return self.only is None or self.only == ("delete" if is_gone(change.new) else "put")
 
     def changes(self, revisions: Sequence[Revision]) -> bytes:
         """Returns one message for each revision."""

@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.errors import Compacted, NoLeader, NotReady, RaftkvError
+from raftkv.kv.glob import Glob
 from raftkv.kv.history import history
 from raftkv.kv.history.history import Change, Segment
 from raftkv.kv.machine import Machine
@@ -411,3 +412,26 @@ def test_a_shared_backlog_notices_writes_and_compactions() -> None:
     write(machine, Compact(50))
     with pytest.raises(Compacted):
         backlog.after(machine, 1)
+
+
+@pytest.mark.parametrize("revisions", [1, 40])
+def test_a_glob_is_matched_with_long_keys_in_bounded_steps(
+    monkeypatch: pytest.MonkeyPatch, revisions: int
+) -> None:
+    machine = Machine()
+    machine.apply(1, 0, KEEP)
+    position = machine.revision
+    keys = [b"a" * 2_000 + b"%02d" % number for number in range(40)]
+    for number in range(revisions):
+        machine.apply(
+            2 + number, 0, Transaction((), tuple(Put(key, b"") for key in keys[number::revisions]), ())
+        )
+    matched, matches = [], Glob.matches
+    monkeypatch.setattr(Glob, "matches", lambda glob, key: matched.append(key) or matches(glob, key))
+    feed, received = Feed(lambda: machine, (prefix(b""),), Text(), Backlog(), Glob("*7")), b""
+    while not feed.is_caught_up(position):
+        matched.clear()
+        position, message = feed.after(position)
+        received += message
+        assert len(matched) <= 2
+    assert [change.partition(b":")[2] for change in received.split()] == keys[7::10]
