@@ -21,6 +21,7 @@ from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import NO_LEADER, STALE_MEMBER, Code
 from raftkv.etcd.methods import OBSERVE, RANGE, WATCH
 from raftkv.etcd.services import watch
+from raftkv.etcd.transport import grpc_streams
 from raftkv.kv.operations import Adopt, Delete, GrantLease, LeasedPut, Put
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
@@ -225,6 +226,37 @@ async def test_a_new_watch_waits_for_a_barrier_only_on_a_node_that_is_behind(
     monkeypatch.setattr(node.service, "read_barrier", read_barrier)
     assert (await caller.first(WATCH, CREATE, etcd.WatchResponse)).created
     assert len(barriers) == (0 if keeps_up else 1)
+
+
+async def test_a_watch_begins_where_its_request_arrived_although_it_is_read_later(
+    node: Node, caller: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.consensus.keep_history()
+    read_requests = grpc_streams._read_requests
+
+    async def with_the_first_request(service: Any, **options: Any) -> None:
+        await until(lambda: any(each.has_unread for each in opened))
+
+    async def after_a_write(*arguments: Any) -> None:
+        await node.service.write(Put(b"a", b"next"), deadline=deadline_in(HANG_S))
+        await read_requests(*arguments)
+
+    opened, open_stream = [], grpc_streams.StreamingCalls._open
+    monkeypatch.setattr(
+        grpc_streams.StreamingCalls,
+        "_open",
+        lambda calls, each: opened.append(each) or open_stream(calls, each),
+    )
+    monkeypatch.setattr(grpc_streams, "wait_until_current", with_the_first_request)
+    monkeypatch.setattr(grpc_streams, "_read_requests", after_a_write)
+    before = node.service.machine.revision
+    call = caller.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
+    await call.write(CREATE)
+    assert (await call.read()).header.revision == before
+    assert [event.kv.value for event in (await call.read()).events] == [b"next"]
+    await call.write(CREATE)  # A later watch of the stream begins at the present.
+    assert (await call.read()).header.revision == before + 1
+    call.cancel()
 
 
 async def test_an_observer_gets_leaders_and_values_that_last_for_one_revision(

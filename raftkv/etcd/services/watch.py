@@ -142,13 +142,15 @@ class WatchStream:
         self._progress_requested = False  # until all watches have caught up
         self._error: RaftkvError | None = None  # ends `responses` once the queue is empty
 
-    def handle(self, message: WatchRequest) -> None:
-        """Acts on one request of the client, and queues its response. A stream that is ending ignores it."""
+    def handle(self, message: WatchRequest, arrived_at: int | None = None) -> None:
+        """Acts on one request of the client, and queues its response. A stream that is ending ignores it.
+
+        A request that has waited passes the revision at which it arrived, where its watch then begins."""
         if self._error is not None or self._state is _State.CLOSED:
             return
         match message.WhichOneof("request_union"):
             case "create_request":
-                self._create(message.create_request)
+                self._create(message.create_request, arrived_at)
             case "cancel_request" if message.cancel_request.watch_id in self._specs:
                 self.cancel(message.cancel_request.watch_id)
             case "progress_request":
@@ -160,7 +162,7 @@ class WatchStream:
         self._error = error
         self._woken.set()
 
-    def _create(self, message: WatchCreateRequest) -> None:
+    def _create(self, message: WatchCreateRequest, arrived_at: int | None) -> None:
         """Creates a watch, or tells the client why not. A watch that starts in the compacted history is
         reported as created, and then as cancelled."""
         service = self._service
@@ -173,9 +175,12 @@ class WatchStream:
             self.queue.add_rejected(error)
             return
         service.make_history_last()
-        spec = _spec_of(message, message.watch_id or self._allocate_id(), keys, service.machine)
-        self.queue.add_created(spec.id)
-        if not service.machine.history.has(spec.first_position):
+        machine = service.machine
+        if arrived_at is None or message.start_revision or not machine.history.has(arrived_at):
+            arrived_at = machine.revision
+        spec = _spec_of(message, message.watch_id or self._allocate_id(), keys, machine, arrived_at)
+        self.queue.add_created(spec.id, arrived_at)
+        if not machine.history.has(spec.first_position):
             self.queue.add_compacted(spec.id, spec.first_position)
             if self._state is _State.RESPONDING:
                 self._charge.remove([keys])
@@ -428,12 +433,14 @@ class WatchSpec(NamedTuple):
     fragment: bool  # A large response may be split into several messages.
 
 
-def _spec_of(message: WatchCreateRequest, watch_id: int, keys: Range, machine: Machine) -> WatchSpec:
+def _spec_of(
+    message: WatchCreateRequest, watch_id: int, keys: Range, machine: Machine, now: int
+) -> WatchSpec:
     return WatchSpec(
         watch_id,
         keys,
         _form_of(message, machine),
-        _first_position(message, machine),
+        _first_position(message, machine, now),
         message.start_revision,
         message.progress_notify,
         message.fragment,
@@ -448,12 +455,12 @@ def _watched_range(message: WatchCreateRequest) -> Range:
     return start, end
 
 
-def _first_position(message: WatchCreateRequest, machine: Machine) -> int:
-    """Returns the revision after which the events begin. No start revision means from now on."""
+def _first_position(message: WatchCreateRequest, machine: Machine, now: int) -> int:
+    """Returns the revision after which the events begin. Without a start revision, that is `now`."""
     start, history = message.start_revision, machine.history
     if any(start == gap.after for gap in history.gaps):  # A restore began here, and changed no key.
         return start
-    position = start - 1 if start else machine.revision
+    position = start - 1 if start else now
     # If nothing was compacted, an earlier start has missed nothing.
     return max(position, history.floor) if history.is_whole else position
 
@@ -515,8 +522,9 @@ class WatchQueue:
         """Whether another response is ready, after the one that `drain` has just yielded."""
         return len(self._queue) > 1
 
-    def add_created(self, watch_id: int) -> None:
-        self._add(WatchResponse(header=header(self._service), watch_id=watch_id, created=True))
+    def add_created(self, watch_id: int, revision: int) -> None:
+        """A client that has named no start revision resumes from `revision`."""
+        self._add(WatchResponse(header=header(self._service, revision), watch_id=watch_id, created=True))
 
     def add_rejected(self, error: RaftkvError) -> None:
         """etcd reports a rejected watch as one that was created and cancelled at once."""

@@ -146,7 +146,9 @@ class StreamingCalls:
             wants_leader=needs_leader,
         )
         request.permitted = watching.ranges
-        listening = self._pipeline.spawn(_read_requests(watching, stream))
+        # The task starts an iteration of the loop later, when the client's next write may have been applied.
+        arrived_at = request.service.machine.revision if stream.has_unread else None
+        listening = self._pipeline.spawn(_read_requests(watching, stream, arrived_at))
         try:
             await _send_responses(watching, stream)
         finally:
@@ -165,12 +167,15 @@ class StreamingCalls:
             await stream.write(grpc.framed(response.SerializeToString()))
 
 
-async def _read_requests(watching: WatchStream, stream: Stream) -> None:
-    """A client that half-closes the stream still gets events until it disconnects."""
+async def _read_requests(watching: WatchStream, stream: Stream, arrived_at: int | None) -> None:
+    """`arrived_at` is the revision at which the first requests arrived, if they are waiting already. A client
+    that half-closes the stream still gets events until it disconnects."""
     try:
-        async for message in _messages(stream):
-            watching.handle(_decode(WatchRequest, message))
-            await watching.queue.wait_for_room()
+        async for batch in _message_batches(stream, stream.read):
+            for message in batch:
+                watching.handle(_decode(WatchRequest, message), arrived_at)
+                await watching.queue.wait_for_room()
+            arrived_at = None
     except RaftkvError as error:
         watching.end(error)
     except StreamEnded:

@@ -199,6 +199,11 @@ class Stream:
         return self.state is LOST
 
     @property
+    def has_unread(self) -> bool:
+        """Whether some of the request's body has arrived that the handler has not taken."""
+        return len(self._incoming) > 0
+
+    @property
     def has_unsent(self) -> bool:
         """Whether some of the response waits for the client."""
         return len(self._unsent) > 0
