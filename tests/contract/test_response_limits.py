@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -12,7 +13,8 @@ import pytest
 
 from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
-from raftkv.kv.operations import Put
+from raftkv.kv.operations import GetRange, Put
+from raftkv.levels import WITH_UNLIMITED_KEYS
 from raftkv.rest.keyspace.batch import BYTES_IN_FLIGHT_MAX
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
@@ -69,6 +71,26 @@ async def test_an_oversized_response_is_never_built(node: Node, steps: list[Any]
     assert "--list-bytes-max" in refused.json["detail"]
     assert len(node.consensus.proposed) == logged
     assert (await transact(node, *[GET] * 8)).status == 200
+
+
+async def test_a_long_sorted_read_is_measured_off_the_event_loop(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.consensus.keep_history(level=WITH_UNLIMITED_KEYS)
+    for key in "ab":
+        await node.http("PUT", f"/v1/kv/{key}", LARGE)
+    threads, matching = set(), GetRange.matching
+    monkeypatch.setattr("raftkv.service.reads.queries.RANGE_KEYS_MAX", 1)
+    monkeypatch.setattr(
+        GetRange,
+        "matching",
+        lambda *arguments: threads.add(threading.current_thread()) or matching(*arguments),
+    )
+    newest = {"get": {"prefix": "", "order": "mod_revision", "descending": True, "limit": 1}}
+    assert (await transact(node, *[newest] * 8)).status == 200
+    assert (await transact(node, *[newest] * 10)).status == 400
+    assert threads
+    assert threading.current_thread() not in threads
 
 
 async def test_a_transactions_writes_count_toward_its_response_size(node: Node) -> None:

@@ -52,13 +52,17 @@ class Queries:
     async def run(self, command: Command, deadline: Deadline) -> Result:
         """Runs a command that only reads on this node's state, without the log."""
         machine = self._consensus.machine
-        self._admission.check_response_size(command, command.response_bytes(Incoming(machine)))
         if machine.level < WITH_UNLIMITED_KEYS or command.range_keys(machine) <= RANGE_KEYS_MAX:
+            self._admission.check_response_size(command, command.response_bytes(Incoming(machine)))
             command = await self._with_cold_values(command, deadline)
             machine = self._consensus.machine
             result = command.apply(machine, machine.revision)
         else:
             async with self._long_read:
+                # Measuring a sorted or filtered read takes as long as running it.
+                incoming = Incoming(copy_of_items(self._consensus.machine))
+                size_bytes = await asyncio.to_thread(command.response_bytes, incoming)
+                self._admission.check_response_size(command, size_bytes)
                 command = await self._with_cold_values(command, deadline)
                 result = (await read_transaction(self._consensus.machine, command)).result
         if not self._consensus.machine.objects.count:
