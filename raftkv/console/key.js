@@ -1,16 +1,16 @@
 // The page of one key: its value and history. Saving never overwrites another client's change unasked.
 
-import { follow, read, readKeys, transfer, write } from './api.js';
+import { Problem, follow, read, readKeys, transfer, write } from './api.js';
 import { choose } from './dialogs.js';
 import { sideBySide, differenceOf } from './difference.js';
 import { Part, make } from './elements.js';
 import { chooseFile, download, imageUrl } from './files.js';
 import { pathHeading } from './folder.js';
-import { folderAddress, visibleKey } from './names.js';
+import { folderAddress, parameter, visibleKey } from './names.js';
 import { pulse } from './pulse.js';
 import { may } from './session.js';
 import { counted, moment, seconds, bytes as size } from './units.js';
-import { bytesOf, textOf } from './values.js';
+import { bytesOf, print, textOf } from './values.js';
 import './changes.js';
 import './editor.js';
 
@@ -202,11 +202,10 @@ class KeyPage extends Part {
   /** Writes the edit if the key is still at the revision of `base`. */
   async put(base) {
     const { bytes, type } = this.editor;
-    const query = { key: this.key, if_revision: base.revision, lease: base.lease };
     this.say('Saving…');
     this.editor.inert = true; // Anything typed now would be lost.
     try {
-      const { revision } = await write('PUT', '/v1/kv', query, { body: bytes, type });
+      const { revision } = await putIfUnchanged(this.key, base, bytes, type);
       this.saved({ ...base, large: null, bytes, type, revision, version: base.version + 1 });
     } catch (problem) {
       if (problem.code !== 'precondition_failed') throw unsaved(problem);
@@ -331,6 +330,23 @@ class KeyPage extends Part {
     this.editor.show(bytesOf(item), item.content_type, false);
     return this.save();
   }
+}
+
+/** Writes a value if the key is still at `revision`. A transaction takes the longer values that etcd's API stores. */
+async function putIfUnchanged(key, { revision, lease }, bytes, type) {
+  try {
+    return await write('PUT', '/v1/kv', { key, if_revision: revision, lease }, { body: bytes, type });
+  } catch (problem) {
+    if (problem.code !== 'value_too_large') throw problem;
+  }
+  const named = Object.fromEntries([parameter('key', key)]);
+  const body = JSON.stringify({
+    compare: [{ ...named, target: 'mod_revision', op: '==', value: revision }],
+    success: [{ put: { ...named, base64: print('base64', bytes), content_type: type, lease } }],
+  });
+  const result = await write('POST', '/v1/txn', {}, { body, type: 'application/json' });
+  if (!result.succeeded) throw new Problem(412, { code: 'precondition_failed' });
+  return result;
 }
 
 const unsaved = ({ message, outcome }) =>

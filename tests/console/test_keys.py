@@ -283,6 +283,20 @@ def test_a_deleted_value_is_restored_from_the_history(
     assert client.get("app/restored").value == b"worth keeping"
 
 
+def test_a_value_that_is_too_long_for_a_put_is_restored(
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
+) -> None:
+    value = b"x" * ((1 << 20) + 1)  # etcd's API stores it
+    client.txn(success=[{"put": {"key": "app/long", "value": value}}])
+    client.delete("app/long")
+    page = open_page(nodes.api_url("n1"), key="app/long")
+    page.locator("summary", has_text="deleted").click()
+    page.get_by_role("button", name="Restore the deleted value…").click()
+    page.get_by_role("dialog").get_by_role("button", name="Save", exact=True).click()
+    expect(page.get_by_text("Saved as revision")).to_be_visible()
+    assert client.get("app/long").value == value
+
+
 def test_an_unsaved_edit_survives_navigation(
     nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:

@@ -276,3 +276,24 @@ def test_the_largest_value_that_etcds_api_stores_can_be_imported(kv, client, tmp
     assert client.get("copy/big").value == value
     with pytest.raises(BadRequest, match=f"at most {ETCD_VALUE_BYTES_MAX} are allowed"):
         client.txn(success=[{"put": {"key": "big", "value": value + b"x"}}])
+
+
+@pytest.mark.parametrize("is_overwritten", [False, True])
+def test_the_largest_value_that_etcds_api_stores_can_be_edited(
+    kv, client, monkeypatch, tmp_path, is_overwritten
+):
+    old, new = b"o" * ETCD_VALUE_BYTES_MAX, b"n" * ETCD_VALUE_BYTES_MAX
+    lease = client.grant_lease(60)
+    client.txn(success=[{"put": {"key": "big", "value": old, "content_type": "text/plain", "lease": lease}}])
+
+    def edit(filename: str) -> None:
+        Path(filename).write_bytes(new)
+        if is_overwritten:
+            client.put("big", "theirs", content_type="text/plain", lease=lease)
+
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr("click.edit", edit)
+    assert kv("edit", "big").exit_code == (4 if is_overwritten else 0)
+    (item,) = client.list("big")
+    assert (item.content_type, item.lease) == ("text/plain", lease)
+    assert item.value == (b"theirs" if is_overwritten else new)

@@ -13,6 +13,7 @@ import shlex
 import sys
 import tempfile
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -20,7 +21,8 @@ from cluster.commands.arguments import bytes_of
 from cluster.commands.connection import with_client
 from cluster.commands.keys.key_completion import complete_key
 from cluster.commands.output import escaped, print_done
-from raftkv.client import NotFound, SyncClient
+from raftkv.client import Compare, NotFound, PreconditionFailed, Problem, Put, SyncClient, Written
+from raftkv.config.limits import ETCD_VALUE_BYTES_MAX, LIMIT_BY_NAME
 
 
 @click.command(
@@ -51,13 +53,7 @@ def edit(key: str, client: SyncClient) -> None:
     try:
         new = _edited(draft, old)
         if new != old:
-            done = client.put(
-                key,
-                new,
-                if_revision=stored["mod_revision"],
-                content_type=stored["content_type"],
-                lease=stored.get("lease"),
-            )
+            done = _save(client, key, new, stored)
             print_done("table", revision=done.revision, created=done.created)
         else:
             click.echo("nothing was changed", err=True)
@@ -68,6 +64,20 @@ def edit(key: str, client: SyncClient) -> None:
             _report_draft(key, draft)
         raise
     draft.unlink()
+
+
+def _save(client: SyncClient, key: str, new: bytes, stored: dict[str, Any]) -> Written:
+    """Raises PreconditionFailed if the key is no longer as it was `stored`."""
+    revision, content_type, lease = stored["mod_revision"], stored["content_type"], stored.get("lease")
+    if len(stored["value"]) <= LIMIT_BY_NAME["value_bytes_max"].default or len(new) > ETCD_VALUE_BYTES_MAX:
+        return client.put(key, new, if_revision=revision, content_type=content_type, lease=lease)
+    # etcd's API stores longer values than a put does, and so does a transaction.
+    unchanged = Compare(key, "mod_revision", "==", revision)
+    result = client.txn([unchanged], [Put(key, new, content_type, lease=lease)])
+    if not result.succeeded:
+        detail = f"the key has changed since revision {revision}; nothing was written"
+        raise PreconditionFailed(Problem(412, "precondition_failed", detail, "not_applied", False), None)
+    return Written(result.revision, created=False)
 
 
 def _draft(key: str, value: bytes) -> Path:
