@@ -62,6 +62,7 @@ class Applying:
     """The call from the log that is running. Other threads may make calls of their own meanwhile."""
 
     thread: int
+    encoded: bytes
     version: int  # for its nested calls
     origins: Origins | None  # None only if the rule is NESTED
     rule: Rule
@@ -108,7 +109,8 @@ class Applier:
         method = self._method_of(call)
         writer_version = self.version.chosen if version is None else version
         # Whatever was assumed, the writer had at least the version of the method that it called.
-        applying = Applying(threading.get_ident(), max(method.ver, writer_version), origins, rule, is_replay)
+        nested_version = max(method.ver, writer_version)
+        applying = Applying(threading.get_ident(), encoded, nested_version, origins, rule, is_replay)
         result, error = self._run(call, method, applying)
         if applying.missing_version is not None:
             raise applying.missing_version

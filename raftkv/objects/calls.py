@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 import logging
+import re
 import types
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import lru_cache, wraps
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftkv.objects.log import ReplicaError
 from raftkv.objects.pysyncobj_adapter import (
@@ -34,6 +36,8 @@ log = logging.getLogger("raftkv.objects")
 
 # PySyncObj's form: it takes the result, and a FAIL_REASON or the exception that the method raised.
 Callback = Callable[[Any, Any], object]
+
+_NAMES: Final = re.compile(rb'\["(?:list|tuple)",("(?:[^"\\]|\\.)*"),("[^"]*")')  # at the start of a call
 
 
 class LoggedCall(NamedTuple):
@@ -77,6 +81,15 @@ def decode_call(codec: Codec, encoded: bytes) -> LoggedCall:
         case (str(name), str(method), tuple(args), dict(kwargs)):
             return LoggedCall(name, method, args, kwargs, fitted_in_writer=isinstance(fields, list))
     raise ReplicaError("the log has an entry that is not a call")
+
+
+def method_called_by(encoded: bytes) -> str:
+    """Returns a name such as `jobs.put`, without decoding the arguments. It is empty for a damaged call."""
+    with suppress(ValueError):
+        if match := _NAMES.match(encoded):
+            name, versioned = map(json.loads, match.groups())
+            return f"{name}.{versioned.rpartition('_v')[0]}"
+    return ""
 
 
 @lru_cache(maxsize=4096)

@@ -140,7 +140,7 @@ class Interceptor:
             elif applying.rule is Rule.DECLARED:
                 hook = running_hook()
             else:
-                hook = self._guesser.running_hook(f"{name}.{method.origName}", applying.rule, is_hook=is_hook)
+                hook = self._guesser.running_hook(f"{name}.{method.origName}", applying, is_hook=is_hook)
             if hook is not None:
                 return self._send_for_hook(_Request(name, chosen, args, kwargs, options), applying, hook)
             return body_of(self._applier.nested_method(applying, name, versions))(consumer, *args, **kwargs)
@@ -172,7 +172,7 @@ class Interceptor:
             return applying.origins.next_for(
                 (hook.name, self._process if hook.each_process else None), target
             )
-        identity = self._process if applying.rule is Rule.GUESSED_EACH else hook.identity()
+        identity = self._process if hook.each_process else hook.identity()
         return applying.origins.next_for(identity, (*target, request.args, request.kwargs))
 
     def _prepare(self, request: _Request) -> tuple[bytes, Call]:

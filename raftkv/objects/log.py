@@ -80,6 +80,7 @@ class Rule(Enum):
     NESTED = "~no-hooks"  # none
     GUESSED_ONCE = "~once"  # those that `older/` finds; equal ones of several processes count as one
     GUESSED_EACH = "~each"  # the same, but they count for each process
+    GUESSED = ""  # one of those two: releases 0.3.0 and 0.4.0 wrote no mark. It fits any id, so it is last
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,11 +100,10 @@ class Entry:
         return token
 
     @property
-    def rule(self) -> Rule | None:
-        """None for the guesses of releases 0.3.0 and 0.4.0, which have no mark."""
+    def rule(self) -> Rule:
         if self.version is None:
             return Rule.NESTED
-        return next((rule for rule in Rule if rule.value in self.id), None)
+        return next(rule for rule in Rule if rule.value in self.id)
 
     @property
     def version(self) -> int | None:

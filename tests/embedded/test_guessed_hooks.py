@@ -16,6 +16,7 @@ from raftkv.client import Client
 from raftkv.client.responses import Unavailable, transient
 from raftkv.objects import HookWarning, Replica, hook, replica
 from raftkv.objects.log import Entry, Log
+from raftkv.objects.state.codec import Codec
 from tests.embedded.memory_store import MemoryStore
 from tests.seeds import seeds
 
@@ -238,16 +239,20 @@ async def deliveries(store: MemoryStore, *, hooks=None, declare=lambda function:
     return len(two.notes) - before
 
 
-@pytest.mark.parametrize(
-    ("entry", "hooks", "count"),
-    [
-        (Entry(1, "token.0", []), None, 2),
-        (Entry(1, "token.0", []), True, 1),
-        (Entry(1, "token.0", [], origins={0: "origin"}), None, 1),
-        (Entry(1, "token~checkpoint.0", []), None, 1),
-    ],
-    ids=["0.3.0", "chosen", "0.4.0 with an origin", "0.4.0 with a checkpoint"],
-)
+ANNOUNCE = Codec().encode(["it", "announce_v0", (0,), {}])
+NOTE = Codec().encode(["it", "note_v0", ("sent",), {}])
+OLDER_LOGS = {
+    "0.3.0 with a hook's call": (Entry(1, "token.0", [ANNOUNCE, NOTE]), None, 2),
+    "0.3.0 with a checkpoint": (Entry(1, "token.0", [], starts_checkpoint=True), None, 2),
+    "chosen": (Entry(1, "token.0", [ANNOUNCE, NOTE]), True, 1),
+    "0.4.0 with a hook's call": (Entry(1, "token.0", [ANNOUNCE, NOTE], origins={1: "origin"}), None, 1),
+    "0.4.0 with a checkpoint": (Entry(1, "token~checkpoint.0", [ANNOUNCE, NOTE]), None, 1),
+    "no hook's call": (Entry(1, "token.0", [ANNOUNCE]), None, 1),
+    "a call that no hook can have made": (Entry(1, "token.0", [NOTE, ANNOUNCE]), None, 1),
+}
+
+
+@pytest.mark.parametrize(("entry", "hooks", "count"), OLDER_LOGS.values(), ids=OLDER_LOGS)
 async def test_a_prefix_keeps_counting_as_its_release_did(store, monkeypatch, entry, hooks, count) -> None:
     monkeypatch.setattr(replica, "SEGMENT_ENTRIES_MAX", 2)
     monkeypatch.setattr(replica, "ENTRY_OVERHEAD_BYTES", 5000)  # so that each segment has a checkpoint
@@ -255,6 +260,17 @@ async def test_a_prefix_keeps_counting_as_its_release_did(store, monkeypatch, en
     assert await deliveries(store, hooks=hooks) == count
     assert [await deliveries(store) for _ in range(3)] == [count] * 3
     assert await store.get("app/log/000000000001") is None, "the rule has outlived the release's entries"
+
+
+@pytest.mark.parametrize(("origins", "is_of_0_3_0"), [({}, True), ({0: "origin"}, False)])
+async def test_the_advice_during_a_replay_knows_the_whole_log(store, origins, is_of_0_3_0) -> None:
+    await Log(store, "app").append(Entry(1, "cause.0", [ANNOUNCE]), 0)
+    await Log(store, "app").append(Entry(1, "effect.0", [NOTE], origins=origins), 1)
+    (board := Board()).hooks.append(listener(board))
+    with pytest.warns(HookWarning) as caught:
+        async with Replica(store, "app", {"it": board}):
+            pass
+    assert ["each_process=True" in str(each.message) for each in caught] == [is_of_0_3_0]
 
 
 async def test_a_guess_warns_once_with_the_function_and_the_line_to_add(store) -> None:

@@ -26,8 +26,9 @@ _COMPREHENSIONS: Final = frozenset(("<listcomp>", "<dictcomp>", "<setcomp>"))
 class GuessedHook:
     """A hook that is making a replicated call. `frames` is the stack from the hook to that call."""
 
-    def __init__(self, frames: Sequence[FrameType]) -> None:
+    def __init__(self, frames: Sequence[FrameType], *, each_process: bool = False) -> None:
         self._frames = frames
+        self.each_process = each_process
 
     def identity(self) -> list[str]:
         """Returns a digest of each function. The first use of a function compiles its source file."""

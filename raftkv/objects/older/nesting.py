@@ -13,12 +13,13 @@ from __future__ import annotations
 import dis
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from functools import lru_cache, partial
+from functools import lru_cache
 from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 from raftkv.objects import hooks
-from raftkv.objects.applier import Applier
+from raftkv.objects.applier import Applier, Applying
+from raftkv.objects.calls import method_called_by
 from raftkv.objects.log import Rule
 from raftkv.objects.older.definitions import GuessedHook
 from raftkv.objects.older.rules import HookRule, Place
@@ -48,24 +49,28 @@ class HookGuesser:
         """
         return _Method(inside, outside, self._is_inside)
 
-    def running_hook(self, method: str, rule: Rule, *, is_hook: bool) -> GuessedHook | None:
+    def running_hook(self, method: str, applying: Applying, *, is_hook: bool) -> GuessedHook | None:
         """Returns the hook that is calling `method`, or None if the call is nested. Only an override may call
-        this, and only directly, while an entry with that `rule` is being applied."""
-        warn = partial(self._hook_rule.warn_of_guess, rule=rule, is_declared=hooks.running_hook() is not None)
+        this, and only directly."""
         frames = _application_frames(Applier.apply.__code__)
         for depth in range(1, len(frames)):  # The first frame is that of the method itself.
             frame, callers = frames[depth], frames[:depth]
             is_own = self._is_in_class(frame) or any(_refers_to(caller, frame) for caller in callers)
             if not is_own:
-                warn(_place_of(frame), is_hook=True)
-                return GuessedHook(frames[depth:])
+                return self._guessed(_place_of(frame), frames[depth:], method, applying)
         caller = _outside_declarations(sys._getframe(2))
         if is_hook:  # The override is itself the hook, so its caller's frame identifies the call.
-            warn(_place_of(caller)._replace(name=method), is_hook=True)
-            return GuessedHook([caller])
+            return self._guessed(_place_of(caller)._replace(name=method), [caller], method, applying)
         if hooks.running_hook() is not None:
-            warn(_place_of(caller), is_hook=False)
+            self._hook_rule.warn_of_guess(_place_of(caller), Rule.NESTED, is_declared=True)
         return None
+
+    def _guessed(self, place: Place, frames: list[FrameType], method: str, applying: Applying) -> GuessedHook:
+        rule = applying.rule
+        if rule is Rule.GUESSED:
+            rule = self._hook_rule.release.rule_for_hook(method_called_by(applying.encoded), method)
+        self._hook_rule.warn_of_guess(place, rule, is_declared=hooks.running_hook() is not None)
+        return GuessedHook(frames, each_process=rule is Rule.GUESSED_EACH)
 
     def _is_inside(self) -> bool:
         """Whether a method is looked up during a replicated call, or by the code of the objects' classes.

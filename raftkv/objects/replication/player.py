@@ -8,6 +8,7 @@ Nothing here awaits, so other tasks always see objects that agree with the posit
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,7 +16,7 @@ from raftkv.client.compat import Compat
 from raftkv.client.watching import Update
 from raftkv.objects.consumers import Consumers
 from raftkv.objects.hooks import Origins
-from raftkv.objects.log import NO_SEGMENT, VALUE_BYTES, Contents, Entry, LogParser, Rule, Sizes
+from raftkv.objects.log import NO_SEGMENT, VALUE_BYTES, Contents, Entry, LogParser, Sizes
 from raftkv.objects.older.rules import HookRule
 from raftkv.objects.replication.checkpointer import Checkpointer
 from raftkv.objects.replication.outbox import Applied, Outbox
@@ -101,6 +102,7 @@ class Player:
         elif entry is not None:
             if entry.starts_checkpoint:
                 self._log_bytes = 0
+            self._study([entry])
             self._apply(entry)
         self.revision = update.revision
 
@@ -116,10 +118,14 @@ class Player:
             disputed = {dispute.segment for dispute in self._parser.disputes_in(listing.changes)}
             self._start_over(contents, is_disputed=contents.first_segment in disputed)
         self._checkpoint_bytes = len(contents.checkpoint or b"")
+        self._study(entries)
         for entry in entries:
             # Only the checkpoint of the open segment may still arrive.
             is_open = entry.segment == entries[-1].segment
             self._apply(entry, compares=is_open and entry.segment > contents.first_segment)
+
+    def _study(self, entries: Sequence[Entry]) -> None:
+        self._hook_rule.release.study(entries, has_candidates=self._consumers.has_candidates)
 
     def _start_over(self, contents: Contents, *, is_disputed: bool) -> None:
         """Moves the objects and the position to just before the first stored entry."""
@@ -132,14 +138,14 @@ class Player:
     def _apply(self, entry: Entry, *, compares: bool = True) -> None:
         """Applies an entry. If it announces a checkpoint, the state is captured first: to save it if the
         entry is this process's, and otherwise, with `compares`, to compare it with the writer's."""
-        rule = self._hook_rule.note_entry(entry)
+        self._hook_rule.note_entry(entry)
         is_own = self._outbox.is_own(entry)
         if entry.starts_checkpoint and is_own:
             self._checkpointer.begin_checkpoint(entry.segment)
         elif compares and entry.starts_checkpoint:
             self._checkpointer.begin_comparison(entry.segment)
         self._advance_past(entry)
-        self._run_calls(entry, rule)
+        self._run_calls(entry)
 
     def _advance_past(self, entry: Entry) -> None:
         if entry.segment != self.segment.number:
@@ -150,9 +156,9 @@ class Player:
         self._log_bytes += size
         self._last_entry = entry.id
 
-    def _run_calls(self, entry: Entry, rule: Rule) -> None:
+    def _run_calls(self, entry: Entry) -> None:
         """Runs the entry's calls, and passes on the outcomes of those that this process waits for."""
-        version = entry.version
+        version, rule = entry.version, entry.rule
         for number, encoded in enumerate(entry.calls):
             origins = Origins(entry.id, number)
             result, error = self._consumers.apply(
