@@ -129,8 +129,13 @@ def authorize_forwarded(service: KVService, guard: Guard, owner: str, command: C
     caller = guard.by_id(owner)
     guard.check_time(caller)
     command.permit(caller)
-    for lease in {command.lease} if isinstance(command, EndLease) else set(command.leases()):
+    for lease in leases_used_by(command):
         _check_lease_keys(service, caller, lease)
+
+
+def leases_used_by(command: Command) -> set[int]:
+    """Returns the leases that the command ends, renews or attaches keys to."""
+    return {command.lease} if isinstance(command, EndLease) else set(command.leases())
 
 
 def audit_request(request: Request, status: int) -> None:

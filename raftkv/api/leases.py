@@ -97,4 +97,5 @@ async def visible_keys(request: Request, lease: int) -> list[Key]:
         for keys in steps:
             visible += (key for key in keys if request.caller.may("read", key))
             await turns.take_next(request)
+            request.recheck_rights()
     return visible

@@ -88,12 +88,13 @@ async def check_work(
 
 async def range_turn(request: Request, command: Command) -> int:
     """Waits for the caller's turn if the write scans many keys, and returns their number, or else 0. Raises
-    like `check_work` and `take_for_write`."""
+    like `check_work`, `take_for_write` and `Request.recheck_rights`."""
     keys = many_range_keys(request, command) if request.service.accepts_writes else 0
     if not keys:
         return 0
     keys = await check_work(request, command, keys)
     await take_for_write(request)
+    request.recheck_rights()
     request.pipeline.turns.keep(keys * SECONDS_PER_KEY)
     return keys
 

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from raftkv.api import turns
-from raftkv.api.authorization import permit, permit_lease
+from raftkv.api.authorization import leases_used_by, permit, permit_lease
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, NotReady
 from raftkv.kv.operations import Command, Condition, Fenced, KeyWrites, Put
@@ -53,6 +53,7 @@ async def write(
     if key is not None and attempt:
         key = b"%b\0%d" % (key, attempt)
     extra = b"" if conditions is None else conditions.fingerprint
+    caller = request.caller
     if key is None or size_bytes <= HASHED_BYTES_MAX:
         command = prepare(request, command, key, extra=extra, requested=requested)
     else:
@@ -61,6 +62,10 @@ async def write(
     if conditions is not None and conditions.revisions:
         command = await choose_revision(request, command, conditions.revisions)
     scanned = await turns.range_turn(request, command)
+    request.recheck_rights()  # Any of the steps above may have waited.
+    if request.caller is not caller:
+        for lease in leases_used_by(command):
+            permit_lease(request, lease)
     applied = await request.service.write(
         command,
         deadline=request.deadline,

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from raftkv.api.scheduler import Scheduler
 from raftkv.config.limits import Limits
 from raftkv.kv.leases import LeaseTable
 from raftkv.kv.operations import Command, GrantLease, LeasedPut, Put, SetRole, users
@@ -104,6 +105,62 @@ async def test_a_read_at_its_barrier(team: Team, grants, goes_on, method, target
     team.node.consensus._confirm_leadership = change_role_meanwhile
     reply = await team.http(method, target, body)
     assert (b"classified" in reply.body, b'"forbidden"' in reply.body) == (goes_on, not goes_on)
+
+
+def change_role_in_turn(team: Team, grants: tuple[Grant, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes every write over a range wait for a turn, and changes the role during each such wait."""
+
+    async def take(*_: object, **__: object) -> None:
+        team.set_role(*grants)
+
+    monkeypatch.setattr("raftkv.api.turns.RANGE_KEYS_LONG", 0)
+    monkeypatch.setattr(Scheduler, "take", take)
+
+
+@pytest.mark.interpreted
+@CHANGES
+@pytest.mark.parametrize(
+    ("method", "target", "body"),
+    [
+        ("DELETE", "/v1/kv?prefix=a/", None),
+        ("DELETE", "/v1/leases/1", None),
+        ("POST", "/v1/txn", b'{"success": [{"delete": {"prefix": "a/"}}]}'),
+        ("POST", "/v1/batch?lock=a/job&token={token}", b'{"op": "delete", "key": "a/job/1"}\n'),
+    ],
+)
+async def test_a_write_in_its_turn(team: Team, grants, goes_on, method, target, body, monkeypatch) -> None:
+    team.run(GrantLease(60_000, 1))
+    team.run(LeasedPut(b"a/job/1", b"", lease=1))
+    machine = team.node.service.machine
+    change_role_in_turn(team, grants, monkeypatch)
+    reply = await team.http(method, target.format(token=machine.revision), body)
+    assert (machine.keys, b'"forbidden"' in reply.body) == (int(not goes_on), not goes_on)
+
+
+@CHANGES
+async def test_a_write_that_looks_up_a_revision(team: Team, grants: tuple[Grant, ...], goes_on: bool) -> None:
+    team.run(Put(b"a/k", b"old"))
+    revision = team.node.service.machine.revision
+
+    async def change_role_meanwhile() -> None:
+        team.set_role(*grants)
+
+    team.node.consensus._confirm_leadership = change_role_meanwhile
+    reply = await team.http("PUT", "/v1/kv/a/k", b"new", {"If-Match": f'"{revision}", "999"'})
+    assert reply.status == (200 if goes_on else 403)
+
+
+@pytest.mark.interpreted
+@CHANGES
+async def test_a_count_of_usage(team: Team, grants: tuple[Grant, ...], goes_on: bool, monkeypatch) -> None:
+    team.run(Put(b"a/k", b""))
+
+    async def take(*_: object, continuation: bool = False) -> None:
+        if continuation:
+            team.set_role(*grants)
+
+    monkeypatch.setattr(Scheduler, "take", take)
+    assert (await team.http("GET", "/v1/usage?prefix=a/")).status == (200 if goes_on else 403)
 
 
 @CHANGES

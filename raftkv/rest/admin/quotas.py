@@ -68,8 +68,9 @@ async def get_usage(request: Request) -> Response:
 
 
 async def _next_turn(request: Request) -> None:
-    """Raises once nobody waits for the result any more."""
+    """Raises once nobody waits for the result any more, or the caller may no longer see it."""
     await turns.take_next(request)
+    request.recheck_rights()
     if request.connection.gone:
         raise ConnectionResetError("the client is gone")
     if not seconds_until(request.deadline):
@@ -86,6 +87,7 @@ def _described(prefix: bytes, usage: Usage) -> schemas.PrefixUsage:
 async def get_client_usage(request: Request) -> Response:
     await no_body(request)
     await turns.take(request)  # It visits every connection.
+    request.recheck_rights()
     machine, pipeline = request.service.machine, request.pipeline
     clients = []
     for client, usage in sorted(usage_by_client(machine, pipeline.ledger, pipeline.turns).items()):

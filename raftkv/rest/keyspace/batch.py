@@ -163,12 +163,14 @@ class BatchRunner:
     async def _write_in_turn(self, line: Line, operation: Fenced) -> None:
         """Writes a line whose lock has many keys. Every node scans them all, so it waits for the caller's
         turn."""
+        request = self._request
         try:
-            keys = await turns.range_turn(self._request, operation)
-        except Overloaded as error:
-            self._window.add_response(_error_line(self._request, error))
+            keys = await turns.range_turn(request, operation)
+        except RaftkvError as error:
+            request.admission.audit_denial(request.caller, request.log_name, error, request.request_id)
+            self._window.add_response(_error_line(request, error))
             return
-        turns.charge(self._request, keys=keys)
+        turns.charge(request, keys=keys)
         self._write([line])
         await self._window.wait_for_responses()
 
