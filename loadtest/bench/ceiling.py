@@ -55,9 +55,7 @@ class ConstantService:
         self.reads = self.writes = self.consensus = self
         self._applied = Applied(REVISION, Written(REVISION, False))
 
-    def read_barrier_soon(
-        self, freshness: Freshness, done: Callable[[Any], None], *, deadline: float
-    ) -> None:
+    def read_barrier_soon(self, freshness: Freshness, done: Callable[[Any], None], **options: object) -> None:
         done(None)
 
     def write_soon(self, commands: Sequence[Command], done: Done, **options: object) -> int:

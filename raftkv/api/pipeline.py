@@ -237,7 +237,7 @@ class Pipeline(RequestPipeline):
             return await plan()
         if plan.operation is not None:
             permit(request, plan.operation)
-        await self.service.read_barrier(plan.freshness, deadline=request.deadline)
+        await request.read_barrier(plan.freshness)
         response = await _lookup_in_turn(request, plan)
         return response if isinstance(response, Response) else await response()
 
@@ -352,7 +352,10 @@ class Pipeline(RequestPipeline):
         reads = self.service.reads
         others = reads.in_flight
         reads.read_barrier_soon(
-            plan.freshness, partial(self._fresh, request, plan), deadline=request.base_deadline
+            plan.freshness,
+            partial(self._fresh, request, plan),
+            deadline=request.base_deadline,
+            owner=request.caller.id,
         )
         if not self._consensus.machine.objects.count:  # No value is cold.
             return
@@ -594,7 +597,7 @@ async def _relay_to_leader(request: Request, relay: Relay) -> Response | Streame
     route = request.route
     if not request.endpoint.is_native and (route.access, route.effect) == ("cluster", "write"):
         with suppress(RaftkvError):  # the change is made in any case
-            await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+            await request.read_barrier(LINEARIZABLE)
     return response
 
 

@@ -26,7 +26,7 @@ async def read_barrier(request: Request, *, is_long: bool = True) -> None:
             "consistency=stale"
         )
     request.add_header("Raftkv-Consistency", freshness.consistency)
-    await request.service.read_barrier(freshness, deadline=request.deadline)
+    await request.read_barrier(freshness)
     if is_long:
         await turns.take(request)
     request.recheck_rights()
@@ -37,7 +37,7 @@ async def read_barrier(request: Request, *, is_long: bool = True) -> None:
 async def linearizable_read(request: Request) -> Machine:
     """Returns the state after a read barrier, whatever the query says. Raises Unauthenticated if the caller's
     token was revoked meanwhile."""
-    await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+    await request.read_barrier(LINEARIZABLE)
     request.recheck_rights()
     return request.service.machine
 

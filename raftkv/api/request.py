@@ -462,6 +462,10 @@ class Request:
                 self.permitted.permit(caller)
             self.caller = caller
 
+    def read_barrier(self, freshness: Freshness) -> Awaitable[None]:
+        """Waits until this node's state is fresh enough. Raises like `Reads.read_barrier`."""
+        return self.pipeline.service.read_barrier(freshness, deadline=self.deadline, owner=self.caller.id)
+
     def check_writable(self, *, keyed: bool = False) -> None:
         """Raises the error of `Writes.check_leads` unless this node can propose or forward a write. `keyed`
         says that the write has an idempotency key."""

@@ -76,7 +76,7 @@ async def check_work(
     transaction = command.command if isinstance(command, Fenced) else command
     if keys <= limit or not isinstance(transaction, Transaction):
         return keys
-    await request.service.read_barrier(freshness, deadline=request.deadline)
+    await request.read_barrier(freshness)
     visited = await request.service.queries.visited_keys(transaction, limit, request.deadline)
     if visited > limit:
         raise BadRequest(

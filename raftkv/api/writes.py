@@ -81,7 +81,7 @@ async def write(
 async def read_only(request: Request, command: Command, freshness: Freshness) -> Result:
     """Runs a transaction that writes nothing on this node. It is not logged, so it needs no key."""
     command = prepare(request, command)
-    await request.service.read_barrier(freshness, deadline=request.deadline)
+    await request.read_barrier(freshness)
     await turns.check_work(request, command, turns.many_range_keys(request, command), freshness)
     await turns.take(request)
     result = await request.service.queries.run(command, request.deadline)
@@ -183,7 +183,7 @@ async def choose_revision(request: Request, command: Command, revisions: tuple[i
         return msgspec.structs.replace(command, command=inner)
     assert isinstance(command, KeyWrites)
     request.check_writable()
-    await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+    await request.read_barrier(LINEARIZABLE)
     item = request.service.machine.get(command.key)
     current = 0 if item is None else item.mod_revision
     exists = None if command.condition is None else command.condition.exists

@@ -47,6 +47,7 @@ from raftkv.rest.table import handlers
 from raftkv.service import resources
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import LINEARIZABLE
+from raftkv.service.writes.dispatch import NODE_OWNER
 from raftkv.system.clock import deadline_in
 from raftkv.values.status import values_samples
 from raftkv.wire.headers import Routing
@@ -406,7 +407,7 @@ def _request_ids() -> Callable[[], str]:
 
 async def _refresh_tokens(service: KVService) -> None:
     """Waits until this node has the newest tokens."""
-    await service.read_barrier(LINEARIZABLE, deadline=deadline_in(TOKEN_REFRESH_S))
+    await service.read_barrier(LINEARIZABLE, deadline=deadline_in(TOKEN_REFRESH_S), owner=NODE_OWNER)
     if service.lacks_token:  # a new cluster creates its first token just after the first election
         raise NotReady("the cluster has no token yet; its leader creates one from --bootstrap-token-file")
 

@@ -10,6 +10,7 @@ read the state machine directly once the read barrier has found it fresh enough.
     kv_service.py     `KVService` connects the parts; `consensus.py` is what it needs from the node
     writes/           admits a write, proposes or forwards it, and reports its outcome
     reads/            the read barrier, lookups, ranges, earlier revisions and exports
+    shares.py         shares the limits on reads and writes in flight among tokens
     watches.py        schedules watchers and reports their progress; `watchers.py` has their states
     watch_feeds.py    encodes their messages, once for all watchers of a range
     leases.py         renews leases in batches

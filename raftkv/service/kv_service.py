@@ -34,7 +34,7 @@ from raftkv.service.reads.queries import Queries
 from raftkv.service.stored_values import StoredValues
 from raftkv.service.watches import Watches
 from raftkv.service.writes.admission import Admission
-from raftkv.service.writes.dispatch import GroupDone, Outcome, Writes
+from raftkv.service.writes.dispatch import NODE_OWNER, GroupDone, Outcome, Writes
 from raftkv.service.writes.idempotency import IdempotencyKeys, OutcomeExpiry
 from raftkv.system.clock import Deadline, deadline_in
 from raftkv.system.futures import callback_for
@@ -233,7 +233,7 @@ class KVService:
         status = self.consensus.status()
         if not status.ready:
             raise NotReady(status.ready_reason or "the node is not ready yet")
-        await self.read_barrier(LINEARIZABLE, deadline=deadline)
+        await self.read_barrier(LINEARIZABLE, deadline=deadline, owner=NODE_OWNER)
         if self.lacks_token:
             raise NotReady(
                 "the cluster has no token yet, so all requests are denied: its leader creates the first "

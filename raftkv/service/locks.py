@@ -292,7 +292,7 @@ class _Waiter:
             if request.manages_lease:
                 self._note_renewal(began, await service.leases.renew(request.lease, deadline=deadline))
             else:
-                await service.read_barrier(LINEARIZABLE, deadline=deadline)
+                await service.read_barrier(LINEARIZABLE, deadline=deadline, owner=request.owner)
         except (*_UNAVAILABLE, Overloaded):
             self._note_unavailable()
             if self._gives_up():

@@ -71,7 +71,7 @@ async def authenticate(request: Request, message: pb.AuthenticateRequest) -> pb.
 async def _sign_in_as_token(request: Request, message: pb.AuthenticateRequest) -> str | None:
     """Returns the token whose id and secret were sent, or None. Needs no leader if this node knows it."""
     if request.admission.guard is None:  # This node may not have applied `auth enable` yet.
-        await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+        await request.read_barrier(LINEARIZABLE)
     guard = request.admission.guard
     if guard is None:
         raise EtcdError(errors.NO_AUTH)
@@ -85,7 +85,7 @@ async def _sign_in_as_token(request: Request, message: pb.AuthenticateRequest) -
 
 async def _sign_in_as_user(request: Request, message: pb.AuthenticateRequest) -> str | None:
     """Returns a token for the user, or None if the name or the password is wrong."""
-    await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+    await request.read_barrier(LINEARIZABLE)
     guard = request.admission.guard
     if guard is None:
         raise EtcdError(errors.NO_AUTH)
@@ -115,7 +115,7 @@ async def _sign_in_as_user(request: Request, message: pb.AuthenticateRequest) ->
 
 async def status(request: Request, message: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
     if not request.admission.required:
-        await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+        await request.read_barrier(LINEARIZABLE)
     return pb.AuthStatusResponse(
         header=header(request.service),
         enabled=request.admission.guard is not None,

@@ -154,10 +154,9 @@ async def put_keeping(request: Request, message: pb.PutRequest) -> bytes:
 async def write_keeping(request: Request, make: Callable[[Find], Command], *, size_bytes: int) -> Result:
     """Writes a command with puts that keep a value or a lease. `make` builds it from the keys' current items,
     and is called again whenever one of them has changed before the write."""
-    service = request.service
     for attempt in range(ATTEMPTS_MAX):
         request.check_writable()
-        await service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+        await request.read_barrier(LINEARIZABLE)
         command = await _make_with_values(request, make)
         requested = make(find_nothing)
         try:

@@ -101,7 +101,7 @@ async def _acquire(request: Request, name: bytes, lease: int, value: bytes | Non
 async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderResponse:
     prefix = lock_prefix(message.name)
     permit(request, _read_of(prefix))
-    await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+    await request.read_barrier(LINEARIZABLE)
     await turns.take(request)
     request.recheck_rights()
     claim = request.service.lock_queues.claim(prefix)
@@ -122,7 +122,7 @@ def observe(request: Request, message: pb.LeaderRequest) -> AsyncGenerator[pb.Le
 
 async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse, None]:
     service = request.service
-    await service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+    await request.read_barrier(LINEARIZABLE)
     holders = Holders(prefix)
     while not request.body.abandoned():
         if service.watches.closing:  # a stream that ends with OK would tell the client not to come back

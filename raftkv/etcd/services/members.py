@@ -28,7 +28,7 @@ RETRY_S: Final = 0.05  # between attempts, while another change is in flight
 
 async def list_members(request: Request, message: pb.MemberListRequest) -> pb.MemberListResponse:
     if message.linearizable:
-        await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+        await request.read_barrier(LINEARIZABLE)
     return pb.MemberListResponse(header=header(request.service), members=_members(request.service))
 
 

@@ -201,7 +201,7 @@ async def _read(request: Request, message: RangeRequest) -> _Unencoded:
     permit(request, get_range(message))
     service = request.service
     freshness = Freshness("stale" if message.serializable else "linearizable")
-    await service.read_barrier(freshness, deadline=request.deadline)
+    await request.read_barrier(freshness)
     if message.range_end or service.has_long_value(message.key):
         await turns.take(request)
     request.recheck_rights()

@@ -154,7 +154,7 @@ async def _transact(request: Request, message: TxnRequest, command: RangeTransac
         permit(request, command)
         if not stale:
             request.check_writable()
-            await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+            await request.read_barrier(LINEARIZABLE)
         errors = _empty_unreadable(request.service.machine, message)
         if errors:  # The message has changed.
             command = _Translator(request, keys.find_nothing).translate(message)

@@ -221,7 +221,9 @@ class BatchRunner:
     async def _get(self, key: bytes, number: int) -> bytes:
         service = self._service
         try:
-            await service.read_barrier(LINEARIZABLE, deadline=self._check_deadline())
+            await service.read_barrier(
+                LINEARIZABLE, deadline=self._check_deadline(), owner=self._request.caller.id
+            )
             self._request.recheck_rights()
             stored = await service.queries.lookup(key, self._request.deadline)
             audit_operation(self._request, Get(key), 404 if stored is None else 200)

@@ -72,7 +72,7 @@ async def catch_up_if_large(request: Request) -> None:
     else:
         is_large = body.length > limit
     if is_large:
-        await service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+        await request.read_barrier(LINEARIZABLE)
 
 
 def accepts_uploads(service: KVService) -> bool:
@@ -99,7 +99,7 @@ async def upload(request: Request, put: Put, conditions: WriteConditions) -> Upl
 
 async def _upload(request: Request, put: Put, conditions: WriteConditions) -> Uploaded:
     request.check_writable(keyed="Idempotency-Key" in request.headers)
-    await request.service.read_barrier(LINEARIZABLE, deadline=request.deadline)
+    await request.read_barrier(LINEARIZABLE)
     attempt = _Attempt(request, put, conditions)
     with _transferring(request, min(UPLOAD_BYTES, request.body.length or UPLOAD_BYTES)):
         return await attempt.run()

@@ -15,6 +15,7 @@ from typing import Literal
 
 from raftkv.errors import NotReady, Overloaded, RaftkvError, TooStale
 from raftkv.service.consensus import Consensus
+from raftkv.service.shares import Shares
 from raftkv.system.clock import Deadline
 from raftkv.system.futures import callback_for
 
@@ -40,22 +41,23 @@ LINEARIZABLE = Freshness()
 class Reads:
     """Runs the read barriers of one node.
 
-    `in_flight` counts the reads that are waiting for this node's state to be fresh enough.
+    `in_flight` counts the reads that are waiting for this node's state to be fresh enough. Its limit is
+    shared by `owner`: the id of the caller's token, empty without one, or the node's `NODE_OWNER`.
     """
 
     def __init__(self, consensus: Consensus, *, in_flight_max: int) -> None:
         self.in_flight = 0
         self._consensus = consensus
-        self._in_flight_max = in_flight_max
+        self._shares = Shares(in_flight_max)
 
-    async def read_barrier(self, freshness: Freshness, *, deadline: Deadline) -> None:
+    async def read_barrier(self, freshness: Freshness, *, deadline: Deadline, owner: str = "") -> None:
         """Waits until this node's state is fresh enough. Raises NoLeader, NotReady, TooStale, Draining or
         Overloaded."""
         self._consensus.check_formed()
         if freshness.min_revision is not None:
-            await self._wait_for_revision(freshness.min_revision, deadline)
+            await self._wait_for_revision(freshness.min_revision, deadline, owner)
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.read_barrier_soon(freshness, callback_for(future), deadline=deadline)
+        self.read_barrier_soon(freshness, callback_for(future), deadline=deadline, owner=owner)
         await future
 
     def read_barrier_soon(
@@ -64,6 +66,7 @@ class Reads:
         done: Callable[[RaftkvError | None], None],
         *,
         deadline: Deadline,
+        owner: str = "",
     ) -> None:
         """Calls `done(None)` once this node's state is fresh enough, which may be before this returns, or
         `done(error)` with NoLeader or NotReady. Does not wait for `min_revision`.
@@ -79,33 +82,40 @@ class Reads:
             self._consensus.check_formed()
             done(None)
             return
-        if self.in_flight >= self._in_flight_max:
-            raise self._overloaded()
-        self.in_flight += 1
+        self._admit(owner)
 
         def ended(error: RaftkvError | None) -> None:
-            self.in_flight -= 1
+            self._release(owner)
             done(error)
 
         try:
             self._consensus.read_soon(ended, deadline=deadline)
         except BaseException:
-            self.in_flight -= 1
+            self._release(owner)
             raise
 
-    def _overloaded(self) -> Overloaded:
-        return Overloaded(
-            f"{self.in_flight} reads are already waiting (--reads-in-flight-max {self._in_flight_max}); "
-            "try again shortly"
-        )
+    def _admit(self, owner: str) -> None:
+        """Counts a read that has to wait. Raises Overloaded."""
+        shares = self._shares
+        if self.in_flight >= shares.limit and shares.room(owner, self.in_flight) <= 0:
+            raise Overloaded(
+                f"{self.in_flight} reads are already waiting (--reads-in-flight-max {shares.limit}); "
+                "try again shortly"
+            )
+        self.in_flight += 1
+        if owner:
+            shares.add(owner, 1)
 
-    async def _wait_for_revision(self, revision: int, deadline: Deadline) -> None:
+    def _release(self, owner: str) -> None:
+        self.in_flight -= 1
+        if owner:
+            self._shares.add(owner, -1)
+
+    async def _wait_for_revision(self, revision: int, deadline: Deadline, owner: str) -> None:
         machine = self._consensus.machine
         if machine.revision >= revision:
             return
-        if self.in_flight >= self._in_flight_max:
-            raise self._overloaded()
-        self.in_flight += 1
+        self._admit(owner)
         try:
             await self._consensus.wait_revision(revision, deadline=deadline)
         except TimeoutError as error:
@@ -114,7 +124,7 @@ class Reads:
                 f"min_revision={revision} was requested"
             ) from error
         finally:
-            self.in_flight -= 1
+            self._release(owner)
 
     def _check_staleness(self, freshness: Freshness) -> None:
         if freshness.max_staleness_ms is None:

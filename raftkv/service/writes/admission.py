@@ -11,7 +11,7 @@ writes bound the node's memory when clients send faster than the cluster commits
     the size of the responses to all writes in flight       Overloaded
 
 A follower that forwards a write applies only the first check. Of several commands, only the leading ones are
-ever admitted, which keeps them in order.
+ever admitted, which keeps them in order. The limits on what is in flight are shared by token (`shares.py`).
 
 There are two exceptions. Renewals of leases are always admitted, because a lease that is renewed in time must
 survive an overload. And while nothing else is in flight, a write may exceed the limits on bytes in flight, or
@@ -34,6 +34,7 @@ from raftkv.model import Applied
 from raftkv.raft.requests.proposals import Done
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
+from raftkv.service.shares import Shares
 from raftkv.service.writes.idempotency import IdempotencyKeys, keys_of
 
 
@@ -62,7 +63,9 @@ class Admission:
         self.bytes_in_flight = 0
         self.response_bytes_in_flight = 0  # of the items that their responses will hold
 
-        self._in_flight_max = in_flight_max
+        self._slots = Shares(in_flight_max)
+        self._bytes = Shares(bytes_in_flight_max)
+        self._response_bytes = Shares(bytes_in_flight_max)
         self.bytes_in_flight_max = bytes_in_flight_max  # for commands, and separately for their responses
         self._response_bytes_max = response_bytes_max
         self.etcd_response_bytes_max = max(response_bytes_max, min(bytes_in_flight_max, RESPONSE_BYTES_MAX))
@@ -89,28 +92,32 @@ class Admission:
         if type(first) is RenewLeases:
             count = 1
         else:
-            count = self._count_with_slots(len(commands), size_bytes)
+            count = self._count_with_slots(len(commands), size_bytes, owner)
             if keys or self._capacity.bounded:
                 count = self._count_with_space(commands[:count], keys, size_bytes, owner)
         response_bytes = 0
         is_plain_put = count == 1 and type(first) is Put and not first.return_previous
         if not is_plain_put:  # That is the common case, and its response holds no item.
-            count, response_bytes = self._responses_that_fit(commands[:count])
+            count, response_bytes = self._responses_that_fit(commands[:count], owner)
         if count < len(commands):
             keys, size_bytes = keys_of(commands[:count]), size_of(commands[:count])
-        return self._reserve(Admitted(self, done, count, size_bytes, response_bytes, keys))
+        return self._reserve(Admitted(self, done, owner, count, size_bytes, response_bytes, keys))
 
-    def admit_to_forward(self, command: Command, size_bytes: int, done: Done) -> Admitted:
+    def admit_to_forward(self, command: Command, size_bytes: int, owner: str, done: Done) -> Admitted:
         """Puts a follower's command in flight, or raises Overloaded. The leader makes the other checks."""
         if type(command) is not RenewLeases:
-            self._count_with_slots(1, size_bytes)
-        return self._reserve(Admitted(self, done, count=1, size_bytes=size_bytes, response_bytes=0, keys=()))
+            self._count_with_slots(1, size_bytes, owner)
+        return self._reserve(
+            Admitted(self, done, owner, count=1, size_bytes=size_bytes, response_bytes=0, keys=())
+        )
 
     def release(self, writes: Admitted) -> None:
         """Frees what the writes have taken of the limits, and their idempotency keys."""
         self.in_flight -= writes.count
         self.bytes_in_flight -= writes.size_bytes
         self.response_bytes_in_flight -= writes.response_bytes
+        if writes.owner:
+            self._add_shares(writes, -1)
         if writes.keys:
             self.keys.end(writes.keys)
 
@@ -118,9 +125,17 @@ class Admission:
         self.in_flight += writes.count
         self.bytes_in_flight += writes.size_bytes
         self.response_bytes_in_flight += writes.response_bytes
+        if writes.owner:
+            self._add_shares(writes, 1)
         if writes.keys:
             self.keys.begin(writes.keys)
         return writes
+
+    def _add_shares(self, writes: Admitted, sign: int) -> None:
+        self._slots.add(writes.owner, sign * writes.count)
+        self._bytes.add(writes.owner, sign * writes.size_bytes)
+        if writes.response_bytes:
+            self._response_bytes.add(writes.owner, sign * writes.response_bytes)
 
     def _count_with_space(
         self, commands: Sequence[Command], keys: Sequence[Idempotency], size_bytes: int, owner: str
@@ -142,22 +157,25 @@ class Admission:
             )
         return count
 
-    def _count_with_slots(self, count: int, size_bytes: int) -> int:
+    def _count_with_slots(self, count: int, size_bytes: int, owner: str) -> int:
         """Returns how many of `count` further writes may be in flight. Raises Overloaded if none may."""
-        free = self._in_flight_max - self.in_flight
+        free = self._slots.limit - self.in_flight
+        if count <= free and self.bytes_in_flight + size_bytes <= self.bytes_in_flight_max:
+            return count  # the common case, in which shares don't matter
+        free = self._slots.room(owner, self.in_flight)
         if free <= 0:
             raise Overloaded(
                 f"{self.in_flight} writes are already waiting to be committed (--writes-in-flight-max "
-                f"{self._in_flight_max}); try again shortly"
+                f"{self._slots.limit}); try again shortly"
             )
-        if self.bytes_in_flight + size_bytes > self.bytes_in_flight_max and self.in_flight:
+        if size_bytes > self._bytes.room(owner, self.bytes_in_flight) and self.in_flight:
             raise Overloaded(
                 f"writes of {self.bytes_in_flight} bytes are already waiting to be committed "
                 f"(--write-bytes-in-flight-max {self.bytes_in_flight_max}); try again shortly"
             )
         return count if count < free else free
 
-    def _responses_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
+    def _responses_that_fit(self, commands: Sequence[Command], owner: str) -> tuple[int, int]:
         """Returns how many leading commands have responses that fit together, and their size in bytes. The
         size is computed before anything is built. Raises BadRequest or Overloaded."""
         total = 0
@@ -167,8 +185,8 @@ class Admission:
             size = command.response_bytes(Incoming(self._consensus.machine))
             if not size:
                 continue
-            in_flight_bytes = self.response_bytes_in_flight + total + size
-            exceeds_in_flight = self.in_flight > 0 and in_flight_bytes > self.bytes_in_flight_max
+            room = self._response_bytes.room(owner, self.response_bytes_in_flight)
+            exceeds_in_flight = self.in_flight > 0 and total + size > room
             if total + size <= self._response_bytes_max and not exceeds_in_flight:
                 total += size
                 continue
@@ -199,12 +217,13 @@ class Admitted:
 
     Pass `ended` to consensus as their callback. If consensus raises instead, call `Admission.release`."""
 
-    __slots__ = ("_admission", "_done", "count", "keys", "response_bytes", "size_bytes")
+    __slots__ = ("_admission", "_done", "count", "keys", "owner", "response_bytes", "size_bytes")
 
     def __init__(
         self,
         admission: Admission,
         done: Done,
+        owner: str,
         count: int,
         size_bytes: int,
         response_bytes: int,
@@ -212,6 +231,7 @@ class Admitted:
     ) -> None:
         self._admission = admission
         self._done = done
+        self.owner = owner
         self.count = count
         self.size_bytes = size_bytes
         self.response_bytes = response_bytes

@@ -295,7 +295,7 @@ class Writes:
         if self._next_forwarded is not None and owner != NODE_OWNER:
             done = partial(self._next_forwarded.ended, done)
             self._next_forwarded = None
-        admitted = self._admission.admit_to_forward(command, size_bytes, done)
+        admitted = self._admission.admit_to_forward(command, size_bytes, owner, done)
         try:
             self._consensus.forward_soon(command, admitted.ended, deadline=deadline, owner=owner)
         except BaseException:
