@@ -142,10 +142,13 @@ class Metrics:
         """Renders the Prometheus text format."""
         return b"".join(self.parts())
 
-    def parts(self) -> Iterator[bytes]:
-        """Renders the text in short parts, 10 ms in total. Counters may change between parts."""
+    def parts(self, without: tuple[str, ...] = ()) -> Iterator[bytes]:
+        """Renders the text in short parts, 10 ms in total. Counters may change between parts. Metrics whose
+        names begin with one of `without` are left out."""
         name = ""
         for metric in self._with_derived():
+            if metric.name.startswith(without):
+                continue
             text = generate_latest(_Collected((metric,)))
             if not metric.name.startswith("raftkv_"):  # Scripts that were written for etcd expect 1, not 1.0.
                 text = text.replace(b".0\n", b"\n")

@@ -183,6 +183,22 @@ async def test_usage_takes_a_turn_for_each_block_and_shows_one_revision(
     assert counted == {"revision": revision, **total, "folders": [largest], "folders_total": 3}
 
 
+async def test_a_team_finds_no_usage_of_others_in_the_metrics(node: Node, admin: Client, shop) -> None:
+    await admin.set_prefix_quota("search/classified/", keys_max=1)
+    node.api.pipeline.turns.spent("10.0.0.1", 1.0)
+    async with client_of(node, shop) as client:
+        limited, whole = await client.metrics(), await admin.metrics()
+    for text in ("search/classified/", "10.0.0.1", "raftkv_client_held"):
+        assert (text in whole, text in limited) == (True, False)
+    assert "raftkv_http_requests_total" in limited
+
+
+async def test_a_line_of_a_batch_names_its_quota(node: Node, admin: Client, shop) -> None:
+    await admin.set_prefix_quota("shop/", keys_max=0)
+    (line,) = (await node.http("POST", "/v1/batch", b'{"key": "shop/a", "value": ""}\n', shop.headers)).lines
+    assert (line["quota"], line["limit"], line["size"]) == ("keys of prefix 'shop/'", 0, 1)
+
+
 async def test_only_the_fullest_quotas_and_the_largest_clients_are_exported(
     node: Node, admin: Client
 ) -> None:

@@ -19,6 +19,8 @@ from raftkv.metrics import Sample
 
 CLIENTS_MAX: Final = 10  # series for each thing that clients hold
 QUOTAS_MAX: Final = 20
+# How the names of these metrics begin. They describe every team, so one team's token must not get them.
+USAGE_METRICS: Final = ("raftkv_client_held", "raftkv_client_busy_", "raftkv_owner_quota_")
 
 _HELD: Final = ("connections", "streams", "watches", "waiters", "buffer_bytes", "leases")
 

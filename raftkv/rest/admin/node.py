@@ -18,6 +18,7 @@ import msgspec
 from raftkv.api.request import Request
 from raftkv.api.telemetry.alarms import alarms
 from raftkv.api.telemetry.health import health_of, with_own_findings
+from raftkv.api.telemetry.usage import USAGE_METRICS
 from raftkv.config.limits import LIMITS
 from raftkv.metrics import CONTENT_TYPE, Metrics
 from raftkv.net.tls.credentials import Security, time_text
@@ -133,8 +134,9 @@ class NodeHandlers:
         return json_response(200, {**msgspec.to_builtins(node_status), "draining": draining, **body})
 
     async def metrics(self, request: Request) -> Response:
-        parts = []
-        for part in self._metrics.parts():
+        caller, parts = request.caller, []
+        sees_usage = caller.is_operator or not caller.id  # Monitoring has no token, and so no id.
+        for part in self._metrics.parts(without=() if sees_usage else USAGE_METRICS):
             parts.append(part)
             await asyncio.sleep(0)  # lets other requests run
         return Response(200, b"".join(parts), CONTENT_TYPE)
