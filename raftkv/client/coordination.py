@@ -325,7 +325,8 @@ class Lock:
         wait_s_max = min(WAIT_S, self._ttl_s / KEEPALIVES_PER_TTL)
         late_since: float | None = None  # when a grant first arrived after its TTL
         while True:
-            await self._wait_in_crowd(deadline)
+            if await self._wait_in_crowd(deadline):
+                return
             sent_at = now_s()
             try:
                 response = await self._try_acquire(max(0.0, min(wait_s_max, deadline - sent_at)))
@@ -338,8 +339,7 @@ class Lock:
                 if sent_at < deadline:
                     continue
             else:
-                self.token = int(response["token"])
-                self._held_until = sent_at + self._ttl_s
+                self._note_grant(response, sent_at)
                 if now_s() < self._held_until:
                     return
             # One late grant may be due to a pause or an election, but on a slow cluster every one is late.
@@ -351,18 +351,25 @@ class Lock:
                 raise Unavailable(transient("deadline", detail))
             log.warning("lock_granted_after_ttl name=%r reason=%s", self.name, detail)
 
-    async def _wait_in_crowd(self, deadline: float) -> None:
-        """Waits for the lock with long requests, as long as the client has too many waiters for short ones.
+    def _note_grant(self, response: Json, sent_at: float) -> None:
+        self.token = int(response["token"])
+        self._held_until = sent_at + self._ttl_s
 
-        The node renews the lease meanwhile, but the client can't tell when it last did. So a grant only ends
-        this wait, and the caller asks for it again. The caller's short request also decides about an error.
+    async def _wait_in_crowd(self, deadline: float) -> bool:
+        """Waits for the lock with long requests, as long as the client has too many waiters for short ones.
+        Returns whether it holds the lock.
+
+        The node renews the lease meanwhile, but the client can't tell when it last did. So a grant that comes
+        after the first renewal was due only ends this wait, and the caller asks for it again. The caller's
+        short request also decides about an error.
         """
         while True:
             wait_s = min(self._client._lock_waiters / LOCK_REQUESTS_PER_S, WAIT_S_MAX, deadline - now_s())
             if wait_s <= WAIT_S:
-                return
+                return False
+            sent_at = now_s()
             try:
-                await self._try_acquire(wait_s, in_crowd=True)
+                response = await self._try_acquire(wait_s, in_crowd=True)
             except (LockHeld, NotFound):
                 self._client._crowd_answered_at = now_s()
                 continue
@@ -372,7 +379,11 @@ class Lock:
                     continue
             except BadRequest:
                 pass  # The node may allow no such wait.
-            return
+            else:
+                if now_s() - sent_at <= self._ttl_s / KEEPALIVES_PER_TTL:
+                    self._note_grant(response, sent_at)
+                    return True
+            return False
 
     def _describe_late_grant(self, took_s: float) -> str:
         return (

@@ -172,3 +172,20 @@ async def test_a_waiter_in_a_crowd_gives_up_only_if_no_other_gets_a_response(
         with pytest.raises(Unavailable):
             await client.lock("jobs").__aenter__()
     assert waits_s == expected_s
+
+
+@pytest.mark.parametrize(("granted_after_s", "expected_s"), [(2.9, [10]), (3.1, [10, 2])])
+def test_a_waiter_in_a_crowd_asks_again_only_after_a_late_grant(
+    runner, cluster, monkeypatch, granted_after_s: float, expected_s: list[float]
+) -> None:
+    async def try_acquire(_: object, wait_s: float, **__: object) -> dict:
+        waits_s.append(wait_s)
+        await asyncio.sleep(granted_after_s)
+        return {"token": 1}
+
+    waits_s: list[float] = []
+    cluster.write_s = 0.1
+    monkeypatch.setattr(coordination, "LOCK_REQUESTS_PER_S", 0.1)
+    monkeypatch.setattr(coordination.Lock, "_try_acquire", try_acquire)
+    assert runner.run(hold_lock(ttl_s=9, wait_s=None))
+    assert waits_s == expected_s
