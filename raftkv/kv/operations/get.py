@@ -151,7 +151,10 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         """Returns the size of the items that the filters and the limits leave."""
         blocks = self.matching(items.blocks(self.start, self.end))
         count = sum(map(len, blocks))
-        if count <= RANGE_KEYS_MAX or self.limit < count:  # Otherwise a long sort would leave out nothing.
+        is_worth_sorting = count <= RANGE_KEYS_MAX or self.limit < count  # or else it would leave out nothing
+        # Cold values are fetched only after this check, so their order is not known yet.
+        can_sort = self.order != "value" or not any(references(block.values()) for block in blocks)
+        if is_worth_sorting and can_sort:
             selected = self._fitting(*self.sorting.first(blocks))
             blocks = [dict(zip(selected.keys, selected.records, strict=True))]
         key_bytes = sum(sum(map(len, block)) for block in blocks)
