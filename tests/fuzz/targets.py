@@ -348,7 +348,9 @@ def run_pages(data: bytes) -> None:
 
 
 def _records(pages: Sequence[Page]) -> list[tuple[Section, bytes, bytes]]:
-    return [(page.section, *pair) for page in pages for pair in zip(page.keys, page.records, strict=True)]
+    """Sections load in any order, and are written in the order of their numbers."""
+    ordered = sorted(pages, key=lambda page: page.section)
+    return [(page.section, *pair) for page in ordered for pair in zip(page.keys, page.records, strict=True)]
 
 
 def page_samples() -> list[bytes]:
