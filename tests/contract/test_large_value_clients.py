@@ -10,7 +10,7 @@ import pytest
 
 from cluster.commands.progress import upload_progress
 from raftkv.client import BadRequest, Client, PreconditionFailed, StreamCut, SyncClient, Unavailable
-from raftkv.config.limits import Limits
+from raftkv.config.limits import ETCD_VALUE_BYTES_MAX, Limits
 from raftkv.errors import CommitTimeout
 from raftkv.values.objects import Objects
 from tests.contract.conftest import client_of_new_node
@@ -114,7 +114,10 @@ def test_lists_watches_and_mirrors_do_not_show_an_empty_value(client):
 
 def test_a_queue_rejects_a_job_that_it_could_not_return(client):
     with pytest.raises(BadRequest, match="too_large"):
-        client.queue("jobs").put(LARGE)
+        client.queue("jobs").put(bytes(ETCD_VALUE_BYTES_MAX + 1))
+    client.queue("jobs").put(bytes(ETCD_VALUE_BYTES_MAX))
+    with client.queue("jobs").take() as job:
+        assert len(job.value) == ETCD_VALUE_BYTES_MAX
 
 
 def test_conditions_apply_to_files(client):

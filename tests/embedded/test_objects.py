@@ -177,7 +177,7 @@ async def test_an_invalid_call_is_rejected_before_it_is_logged(client: Client) -
             items.append(1, sync=True)
         with pytest.raises(TypeError, match="not called through its object"):
             ReplList.append(items, 1)
-        large, small = items.append("x" * (1 << 20)), items.append("small")
+        large, small = items.append("x" * (3 << 19)), items.append("small")
         with pytest.raises(CallFailed, match="value-bytes-max") as raised:
             await large
         assert raised.value.outcome == "not_applied"
