@@ -239,7 +239,7 @@ async def test_a_watch_survives_a_grant_and_ends_with_a_revocation():
         assert (await stream.read()).events
         await root.do("RoleRevokePermission", role="admin", key=b"b", range_end=b"d")
         await root.put(b"b")
-        await assert_ends(stream, Code.UNAVAILABLE)  # The client can resume the watch of x.
+        await assert_ends(stream)
 
 
 @pytest.mark.parametrize(
@@ -248,7 +248,7 @@ async def test_a_watch_survives_a_grant_and_ends_with_a_revocation():
         ("UserChangePassword", {"name": "alice", "password": "alice-password"}, Code.UNAVAILABLE),
         ("UserGrantRole", {"user": "alice", "role": "root"}, Code.OK),
         ("RoleRevokePermission", {"role": "admin", "key": b"x"}, Code.OK),
-        ("UserRevokeRole", {"name": "alice", "role": "admin"}, Code.PERMISSION_DENIED),
+        ("UserRevokeRole", {"name": "alice", "role": "admin"}, Code.UNAUTHENTICATED),
         ("UserDelete", {"name": "alice"}, Code.UNAUTHENTICATED),
     ],
 )

@@ -269,8 +269,8 @@ class WatchStream:
                     self._report_progress()
                 await self._woken.wait()
         except Superseded as error:
-            # After UNAVAILABLE, clients sign in again, and resume those watches that are still permitted.
-            self.ranges.check_any(error.successor)
+            # Losing the rights to a watch is final. After UNAVAILABLE, clients sign in again and resume.
+            self.ranges.permit(error.successor)
             raise EtcdError(CREDENTIALS_CHANGED) from error
         finally:
             ticker.stop()
@@ -320,12 +320,6 @@ class WatchedRanges:
         because its queue may hold events that the client must no longer see."""
         if not all(caller.may_between("read", *spec.keys) for spec in self._specs.values()):
             raise Superseded(caller)
-
-    def check_any(self, caller: Caller) -> None:
-        """Raises Forbidden if there are watches, and the caller could resume none of them."""
-        ranges = [spec.keys for spec in self._specs.values()]
-        if ranges and not any(caller.may_between("read", *keys) for keys in ranges):
-            caller.check_between("read", *ranges[0])
 
 
 class Watch:
