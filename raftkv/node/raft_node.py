@@ -581,7 +581,7 @@ class RaftNode:
         index, end = engine.probe_disks(), self._loop.time() + seconds_until(deadline) / 2
         while not engine.changes.has_proven_quorum(after, index=index):
             if self._loop.time() >= end:
-                late = (name for name in after.voters if engine.core.match_index.get(name, index) < index)
+                late = sorted(set(after.voters) - engine.changes.proven_disks(index))
                 raise QuorumAtRisk(
                     f"{', '.join(late)} did not store an entry in time, and after this change the cluster "
                     "could commit nothing without that. Check their disks, or give the request more time"

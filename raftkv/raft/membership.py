@@ -252,6 +252,23 @@ def check_quorum(before: Sequence[MemberRecord], after: Sequence[MemberRecord]) 
         )
 
 
+def check_successor(after: Sequence[MemberRecord]) -> None:
+    """Raises QuorumAtRisk if none of the voters that a leader would leave behind reaches a majority."""
+    voters = [record for record in after if record.is_voter]
+    if not any(_could_lead(voter, voters) for voter in voters):
+        names = [voter.name for voter in voters]
+        cut = ((voter.name, other) for voter in voters for other in voter.unreached or () if other in names)
+        raise _quorum_at_risk(voters, [f"{name} can't reach {other}" for name, other in cut])
+
+
+def _could_lead(candidate: MemberRecord, voters: Sequence[MemberRecord]) -> bool:
+    def follows(voter: MemberRecord) -> bool:
+        is_cut = voter.name in (candidate.unreached or ()) or candidate.name in (voter.unreached or ())
+        return voter.is_dependable and not is_cut
+
+    return candidate.is_dependable and not _lack_majority(voters, follows)
+
+
 def _lack_majority(records: Sequence[MemberRecord], counts: Callable[[MemberRecord], bool]) -> bool:
     voters = [record for record in records if record.is_voter]
     return sum(map(counts, voters)) < majority(len(voters))

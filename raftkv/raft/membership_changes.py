@@ -28,6 +28,7 @@ from raftkv.raft.membership import (
     Remember,
     changed,
     check_quorum,
+    check_successor,
     encode_membership,
 )
 from raftkv.raft.messages import AT_ONCE, Removed
@@ -80,14 +81,19 @@ class MembershipChanges:
 
         In a quiet cluster a disk can hang unnoticed, and the change would be the first entry to need it.
         """
+        return is_majority(self.proven_disks(index), frozenset(after.voters))
+
+    def proven_disks(self, index: int | None) -> set[str]:
+        """Returns the members that `has_proven_quorum` counts. The leader's own disk may hang as well."""
         core = self._core
         oldest = core.clock() - core.timing.lag_s_max
-        proven = (
+        proven = {
             peer
             for peer, progress in core.replication.progress.items()
             if (progress.stored_at > oldest if index is None else core.match_index[peer] >= index)
-        )
-        return is_majority((core.name, *proven), frozenset(after.voters))
+        }
+        has_stored = core.log.durable_index >= (core.last_index if index is None else index)
+        return proven | {core.name} if has_stored else proven
 
     def begin(self, change: Change, done: Done, timeout_s: float = math.inf) -> Membership:
         """Appends the change, which takes effect at once. `done` is called as in `Engine.propose`.
@@ -126,6 +132,8 @@ class MembershipChanges:
             for record in self._fitness.records_for(after)
         ]
         check_quorum(self._fitness.records_for(before), records)
+        if self._core.name not in after.voters:
+            check_successor(records)
 
     def _check_can_vote(self, name: str) -> None:
         core = self._core

@@ -180,11 +180,14 @@ class FitnessMonitor:
         return self.records_of(membership.names, membership.learners)
 
     def records_of(self, names: Iterable[str], learners: Collection[str] = ()) -> list[MemberRecord]:
-        responding = self._core.liveness.responding()
+        """A removal takes its member's vote at once, so that member is no voter even before it commits."""
+        core = self._core
+        responding = core.liveness.responding()
+        voteless = set(core.committed_membership.voters).difference(core.membership.voters).union(learners)
         return [
-            self._record(name, is_voter=name not in learners)
+            self._record(name, is_voter=name not in voteless)
             if name in responding
-            else MemberRecord(name, is_voter=name not in learners, responds=False)
+            else MemberRecord(name, is_voter=name not in voteless, responds=False)
             for name in names
         ]
 

@@ -13,7 +13,7 @@ from raftkv.raft.engine_setup import HISTORY
 from raftkv.raft.health.fitness import Condition
 from raftkv.raft.health.records import MemberRecord, quorum_of, tightest_voter
 from raftkv.raft.journal_syncs import SYNC_S_MAX
-from raftkv.raft.membership import Remove, check_quorum
+from raftkv.raft.membership import Remove, check_quorum, check_successor
 from tests.unit.raft.core.test_failover import kill
 from tests.unit.raft.health.test_fitness import Cluster, afflict
 from tests.unit.raft.test_engine import Node
@@ -85,6 +85,23 @@ def test_a_promotion_must_leave_a_majority_of_the_larger_cluster() -> None:
         check_quorum(before, [replace(member, is_voter=True) for member in before])
 
 
+def test_a_successor_needs_only_its_own_links() -> None:
+    check_successor(records(n1={"unreached": ("n2",)}, n2={"unreached": ("n1",)}))
+    with pytest.raises(QuorumAtRisk, match="n1 can't reach n2"):
+        check_successor(records(2, n1={"unreached": ("n2",)}))
+
+
+def test_a_leader_that_bridges_a_cut_link_is_not_removed() -> None:
+    cluster = Cluster()
+    plan = cluster.leader.engine.changes.plan
+    plan(Remove(cluster.leader.name))
+    cluster.second.engine.peer_disconnected(cluster.third.name)
+    cluster.wait(0.5)
+    with pytest.raises(QuorumAtRisk, match=f"{cluster.second.name} can't reach {cluster.third.name}"):
+        plan(Remove(cluster.leader.name))
+    plan(Remove(cluster.third.name))
+
+
 def test_members_can_be_replaced_while_all_disks_are_full() -> None:
     before = records(n1=FULL, n2=FULL, n3=FULL)
     check_quorum(before, without(before, "n3"))
@@ -116,17 +133,29 @@ def test_every_member_learns_that_a_disk_hangs_and_that_it_works_again(seconds: 
 
 
 @pytest.mark.parametrize("hangs", [True, False])
-def test_a_quiet_cluster_needs_a_probe_to_trust_a_disk(hangs: bool) -> None:
+@pytest.mark.parametrize("role", ["third", "leader"])
+def test_a_quiet_cluster_needs_a_probe_to_trust_a_disk(role: str, hangs: bool) -> None:
     cluster = Cluster()
     engine = cluster.leader.engine
     after = engine.changes.plan(Remove(cluster.second.name))
     assert engine.changes.has_proven_quorum(after)
     cluster.wait(cluster.timing.lag_s_max)
     assert not engine.changes.has_proven_quorum(after)
-    cluster.third.held_lanes = {"journal"} if hangs else set()
+    getattr(cluster, role).held_lanes = {"journal"} if hangs else set()
     index = engine.probe_disks()
     cluster.wait(0.1)
     assert engine.changes.has_proven_quorum(after, index=index) is not hangs
+    assert engine.changes.has_proven_quorum(after) is not hangs
+
+
+def test_a_member_that_an_uncommitted_change_removes_no_longer_counts() -> None:
+    cluster = Cluster()
+    engine = cluster.leader.engine
+    cluster.leader.held_lanes = {"journal"}
+    engine.change_membership(Remove(cluster.second.name), lambda _: None)
+    cluster.wait(SYNC_S_MAX + 1)
+    for node in (cluster.leader, cluster.third):
+        assert quorum_of(node.engine.fitness.records_of(cluster.nodes)).tolerance == -1
 
 
 @pytest.mark.parametrize("noticed", [True, False], ids=["process dies", "machine fails"])
