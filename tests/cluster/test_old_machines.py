@@ -35,6 +35,7 @@ def test_old_members_stop_and_their_machines_join_the_recovered_cluster(tmp_path
         ):
             with pytest.raises(Unavailable):
                 request()
+        assert client.status(cluster.api_url("n2"))["cluster_id"] == old_id, "so that tools can show it"
         with SyncClient(cluster.api_url("n2")) as newcomer:
             assert newcomer.get("key").value == b"old"
 

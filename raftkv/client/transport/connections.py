@@ -91,7 +91,7 @@ class Connections:
         self._loop: asyncio.AbstractEventLoop | None = None  # to which the sessions belong
         self._loop_lock = threading.Lock()  # two threads may find the loop closed at once
         self._closed = False
-        self._predecessors = ""  # the clusters that a node has named as replaced by its own
+        self.predecessors = ""  # the clusters that a node has named as replaced by its own
 
     async def request(
         self,
@@ -182,8 +182,8 @@ class Connections:
     ) -> aiohttp.ClientResponse:
         """Sends the request, and returns once the response's headers have arrived."""
         connect_s = self._connect_s.get(url.raw_authority, CONNECT_SECONDS)
-        if self._predecessors:
-            headers = {**headers, PREDECESSORS: self._predecessors}
+        if self.predecessors:
+            headers = {PREDECESSORS: self.predecessors, **headers}
         try:
             response = await self.session(fresh=pool.fresh, waits=pool.waits).request(
                 method,
@@ -199,10 +199,10 @@ class Connections:
             self._connect_s[url.raw_authority] = min(2 * connect_s, CONNECT_SECONDS_MAX)
             raise
         self._connect_s.pop(url.raw_authority, None)
-        if (named := response.headers.get(PREDECESSORS)) and named != self._predecessors:
+        if (named := response.headers.get(PREDECESSORS)) and named != self.predecessors:
             # A late response from an earlier cluster names fewer of them, so none is forgotten.
-            ids = dict.fromkeys(_CLUSTER_ID.findall(f"{named} {self._predecessors}"))
-            self._predecessors = " ".join(list(ids)[:PREDECESSORS_MAX])
+            ids = dict.fromkeys(_CLUSTER_ID.findall(f"{named} {self.predecessors}"))
+            self.predecessors = " ".join(list(ids)[:PREDECESSORS_MAX])
         return response
 
     def reserve_overdue(self) -> bool:

@@ -44,7 +44,7 @@ from raftkv.client.encoding import Json, fields_of_key
 from raftkv.client.responses import Response, deadline_exceeded
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, origin_of
 from raftkv.client.transport.cache import Cache
-from raftkv.client.transport.connections import Connections, NoResponse, Race, Span
+from raftkv.client.transport.connections import PREDECESSORS, Connections, NoResponse, Race, Span
 from raftkv.client.transport.failover import Nodes, Pace, Timeouts, fail_over, note_no_response
 
 TIMEOUT_SECONDS_MIN: Final = 0.001  # for a request whose time has run out, since a timeout must be positive
@@ -134,7 +134,10 @@ class Requests:
         only: str | None = None,
         timeout_s: float | None = None,
     ) -> Response:
-        """Sends a GET to any node, or to the node with the URL `only`."""
+        """Sends a GET to any node, or to the node with the URL `only`. That node responds even if its cluster
+        has a successor, or tools would report the original as down once they have seen a copy of it."""
+        if only is not None and self.connections.predecessors:
+            headers = {**(headers or {}), PREDECESSORS: ""}
         attempts = Attempts(write=False, keyed=False, random=self.random, patient=self._patient)
         request = Request("GET", path, query or {}, headers=headers or {})
         pace = Pace.PROMPT if self._patient and not request.waits_on_node else Pace.RELAXED
