@@ -210,6 +210,7 @@ class FitnessReport(_Message, frozen=True, tag="ft"):
     # does not wait for that level.
     stalled: str = ""
     data_bytes_max: Number | None = None
+    idempotency_bytes_max: Number | None = None
     history_bytes_max: Number | None = None  # see `fitness.Condition`
     not_ready: str = ""
     unreached: tuple[str, ...] | None = None

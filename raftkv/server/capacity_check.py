@@ -89,8 +89,10 @@ class CapacityCheck:
         second, in which its followers could fill up."""
         capacity, machine, engine = self._service.capacity, self._service.machine, self._raft.engine
         if engine is not None:
-            followers = [each for each in engine.fitness.records if each.name != engine.name]
-            capacity.read_voter(tightest_voter(followers) if engine.core.is_leader else None, machine.bytes)
+            records = engine.fitness.records if engine.core.is_leader else ()
+            followers = [each for each in records if each.name != engine.name]
+            capacity.read_voter(tightest_voter(followers), machine.bytes)
+            self._service.writes.keys.read_followers(followers)
         if self._measured_space is not None:
             capacity.read(_with_others(capacity.reading, self._measured_space), memory_of(machine))
 

@@ -196,9 +196,11 @@ class NodeServer:
     def _surroundings(self) -> Condition:
         if self._service is None or self._capacity is None:
             return Condition()
+        limits = self.config.limits
         return structs.replace(
             _condition_of(self._service, self.security),
             data_bytes_max=self._capacity.data_bytes_max,
+            idempotency_bytes_max=limits.idempotency_bytes_max if limits.memory_bytes_max else None,
             history_bytes_max=self._history_bytes_max,
             alarms=self._alarms,
             settings=self._shared_settings,

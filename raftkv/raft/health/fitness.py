@@ -60,6 +60,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     divergence: str = ""  # how its state differed from the leader's
     # The rest is no defect, and is only passed on to the other members; see `records.MemberRecord`.
     data_bytes_max: int | None = None
+    idempotency_bytes_max: int | None = None
     history_bytes_max: int | None = None  # what its memory limit leaves for the history, if it has a limit
     not_ready: str = ""
     alarms: tuple[tuple[str, str], ...] = ()  # (name, detail)

@@ -51,6 +51,8 @@ class MemberRecord:
     """Its disk has no room for writes that add data."""
     data_bytes_max: int | None = None
     """How much data its memory can hold. It is 0 while its memory is low, and None if unknown."""
+    idempotency_bytes_max: int | None = None
+    """How much of its memory the outcomes of keyed writes may take, or None without `--memory-bytes-max`."""
     unfit: tuple[str, ...] = ()
     """The reasons why it should not lead."""
     not_ready: str = ""
@@ -76,6 +78,11 @@ class MemberRecord:
     def is_dependable(self) -> bool:
         """Whether writes would go on without delay if each of them needed this member."""
         return self.stores and self.behind_s is None and "stopping" not in self.unfit
+
+    @property
+    def limits_memory(self) -> bool:
+        """Whether writes must fit into its memory; see `tightest_voter`."""
+        return self.is_voter and self.stores
 
     def is_full(self, data_bytes: int) -> bool:
         """Whether its memory is known to hold no more data than this."""
@@ -148,5 +155,5 @@ def tightest_voter(records: Iterable[MemberRecord]) -> MemberRecord | None:
     write, and one that runs out of memory is killed and can't start again. So each voter counts, unless it
     stores nothing anyway. Learners don't, because the cluster loses no vote with them.
     """
-    limited = (each for each in records if each.is_voter and each.stores and each.data_bytes_max is not None)
+    limited = (each for each in records if each.limits_memory and each.data_bytes_max is not None)
     return min(limited, key=lambda record: record.data_bytes_max or 0, default=None)

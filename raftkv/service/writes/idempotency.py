@@ -22,6 +22,7 @@ from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.operations import Command, Idempotency, RenewLeases
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, IdempotencyMismatch
+from raftkv.raft.health.records import MemberRecord
 from raftkv.raft.requests.proposals import Done
 from raftkv.service.consensus import Consensus
 from raftkv.system.clock import Deadline
@@ -58,19 +59,29 @@ class IdempotencyKeys:
 
     A key is *in flight* from `begin` to `end`. If its write ends with an unknown outcome, the key is *in
     doubt* until the log decides. New keys are rejected once the stored outcomes exceed `outcome_bytes_max`
-    or `outcomes_max`.
+    or `outcomes_max`. Every member stores them, so the first is the lowest limit of any voter.
     """
 
     def __init__(self, consensus: Consensus, *, outcome_bytes_max: int, outcomes_max: int) -> None:
         self._consensus = consensus
         self.outcome_bytes_max = outcome_bytes_max
         self.outcomes_max = outcomes_max
+        self._own_bytes_max = outcome_bytes_max
+        self._limited_by = ""  # the follower whose limit is `outcome_bytes_max`, or empty for this node
         self._shares = Shares(lambda: consensus.machine.log_time_ms)
         self._in_flight: dict[bytes, bytes] = {}  # key to fingerprint
         self._waiters: dict[bytes, list[Callable[[], None]]] = {}  # by key in flight
         # Keys of writes with an unknown outcome, each with the last log index at that time. The outcome is
         # decided once that index is applied, so there are never more of these keys than commands in the log.
         self._in_doubt: dict[bytes, int] = {}
+
+    def read_followers(self, followers: Sequence[MemberRecord]) -> None:
+        """Records the limits of the other members. Only a leader passes any."""
+        limits = [(self._own_bytes_max, "")]
+        for each in followers:
+            if each.limits_memory and each.idempotency_bytes_max is not None:
+                limits.append((each.idempotency_bytes_max, each.name))
+        self.outcome_bytes_max, self._limited_by = min(limits)
 
     def known_outcome(self, idempotency: Idempotency) -> Applied | None:
         """Returns the result for a key that was used before, or None for a key that is new or in doubt.
@@ -212,12 +223,14 @@ class IdempotencyKeys:
     def refusal(self) -> Overloaded:
         """Returns the error for a new key whose outcome can't be stored."""
         machine = self._consensus.machine
+        where = f" on {self._limited_by}" if self._limited_by else ""
         return Overloaded(
             f"outcomes of {machine.idempotency.records} keyed writes take "
             f"{machine.idempotency.memory_bytes} bytes "
-            f"(--idempotency-bytes-max {self.outcome_bytes_max}); one more would shorten the promise to "
-            "keep each for 2 minutes. They expire within 4 minutes. Until then, write without an idempotency "
-            "key. If this recurs, raise the flag, or read large values outside of transactions that write"
+            f"(--idempotency-bytes-max {self.outcome_bytes_max}{where}); one more would shorten the promise "
+            "to keep each for 2 minutes. They expire within 4 minutes. Until then, write without an "
+            "idempotency key. If this recurs, raise the flag, or read large values outside of transactions "
+            "that write"
         )
 
 

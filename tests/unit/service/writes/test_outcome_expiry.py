@@ -1,11 +1,14 @@
 """Outcomes that leave no room for keyed writes expire, although those writes are rejected."""
 
+from dataclasses import replace
+
 import pytest
 
 from raftkv.api.telemetry.alarms import _capacity_alarms
 from raftkv.errors import Overloaded
 from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.operations import Put
+from raftkv.raft.health.records import MemberRecord
 from raftkv.raft.status import Room
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
@@ -57,6 +60,23 @@ async def test_the_outcomes_count_as_full_once_one_token_has_used_its_share():
     assert not keys.is_full
     keys.charge("greedy", (), used_bytes)
     assert keys.is_full
+
+
+@pytest.mark.parametrize(
+    "harmless",
+    [{"responds": False}, {"is_voter": False}, {"idempotency_bytes_max": None}],
+    ids=["down", "learner", "no memory limit"],
+)
+async def test_the_outcomes_fit_into_the_memory_of_every_working_voter(harmless):
+    service = await service_with_outcomes(20, 1 << 20)
+    small = MemberRecord("n3", idempotency_bytes_max=service.machine.idempotency.memory_bytes - 1)
+    large = MemberRecord("n2", idempotency_bytes_max=2 << 20)
+    service.writes.keys.read_followers([large, small])
+    with pytest.raises(Overloaded, match=f"--idempotency-bytes-max {small.idempotency_bytes_max} on n3"):
+        await write(service, b"next")
+    service.writes.keys.read_followers([large, replace(small, **harmless)])
+    assert service.writes.keys.outcome_bytes_max == 1 << 20
+    await write(service, b"next")
 
 
 async def test_a_few_outcomes_do_not_wake_an_idle_cluster():
