@@ -21,6 +21,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, 
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
+    AsyncContextDecorator,
+    ContextDecorator,
     asynccontextmanager,
     contextmanager,
 )
@@ -152,7 +154,10 @@ class SyncBlock(AbstractContextManager[T]):
 
 def _check_has_run(function: Callable[..., Any], result: T) -> T:
     """Raises TypeError if the body is still to run, because another decorator has hidden its kind."""
-    hides_generator = inspect.isgenerator(result) and inspect.isgeneratorfunction(inspect.unwrap(function))
+    body = inspect.unwrap(function)
+    # The two classes are those of what `contextmanager` and `asynccontextmanager` make of a generator.
+    is_suspended = inspect.isgenerator(result) or isinstance(result, ContextDecorator | AsyncContextDecorator)
+    hides_generator = is_suspended and (inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body))
     if inspect.iscoroutine(result):
         result.close()  # or Python would warn that it was never awaited
     elif not hides_generator and not inspect.isasyncgen(result):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 from concurrent.futures import ThreadPoolExecutor
 
@@ -98,6 +99,20 @@ def test_a_body_that_another_decorator_hides_is_refused(blocking, function) -> N
     hidden = functools.wraps(function)(lambda: function())
     with pytest.raises(TypeError, match=f"the body of {function.__name__} would run after"):
         blocking.lock("jobs")(hidden)()
+
+
+@pytest.mark.parametrize(
+    "manager", [contextlib.contextmanager(generator), contextlib.asynccontextmanager(asynchronous_generator)]
+)
+def test_the_body_of_a_context_manager_is_refused_too(blocking, manager) -> None:
+    with pytest.raises(TypeError, match="put this decorator directly above the `def`"):
+        blocking.lock("jobs")(manager)()
+
+
+def test_a_lock_directly_above_the_def_lasts_for_a_context_managers_block(blocking) -> None:
+    with contextlib.contextmanager(blocking.lock("jobs")(generator))():
+        assert is_held(blocking)
+    assert not is_held(blocking)
 
 
 def test_a_function_may_return_a_generator_of_its_results(blocking) -> None:
