@@ -139,7 +139,7 @@ class Watching(Mixin):
         start: str | None = None,
         end: str | None = None,
         glob: str | None = None,
-        after: int | str | None = None,
+        after: int | str | bytes | None = None,
         initial: bool = False,
         previous: bool = False,
         timeout_s: float | None = None,
@@ -285,7 +285,9 @@ class _Position:
     listing_cursor: str = ""  # of the last item of the first listing
 
     @classmethod
-    def at(cls, after: int | str | None) -> _Position:
+    def at(cls, after: int | str | bytes | None) -> _Position:
+        if isinstance(after, bytes):  # a cursor that the program has kept in a key
+            after = after.decode(errors="replace")
         if not isinstance(after, str):
             return cls(after)
         cursor = _Cursor.parse(after)

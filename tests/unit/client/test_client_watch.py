@@ -115,8 +115,15 @@ async def test_cursors_lead_back_to_an_interrupted_list_until_its_deletes_are_re
     assert cursors == ["5:1", "5:2", "5:3", "5:3", "5:3", "6"]
 
 
-@pytest.mark.parametrize("cursor", ["", "-1", "5.0", "5:", "5.1:1", "five"])
-def test_a_malformed_cursor_is_rejected(cursor: str) -> None:
+async def test_a_cursor_that_was_stored_in_a_key_may_come_back_as_bytes() -> None:
+    changes = [{"type": "delete", "key": key, "cause": "deleted"} for key in "ab"]
+    streams = ScriptedClient(Stream(9, {"revision": 8, "changes": changes}))
+    assert (await anext(streams.watch(after=b"8.1"))).key == "b"
+    assert streams.queries == [{"after": 7}]
+
+
+@pytest.mark.parametrize("cursor", [b"\xff", "", "-1", "5.0", "5:", "5.1:1", "five"])
+def test_a_malformed_cursor_is_rejected(cursor: str | bytes) -> None:
     with pytest.raises(ValueError, match="after must be a revision, or the cursor of a Change"):
         ScriptedClient().watch(after=cursor)
 
