@@ -21,10 +21,17 @@ PROBE = r"^compose > .* > healthcheck > timeout > was '3s'"
 APP_PROTOCOL = r"> ports > api > appProtocol is gone"
 # A node is one process: see "Deprecated names" in docs/upgrading.md.
 WORKERS = r"serve > defaults > --workers |^image > ENV > RAFTKV_WORKERS"
+# The document called every value that is JSON an `Item`, and a part of one JSON, so generated clients failed
+# on them. The fields of `Item` are still compared, under `GET /v1/kv`.
+JSON_VALUES = (
+    r"GET /v1/kv/\{key\} > responses > 200 > (content > )?application/json > "
+    r"|GET /v1/kv(/\{key\})? > responses > 206 > (content > )?application/json is gone"
+)
 
 # Differences that break no program, or that a later release has published already, as patterns.
 DELIBERATE = {
     "e1de67b": [
+        JSON_VALUES,
         # The second release rebuilt the deployments and their alerts. Its own are compared instead.
         r"^(rendered|chart defaults|compose) > ",
         r"^alerts > Raftkv(NoLeader|NodeDown) is gone",
@@ -46,6 +53,7 @@ DELIBERATE = {
         r"/v1/tokens > .*\.grants\[\]\.role = (read|write|admin) is gone",
     ],
     "683bbb5": [
+        JSON_VALUES,
         # Problem has the first release's order again, and also accepts this one: see test_deprecated.py.
         r"Problem > accepts > (settled|request_id|fields) at position \d is gone",
         APP_PROTOCOL,
@@ -53,6 +61,7 @@ DELIBERATE = {
         WORKERS,
     ],
     "347a8e21": [
+        JSON_VALUES,
         # Only the package's own decorators called it, and the manual never named it.
         r"Replica > \.check_may_block is gone",
         # See "Earlier behaviours" in docs/upgrading.md.
@@ -62,8 +71,8 @@ DELIBERATE = {
         PROBE,
         WORKERS,
     ],
-    "a7144801": [ATTEMPTS],
-    "3a30fc97": [],
+    "a7144801": [ATTEMPTS, JSON_VALUES],
+    "3a30fc97": [JSON_VALUES],
 }
 
 
