@@ -29,7 +29,7 @@ PASSED_MIN = {
     "embedding": 34,
     "http": 335,
     "etcd": 94,
-    "operating": 115,
+    "operating": 190,
     "failover": 39,
     "chart": 200,
     "manual": 9,

@@ -39,7 +39,9 @@ PARTS = {
     "contract/http_leases contract/http_watch",
     "etcd": "etcd/access etcd/beside_etcd etcd/calls etcd/client_certificates etcd/gateway etcd/grpc "
     "etcd/members etcd/monitoring etcd/nodes etcd/ranges etcd/raw_requests etcd/restarts etcd/users",
-    "operating": "unit/etcd_config unit/failures unit/journal_cli unit/restore_cli unit/snapshot_cli",
+    "operating": (
+        "unit/config unit/etcd_config unit/failures unit/journal_cli unit/restore_cli unit/snapshot_cli"
+    ),
     "failover": "unit/client_failover unit/client_retry unit/client_watch unit/pickling unit/wrappers",
     "chart": "chart/chart",
     "manual": "cluster/documentation",
