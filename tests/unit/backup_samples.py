@@ -7,19 +7,22 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from raftkv.backup.buckets.bucket import Bucket
 from raftkv.backup.expiry.retention import Newest
 from raftkv.backup.layout.ranges import Clock, Entry
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import Addition, StoredLog
+from raftkv.backup.layout.uploads import Upload
 from raftkv.backup.restore.recovery import Recovered, Target, recover
 from raftkv.backup.restore.replay import apply_entry
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Increment, Put
 from raftkv.model import FOUNDED_INDEX
-from raftkv.snapshot.codec import Manifest
+from raftkv.snapshot.codec import Manifest, snapshot_id
 from raftkv.snapshot.directory import DirectoryStore
 from tests.sim.bucket import MemoryBucket
 from tests.unit.snapshot_samples import CLUSTER, dump, publish
@@ -118,3 +121,21 @@ def manifests(snapshots: PublishedSnapshots) -> list[Manifest]:
 
 def same_state(machine: Machine, other: Machine) -> bool:
     return dump(machine) == dump(other) and machine.state() == other.state()
+
+
+def upload_at(index: int, **fields: object) -> Upload:
+    """Returns the catalogue's entry for a complete snapshot of one chunk, unless `fields` say otherwise."""
+    time_ms = TIME_MS + log_time_ms(index)
+    snapshot = snapshot_id(index=index, term=TERM, revision=index, time_ms=time_ms, cluster=CLUSTER)
+    upload = Upload(
+        name=f"{CLUSTER}.{snapshot}.00000000",
+        snapshot=snapshot,
+        term=TERM,
+        publisher="n1",
+        time_ms=time_ms,
+        log_time_ms=log_time_ms(index),
+        chunks=1,
+        manifest_sha256="",
+        state="whole",
+    )
+    return replace(upload, **fields)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,12 +15,14 @@ from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, Put
 from raftkv.kv.operations.values import (
     NONCE_BITS,
+    PutReference,
     ReserveObject,
     ReserveUniqueObject,
     RetireObjects,
     SetValueMode,
     TrimHistory,
 )
+from raftkv.model import Reference
 from raftkv.values import garbage, objects, offload
 from raftkv.values.garbage import GRACE_MS, Collector
 from raftkv.values.objects import PART_BYTES
@@ -381,3 +384,75 @@ async def test_each_member_renews_a_hold_of_its_own(node: Node) -> None:
 
     assert node.machine.objects.held_index(node.log_time_ms()) == oldest
     assert pauses_s == [30, 30]
+
+
+async def test_values_stay_in_memory_if_the_pack_reads_back_differently(node: Node, monkeypatch) -> None:
+    monkeypatch.setattr(objects.Copies, "read", lambda *_: b"an older pack")
+    node.forget_history()
+
+    with pytest.raises(StoreUnavailable, match="other bytes"):
+        await node.move()
+
+    assert node.machine.objects.live_bytes == 0
+
+
+@pytest.mark.parametrize(
+    ("is_full", "is_cold", "is_packed"), [(False, False, False), (True, True, False), (True, False, True)]
+)
+async def test_a_batch_skips_a_mirror_that_has_just_failed_only_to_free_memory(
+    tmp_path: Path, is_full: bool, is_cold: bool, is_packed: bool
+) -> None:
+    node = Node(tmp_path, mirror=MIRROR)
+    node.forget_history()
+    if is_cold:
+        await node.move()
+    batch = await offload.Cursor(lambda: node.machine).gather(lambda _: True, offload.PACK_BYTES)
+    node.values.mirror.is_failing, node.memory_is_low = True, is_full
+    before = node.numbers_in(OLD)
+
+    await node.mover._pack(batch)
+
+    assert (node.numbers_in(OLD) != before) == is_packed
+    assert node.values.mirror.unmirrored_bytes == is_packed * len(KEYS) * SIZE
+
+
+async def test_nothing_is_packed_once_the_mode_has_changed(node: Node) -> None:
+    node.forget_history()
+    batch = await offload.Cursor(lambda: node.machine).gather(lambda _: True, offload.PACK_BYTES)
+    node.apply(SetValueMode("draining"))
+
+    await node.mover._pack(batch)
+
+    assert node.numbers_in(OLD) == []
+
+
+async def test_a_large_value_is_never_repacked_or_recalled(node: Node) -> None:
+    number = node.apply(ReserveObject(5, 60_000)).object
+    node.apply(PutReference.of_put(Put(b"large", b""), Reference(number, 0, 5, bytes(32), large=True)))
+    node.values.lost = frozenset({number, number + 1})  # The table doesn't know the second one.
+
+    await node.mover.find_sparse_packs()
+
+    _, (found,), _ = node.machine.items.read(b"large", None, 1)
+    assert (node.mover._sparse, node.mover._is_cold(found)) == (frozenset(), False)
+
+
+@pytest.mark.parametrize("mode", ["on", "draining"])
+async def test_only_draining_gives_up_the_history_for_a_value_in_a_pack(node: Node, mode: str) -> None:
+    node.forget_history()
+    node.upload(b"recent")
+    node.apply(SetValueMode(mode))
+    cursor = offload.Cursor(lambda: node.machine)
+
+    await cursor.gather(lambda _: True, offload.PACK_BYTES)
+
+    assert cursor.blocked_revision == (node.machine.revision if mode == "draining" else 0)
+    if mode == "draining":
+        assert await node.mover._end_draining(cursor), "the next round begins at once"
+        assert node.machine.history.floor == node.machine.revision
+
+
+def test_the_middle_of_the_history_is_found_across_its_segments() -> None:
+    segments = [Mock(revisions=revisions) for revisions in ([1, 2], [3, 4, 5], [6])]
+
+    assert offload._middle_revision(Mock(after=lambda _: segments)) == 4

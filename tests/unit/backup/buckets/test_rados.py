@@ -22,14 +22,14 @@ ENDED = [*SET_UP, "close", "shutdown"]
 
 
 @pytest.fixture
-def ceph(monkeypatch: pytest.MonkeyPatch) -> Binding:
+def binding(monkeypatch: pytest.MonkeyPatch) -> Binding:
     binding = Binding()
     monkeypatch.setattr(rados, "load_binding", lambda: binding)
     return binding
 
 
 @pytest.fixture
-def bucket(ceph: Binding) -> RadosBucket:
+def bucket(binding: Binding) -> RadosBucket:
     return RadosBucket(PLACE)
 
 
@@ -57,7 +57,7 @@ def test_the_urls_options_precede_those_of_the_environment() -> None:
     assert Location.parse("rados://p/n?conf=own", environment) == Location("p", "n", "own", None, "kv")
 
 
-def test_objects_are_written_listed_and_removed(ceph: Binding, bucket: RadosBucket) -> None:
+def test_objects_are_written_listed_and_removed(binding: Binding, bucket: RadosBucket) -> None:
     bucket.prepare()
     bucket.write([("a2", b"2"), ("b", b"3")])
     bucket.create("a1", b"1")
@@ -68,36 +68,36 @@ def test_objects_are_written_listed_and_removed(ceph: Binding, bucket: RadosBuck
     bucket.remove(["a2", "absent"])
     bucket.close()
 
-    assert ceph.objects == {"a1": b"1", "b": b"3"}
-    assert [handle.events for handle in ceph.handles] == [ENDED]
+    assert binding.objects == {"a1": b"1", "b": b"3"}
+    assert [handle.events for handle in binding.handles] == [ENDED]
 
 
 @pytest.mark.parametrize(("size", "reads"), [(3, 1), (5, 2), (9, 3), (30, 5)])
-def test_an_object_is_read_to_its_end(ceph, bucket, monkeypatch, size: int, reads: int) -> None:
+def test_an_object_is_read_to_its_end(binding, bucket, monkeypatch, size: int, reads: int) -> None:
     monkeypatch.setattr(rados, "FIRST_READ_BYTES", 4)
     monkeypatch.setattr(rados, "READ_BYTES", 8)
-    data = ceph.objects["a"] = bytes(range(size))
+    data = binding.objects["a"] = bytes(range(size))
     requests: list[str] = []
-    ceph.before = requests.append
+    binding.before = requests.append
 
     assert (bucket.read("a", 1), requests.count("read")) == (data[1:], reads)
     assert (bucket.read("a", 1, 1), bucket.read("a", 1, 0)) == (data[1:2], b"")
 
 
-def test_an_object_is_missing_only_while_its_pool_exists(ceph: Binding, bucket: RadosBucket) -> None:
+def test_an_object_is_missing_only_while_its_pool_exists(binding: Binding, bucket: RadosBucket) -> None:
     with pytest.raises(SnapshotMissing):
         bucket.read("a")
     assert (bucket.load("a"), bucket.swap("a", b"", "version")) == (None, None)
 
-    ceph.fail("get_pool_name", errno.ENOENT)
+    binding.fail("get_pool_name", errno.ENOENT)
 
     assert reason_of(bucket.read, "a") == reason_of(bucket.swap, "a", b"", "version") == "no_pool"
 
 
 @pytest.mark.parametrize("slow", ["list", "end of list"])
-def test_a_listing_fails_only_if_its_last_step_timed_out(ceph, bucket, monkeypatch, slow: str) -> None:
+def test_a_listing_fails_only_if_its_last_step_timed_out(binding, bucket, monkeypatch, slow: str) -> None:
     steps: list[str] = []
-    ceph.objects["a"], ceph.before = b"", steps.append
+    binding.objects["a"], binding.before = b"", steps.append
     monkeypatch.setattr(
         rados, "time", SimpleNamespace(monotonic=lambda: steps.count(slow) * rados.OPERATION_S)
     )
@@ -108,22 +108,22 @@ def test_a_listing_fails_only_if_its_last_step_timed_out(ceph, bucket, monkeypat
         assert reason_of(bucket.names, "") == "timed_out"
 
 
-def test_a_register_is_swapped_only_from_its_version(ceph: Binding, bucket: RadosBucket) -> None:
+def test_a_register_is_swapped_only_from_its_version(binding: Binding, bucket: RadosBucket) -> None:
     first = bucket.swap("r", b"1", None)
     second = bucket.swap("r", b"2", first)
     assert (bucket.swap("r", b"3", None), bucket.swap("r", b"3", first)) == (None, None)
     requests: list[str] = []
-    ceph.before = requests.append
+    binding.before = requests.append
     assert (bucket.load("r"), requests) == (Register(second, b"2"), ["read omap", "read"])
 
-    ceph.fail("operate", errno.ENOSPC)
+    binding.fail("operate", errno.ENOSPC)
 
     assert reason_of(bucket.swap, "r", b"3", second) == reason_of(bucket.prepare) == "full"
 
 
-def test_a_register_that_changes_between_its_two_reads_is_read_again(ceph, bucket) -> None:
+def test_a_register_that_changes_between_its_two_reads_is_read_again(binding, bucket) -> None:
     first, versions = bucket.swap("r", b"1", None), []
-    ceph.before = lambda request: request == "read" and versions.append(bucket.swap("r", b"2", first))
+    binding.before = lambda request: request == "read" and versions.append(bucket.swap("r", b"2", first))
 
     assert bucket.load("r") == Register(versions[0], b"2")
 
@@ -138,52 +138,52 @@ def test_the_index_of_format_1_is_swapped_only_from_its_content(bucket: RadosBuc
 
 
 @pytest.mark.parametrize("index", [{}, {"a": b"1"}])
-def test_another_writer_of_that_index_wins(ceph, bucket, index: dict[str, bytes]) -> None:
+def test_another_writer_of_that_index_wins(binding, bucket, index: dict[str, bytes]) -> None:
     def interfere(request: str) -> None:
         if request == "operate":
-            ceph.fail("", 0)
+            binding.fail("", 0)
             bucket.swap_format_1({"other": b""}, index)
 
     if index:
         bucket.swap_format_1(index, {})
-    ceph.before = interfere
+    binding.before = interfere
 
     assert not bucket.swap_format_1({"own": b""}, index)
-    ceph.fail("operate", errno.EIO)
+    binding.fail("operate", errno.EIO)
     assert reason_of(bucket.swap_format_1, {}, {"other": b""}) == "io"
 
 
-def test_an_index_that_keeps_changing_is_not_returned(ceph: Binding, bucket: RadosBucket) -> None:
+def test_an_index_that_keeps_changing_is_not_returned(binding: Binding, bucket: RadosBucket) -> None:
     bucket.swap_format_1({}, {})
-    omap = ceph.omaps[INDEX_OBJECT_OF_FORMAT_1]
-    ceph.before = lambda _: omap.update(generation=omap["generation"] + b"0")
+    omap = binding.omaps[INDEX_OBJECT_OF_FORMAT_1]
+    binding.before = lambda _: omap.update(generation=omap["generation"] + b"0")
 
     assert reason_of(bucket.index_of_format_1) == "contended"
 
 
-def test_a_large_transfer_has_a_handle_with_a_longer_timeout(ceph: Binding, bucket: RadosBucket) -> None:
+def test_a_large_transfer_has_a_handle_with_a_longer_timeout(binding: Binding, bucket: RadosBucket) -> None:
     bucket.write([("small", b"")])
     bucket.write([("large", bytes(4 << 20))])
 
-    small, large = (int(handle.options["rados_osd_op_timeout"]) for handle in ceph.handles)
+    small, large = (int(handle.options["rados_osd_op_timeout"]) for handle in binding.handles)
     assert small == rados.OPERATION_S < large
 
 
 @pytest.mark.parametrize(("code", "handles"), [(errno.EIO, [SET_UP]), (errno.ETIMEDOUT, [ENDED, SET_UP])])
-def test_a_handle_is_replaced_if_it_may_be_broken(ceph, bucket, code: int, handles: list) -> None:
-    ceph.fail("read", code)
+def test_a_handle_is_replaced_if_it_may_be_broken(binding, bucket, code: int, handles: list) -> None:
+    binding.fail("read", code)
     reason_of(bucket.read, "a")
     bucket.names("")
 
-    assert list(map(events_of, ceph.handles)) == handles
+    assert list(map(events_of, binding.handles)) == handles
 
 
-def test_the_last_user_of_a_replaced_handle_closes_it(ceph: Binding) -> None:
+def test_the_last_user_of_a_replaced_handle_closes_it(binding: Binding) -> None:
     def time_out() -> None:
         with connection.io():
             raise Binding.TimedOut("", errno.ETIMEDOUT)
 
-    connection = Connection(ceph, PLACE, 1)
+    connection = Connection(binding, PLACE, 1)
     with connection.io() as first:
         reason_of(time_out)
         with connection.io() as second:
@@ -193,28 +193,28 @@ def test_the_last_user_of_a_replaced_handle_closes_it(ceph: Binding) -> None:
     assert events_of(first) == events_of(second) == ENDED
 
 
-def test_a_failed_connect_is_explained_and_cleaned_up(ceph: Binding, bucket: RadosBucket) -> None:
-    ceph.fail("connect", errno.EINVAL)
-    assert (reason_of(bucket.names, ""), ceph.handles[0].events) == ("no_conf", ["shutdown"])
+def test_a_failed_connect_is_explained_and_cleaned_up(binding: Binding, bucket: RadosBucket) -> None:
+    binding.fail("connect", errno.EINVAL)
+    assert (reason_of(bucket.names, ""), binding.handles[0].events) == ("no_conf", ["shutdown"])
 
-    ceph.before = lambda _: 1 / 0
+    binding.before = lambda _: 1 / 0
     with pytest.raises(ZeroDivisionError):
         bucket.names("")
 
 
-def test_connects_that_hang_do_not_pile_up(ceph: Binding, bucket: RadosBucket, monkeypatch) -> None:
+def test_connects_that_hang_do_not_pile_up(binding: Binding, bucket: RadosBucket, monkeypatch) -> None:
     answers = threading.Event()
-    ceph.before = lambda _: answers.wait(5)
+    binding.before = lambda _: answers.wait(5)
     with monkeypatch.context() as patch:
         patch.setattr(rados, "CONNECT_S", 0.01)
         assert reason_of(bucket.names, "") == reason_of(bucket.names, "") == "timed_out"
     answers.set()
 
-    assert (list(map(events_of, ceph.handles)), bucket.names("")) == ([ENDED], [])
+    assert (list(map(events_of, binding.handles)), bucket.names("")) == ([ENDED], [])
 
 
 @pytest.mark.parametrize(("text", "option"), [("A" * 40, "keyfile"), ("[client.kv]\nkey = AAAA", "keyring")])
-def test_the_files_are_checked_before_connecting(ceph, tmp_path: Path, text: str, option: str) -> None:
+def test_the_files_are_checked_before_connecting(binding, tmp_path: Path, text: str, option: str) -> None:
     conf, keyring = tmp_path / "conf", tmp_path / "keyring"
     bucket = RadosBucket(Location("pool", conf=str(conf), keyring=str(keyring)))
     assert reason_of(bucket.names, "") == "no_conf"
@@ -224,4 +224,4 @@ def test_the_files_are_checked_before_connecting(ceph, tmp_path: Path, text: str
 
     bucket.names("")
 
-    assert [handle.options[option] for handle in ceph.handles] == [str(keyring)]
+    assert [handle.options[option] for handle in binding.handles] == [str(keyring)]

@@ -1,0 +1,176 @@
+"""What a node's access to the stores does before the cluster has formed, and when a store fails."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv.backup.buckets.timeouts import BLOCKED
+from raftkv.errors import NotReady, StoreUnavailable, ValueLost
+from raftkv.kv.machine import Machine
+from raftkv.levels import WITH_STORED_VALUES
+from raftkv.model import Applied, Item, Reference, StoreIdentity
+from raftkv.system.clock import deadline_in
+from raftkv.values.pool import Pool
+from raftkv.values.resolver import Resolver
+from raftkv.values.status import values_samples, values_status
+from raftkv.values.transfer import SecondCopy, _discard
+from tests.unit.leader import MIRROR, OLD, Leader
+
+
+@pytest.fixture
+def leader(tmp_path: Path) -> Leader:
+    return Leader(tmp_path)
+
+
+async def test_no_store_is_used_before_the_cluster_has_formed(leader: Leader) -> None:
+    leader.membership, mirror = None, leader.values.mirror
+
+    assert (mirror.takes_uploads, mirror.named_only_by_others(leader.machine.objects)) == (False, {})
+    with pytest.raises(NotReady):
+        await leader.values.reads.submit(Mock())
+
+
+def test_objects_need_both_the_protocol_level_and_a_recorded_store(leader: Leader) -> None:
+    formed, is_ready = leader.membership, []
+    for change in ({"level": WITH_STORED_VALUES}, {"level": WITH_STORED_VALUES - 1}, {"store": None}):
+        leader.membership = replace(formed, **change)
+        is_ready.append(leader.values.ready)
+
+    assert is_ready == [True, False, False]
+
+
+def test_only_the_recorded_store_is_searched_while_the_cluster_has_no_other(leader: Leader) -> None:
+    for membership in (leader.membership, replace(leader.membership, store=None)):
+        assert list(leader.values._other_buckets(membership)) == []
+
+
+@pytest.mark.parametrize("has_mirror", [False, True])
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_uploads_go_to_a_mirror_that_both_the_node_and_the_cluster_name(
+    leader, has_mirror, is_listed
+) -> None:
+    leader.restart(OLD, MIRROR if has_mirror else None)
+    leader.membership = replace(leader.membership, copies=(StoreIdentity(MIRROR, "1"),) * is_listed)
+
+    assert leader.values.mirror.takes_uploads == (has_mirror and is_listed)
+
+
+async def test_no_pack_is_mirrored_into_the_clusters_own_store(leader: Leader) -> None:
+    leader.restart(MIRROR, OLD)
+
+    with pytest.raises(StoreUnavailable, match="is the cluster's store"):
+        await leader.values.mirror.write_pack(1, b"pack")
+
+    assert (leader.values.mirror.is_failing, leader.numbers_in(OLD)) == (True, [])
+    leader.values.mirror.on_not_leading()
+    assert not leader.values.mirror.is_failing
+
+
+async def test_no_pack_is_written_to_a_mirror_that_is_not_mounted(leader: Leader) -> None:
+    leader.restart(OLD, MIRROR)
+    await leader.run("mirror")
+    leader.buckets[MIRROR].objects.clear()
+
+    with pytest.raises(StoreUnavailable, match="mounted"):
+        await leader.values.mirror.write_pack(1, b"pack")
+
+    assert leader.buckets[MIRROR].objects == {}
+
+
+async def test_a_mirror_is_a_source_only_with_backups_and_within_reach(leader: Leader) -> None:
+    leader.restart(OLD, MIRROR)
+    mirror, cluster = leader.values.mirror, leader.membership.cluster
+    assert await mirror.as_source(cluster) is None
+    await leader.run("mirror")
+    assert (await mirror.as_source(cluster)).url == MIRROR
+    leader.buckets[MIRROR].reachable = False
+    assert await mirror.as_source(cluster) is None
+
+
+@pytest.mark.parametrize(
+    ("reason", "raised"),
+    [("other_key", StoreUnavailable), (BLOCKED, StoreUnavailable), ("damaged", ValueLost)],
+)
+async def test_a_value_that_may_be_intact_is_not_reported_as_lost(leader: Leader, reason, raised) -> None:
+    with pytest.raises(raised):
+        await leader.values.reads.submit(Mock(side_effect=leader.objects(OLD).lost(1, 0, reason, "fails")))
+
+
+async def test_a_missing_value_is_suspect_only_in_the_right_store(leader: Leader) -> None:
+    number = leader.upload(b"key")
+    objects = leader.buckets[OLD].objects
+    leader.objects(OLD).remove(number, 5)
+    mounted = objects.copy()
+    objects.clear()
+    with pytest.raises(StoreUnavailable, match="mounted"):
+        await leader.read(b"key")
+    assert leader.values.suspects == set()
+
+    objects.update(mounted)
+    with pytest.raises(ValueLost):
+        await leader.read(b"key")
+    assert leader.values.suspects == {number}
+
+
+def test_a_cluster_that_never_had_values_reports_nothing_about_them(leader: Leader) -> None:
+    assert (values_status(Machine(), None), list(values_samples(Machine(), None))) == (None, [])
+    names = {each.name for each in values_samples(leader.machine, None)}
+    assert {"values_objects", "values_cache_hits", "values_cache_misses"} <= names
+
+
+async def test_a_job_that_ends_in_the_queue_never_starts_and_leaves_nothing_behind() -> None:
+    pool = Pool("test", 1, run := Mock(), bind=lambda job: job)
+    first, second, third, fourth = (pool.submit(name) for name in ("first", "second", "third", "fourth"))
+    second.cancel()
+    await asyncio.sleep(0)
+    assert list(pool._queue) == [third, fourth]
+    third.cancel()
+
+    for result in range(2):
+        run.call_args.args[2](result)
+
+    assert [call.args[1] for call in run.call_args_list] == ["first", "fourth"]
+    assert (await first, await fourth) == (0, 1)
+
+
+async def test_the_writes_of_an_upload_that_has_ended_are_cancelled() -> None:
+    write = asyncio.get_running_loop().create_future()
+    values = Mock(**{"mirror.write_part.return_value": write})
+    copy = SecondCopy(values, 1, left_s=1)
+    copy.write(0, bytearray(1))
+
+    copy.close()
+    copy.write(1, bytearray(1))
+    _discard([write])
+
+    assert (write.cancelled(), values.mirror.write_part.call_count) == (True, 1)
+
+
+async def test_a_large_value_beside_a_cold_one_stays_a_reference() -> None:
+    async def fetch(references, **_: object) -> dict[bytes, bytes]:
+        return {each.digest: b"value" for each in references}
+
+    cold, large = (
+        Item(b"key", b"", "", 1, 1, 1, reference=Reference(1, 0, 5, digest, large=digest == b"large"))
+        for digest in (b"cold", b"large")
+    )
+
+    resolved = await Resolver(Mock(fetch=fetch)).items([cold, large], deadline_in(5))
+
+    assert (resolved[0].value, resolved[1]) == (b"value", large)
+
+
+async def test_a_result_that_is_cancelled_at_shutdown_is_dropped_quietly(caplog) -> None:
+    resolver = Resolver()
+    resolver.committed_soon(Mock(Applied), done := Mock(), deadline_in(5))
+    (task,) = resolver._tasks
+
+    task.cancel()
+    await asyncio.wait([task])
+
+    assert (done.called, resolver._tasks, caplog.messages) == (False, set(), [])
