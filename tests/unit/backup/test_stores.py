@@ -73,3 +73,32 @@ def test_without_a_log_a_snapshot_from_the_future_reveals_another_history(
     assert ("has entries up to 8, and this cluster's log ends at 7" in str(backup.divergence)) == has_diverged
     backup.advance(Position(None, [], applied, 0), None, recorded)
     assert backup.divergence is None
+
+
+def test_a_store_with_the_same_url_is_found_on_another_route_and_named_by_its_id() -> None:
+    own, other = MemoryBucket("rados://pool"), MemoryBucket("rados://pool")
+    identity = BackupStore(other).identify(CLUSTER, None)
+    routes = {"rados://pool?conf=empty": MemoryBucket("rados://pool"), "rados://pool?conf=other": other}
+    stores = Stores(BackupStore(own), None, lambda url, encrypted: routes[url], lambda _: list(routes))
+    assert (stores.look_at_own(CLUSTER, identity), stores.describe(identity)) == ("", identity.url)
+
+    found = stores.source(CLUSTER, identity)
+
+    assert (found.id(), stores.of(identity), stores.is_own(identity)) == (identity.id, found, False)
+    assert identity.id in stores.describe(identity)
+    assert own.objects == routes["rados://pool?conf=empty"].objects == {}
+
+
+def test_a_store_that_was_found_stays_the_nodes_own_while_it_is_not_mounted() -> None:
+    own = BackupStore(MemoryBucket())
+    stores, identity = Stores(own), own.identify(CLUSTER, None)
+    assert not stores.is_own(identity)
+    stores.look_at_own(CLUSTER, identity)
+    assert (stores.own_id, stores.is_own(identity)) == (identity.id, True)
+
+    own.bucket.objects.clear()
+    stores.look_at_own(CLUSTER, identity)
+    assert (stores.own_id, stores.is_own(identity)) == ("", True)
+
+    stores.look_at_own(CLUSTER, StoreIdentity("file:///next", "1" * 32))
+    assert not stores.is_own(identity)

@@ -3,6 +3,7 @@ ones."""
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace as replace_field
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -12,19 +13,24 @@ from msgspec.structs import replace
 
 from raftkv.backup.buckets.bucket import WrappedBucket
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.markers import load_move, mark_superseded
 from raftkv.backup.status import MoveStatus
 from raftkv.errors import StoreFenced, StoreUnavailable
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations.values import ReserveObject
+from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import StoreIdentity
 from raftkv.replicas import migration, mirroring
 from raftkv.replicas.backups import StoredBackups
-from raftkv.replicas.jobs import CONFLICTS_MAX
+from raftkv.replicas.jobs import CONFLICTS_MAX, used_by_keys
 from raftkv.replicas.migration import Votes
 from raftkv.replicas.replica import SUSPECT_MS, Replica
+from raftkv.replicas.schedule import next_batch
 from raftkv.values.garbage import Collector
 from raftkv.values.inventory import BackedUp
 from tests.unit.leader import MIRROR, NEW, OLD, Leader
 from tests.unit.replicas.test_repair import run_jobs
+from tests.unit.snapshot_samples import CLUSTER
 
 
 @pytest.fixture
@@ -367,3 +373,210 @@ async def test_a_node_without_a_mirror_writes_no_part_to_one(leader: Leader) -> 
 
     with pytest.raises(StoreUnavailable, match="--mirror"):
         await leader.values.mirror.write_part(1, 0, bytearray(5))
+
+
+def other_leader(directory: Path) -> Leader:
+    """Returns the same cluster with other entries, as after its disks were rolled back."""
+    other = Leader(directory / "other", mirror=MIRROR)
+    other.upload(b"other key", b"other")
+    other.back_up()
+    return other
+
+
+async def test_a_mirror_with_another_history_is_neither_written_nor_listed(leader, tmp_path: Path) -> None:
+    other = other_leader(tmp_path)
+    await other.run("mirror")
+    objects = leader.buckets[MIRROR].intact.objects = other.buckets[MIRROR].objects
+    before = objects.copy()
+    leader.membership = replace(leader.membership, copies=other.membership.copies)
+    for key in (b"a", b"b"):
+        leader.upload(key)
+    leader.back_up()
+
+    await run_jobs(leader)
+
+    assert "another history" in leader.maintenance.mirror_status().error
+    assert (objects, leader.membership.copies) == (before, ())
+
+
+@pytest.mark.parametrize("case", ["listed", "unlisted", "another history"])
+async def test_backups_are_repaired_only_from_a_listed_mirror_with_this_history(
+    leader, tmp_path, case
+) -> None:
+    writer = other_leader(tmp_path) if case == "another history" else leader
+    await writer.run("mirror")
+    mirror = writer.store(MIRROR)
+    membership = replace(leader.membership, copies=() if case == "unlisted" else writer.membership.copies)
+
+    sources = leader.maintenance.scrub._with_this_history(leader.store(OLD), mirror, membership, False)
+
+    assert sources == ([mirror] if case == "listed" else [])
+
+
+async def test_a_mirror_that_has_become_the_store_gets_no_round(leader: Leader, spy) -> None:
+    leader.restart(NEW, OLD)
+    rounds = spy(mirroring.Mirroring, "_round")
+
+    await leader.run("mirror")
+
+    assert not rounds.called
+
+
+async def test_a_mirror_is_a_copy_only_of_its_store_and_only_for_its_leader(leader: Leader) -> None:
+    mirror, store = leader.maintenance._mirror, leader.membership.store
+    await leader.run("mirror")
+    assert [mirror.is_copy_of(each) for each in (store, StoreIdentity(NEW, "1"))] == [True, False]
+
+    leader.term = 2
+    assert not mirror.is_copy_of(store)
+
+
+async def test_only_a_move_runs_below_the_protocol_level_of_values(leader: Leader) -> None:
+    leader.membership, maintenance = (
+        replace(leader.membership, level=WITH_STORED_VALUES - 1),
+        leader.maintenance,
+    )
+    leader.values.suspects.add(1)
+
+    await run_jobs(leader)
+
+    jobs = maintenance._scrub_job, maintenance._mirror_job, maintenance._move_job
+    assert ([job.term for job in jobs], leader.values.suspects) == ([None, None, 1], {1})
+    leader.membership = None
+    assert await leader.jobs["switch_store"]() > 0
+
+
+def test_the_scrub_reports_while_the_mode_is_on_or_objects_are_left(leader: Leader) -> None:
+    for mode, count, is_reported in (("on", 0, True), ("off", 1, True), ("off", 0, False)):
+        leader.machine = Mock(objects=Mock(mode=mode, count=count))
+        assert (leader.maintenance.scrub.status() is not None) == is_reported
+
+
+@pytest.mark.parametrize(
+    ("error", "reported"), [("", "requests for a get no response"), ("it is down", "it is down")]
+)
+async def test_an_object_that_blocks_is_reported_unless_the_round_has_failed(leader, error, reported) -> None:
+    await leader.run("scrub")
+    leader.values.stores.own.guarded.overdue, leader.maintenance._scrub_job.error = "a", error
+
+    assert leader.maintenance.scrub.status().error.startswith(reported)
+
+
+def test_a_move_is_finishing_only_while_it_needs_a_store_and_works(leader: Leader) -> None:
+    move = leader.maintenance.migration
+    assert not move.is_finishing
+    move._needed = (leader.membership.store,)
+    assert move.is_finishing
+    move._job.error = "the old store is down"
+    assert not move.is_finishing
+
+
+def test_an_alias_is_no_move_unless_recording_it_fails(leader: Leader, monkeypatch) -> None:
+    leader.restart(NEW)
+    move = leader.maintenance.migration
+    move._is_alias = True
+    move._job.begin(1)
+    monkeypatch.setattr(Votes, "other_agreed_url", lambda _: OLD)
+    assert (move.status(), move.other_agreed_store()) == (None, "")
+
+    move._job.error = "it is full"
+    assert move.status().error == "it is full"
+
+
+async def test_a_copy_that_the_cluster_has_left_is_no_alias(leader: Leader) -> None:
+    leader.buckets[NEW].objects.update(leader.buckets[OLD].objects)
+    mark_superseded(leader.store(NEW), CLUSTER, OLD)
+    leader.restart(NEW)
+    leader.buckets[OLD].reachable = False
+
+    await leader.maintenance.migration._locate(CLUSTER, leader.membership.store)
+
+    assert not leader.maintenance.migration._is_alias
+
+
+@pytest.mark.parametrize("backup", ["none", "of another store", "switching"])
+async def test_a_switch_that_is_under_way_is_not_begun_again(leader: Leader, backup: str) -> None:
+    leader.restart(NEW)
+    store = leader.store(NEW) if backup == "of another store" else leader._backup.store
+    leader._backup = (
+        None if backup == "none" else Mock(store=store, successor=Mock() if backup == "switching" else None)
+    )
+
+    await leader.maintenance.migration._switch(leader.membership, leader.membership.store, None)
+
+    assert leader.buckets[NEW].objects == {}
+
+
+async def test_the_cluster_does_not_move_to_the_store_that_it_has(leader: Leader) -> None:
+    leader.maintenance._move_job.begin(1)
+
+    await leader.maintenance.migration._switch(leader.membership, leader.membership.store, None)
+
+    assert (leader._backup.successor, load_move(leader.store(OLD), CLUSTER).version) == (None, None)
+
+
+@pytest.mark.parametrize("has_values", [False, True])
+@pytest.mark.parametrize("url", [NEW, MIRROR])
+async def test_backups_move_with_values_or_to_a_store_that_has_some(
+    leader, has_values: bool, url: str
+) -> None:
+    await leader.run("mirror")
+    leader.restart(url)
+    leader.machine = Mock(objects=Mock(is_configured=has_values))
+
+    takes = await leader.maintenance.migration._takes_backups(Mock(is_confirmed=True), CLUSTER)
+
+    assert takes == (has_values or url == MIRROR)
+
+
+@pytest.mark.parametrize("own", [OLD, NEW])
+async def test_without_values_the_voters_must_find_only_a_store_with_the_same_url(
+    tmp_path, monkeypatch, own
+) -> None:
+    monkeypatch.setattr(migration, "FIND_POLLS", 0)
+    leader = Leader(tmp_path, voters=("n1", "n2", "n3"))
+    leader.restart(own)
+    leader.machine, membership = Machine(), leader.membership
+
+    with pytest.raises(StoreUnavailable, match="n2 and n3 can't find") if own == OLD else nullcontext():
+        await leader.maintenance.migration._wait_until_found(
+            membership, membership.store, StoreIdentity(own, "1")
+        )
+
+
+@pytest.mark.parametrize(("found", "agrees"), [("recorded", False), ("", True)])
+def test_a_voter_that_finds_the_recorded_store_at_the_same_url_is_against(found: str, agrees: bool) -> None:
+    table = Mock(nominee=lambda _: "", found_store=lambda _: found)
+
+    assert (
+        Votes("n1", OLD, StoreIdentity(OLD, "recorded"), ("n1", "n2"), table).agree_on_own_store() == agrees
+    )
+
+
+def test_what_a_move_knows_holds_for_one_store(leader: Leader) -> None:
+    replica_of, old, new = leader.maintenance.migration._replica_of, leader.store(OLD), leader.store(NEW)
+
+    assert replica_of(old, CLUSTER) is replica_of(old, CLUSTER)
+    assert replica_of(new, CLUSTER).store is new
+
+
+async def test_a_store_is_not_recorded_as_its_own_predecessor(leader: Leader) -> None:
+    move, store = leader.maintenance.migration, leader.membership.store
+    move._job.begin(1)
+    move._needed = (store,)  # The switch is proposed, and not committed yet.
+
+    await move._finish(leader.membership, store)
+
+    assert load_move(leader.store(OLD), CLUSTER).version is None
+
+
+def test_an_object_that_the_table_has_forgotten_is_used_by_no_key(leader: Leader) -> None:
+    number = leader.upload(b"a")
+
+    assert used_by_keys(leader, [number, number + 1]) == (number,)
+
+
+def test_a_batch_does_not_end_among_pieces_that_are_due_at_the_same_time() -> None:
+    batch = next_batch({1: 9, 2: 9}, until_ms=0, now_ms=5, interval_ms=1, bytes_max=1)
+
+    assert (batch.numbers, batch.has_more) == ([1, 2], False)

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 
+from raftkv.backup.expiry.pruning import release_values
 from raftkv.backup.layout.catalogue import Catalogue
 from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.older.markers import MoveRecord, save_move
 from raftkv.errors import SnapshotDamaged, StoreUnavailable
 from raftkv.kv.objects import ObjectTable, StoredObject
-from raftkv.kv.operations.values import CondemnObjects
+from raftkv.kv.operations.values import CondemnObjects, RetireObjects, TrimHistory
+from raftkv.model import Item, Reference
 from raftkv.values import garbage
-from raftkv.values.garbage import GRACE_MS, Holds, scan_objects
+from raftkv.values.garbage import GRACE_MS, Collector, Holds, scan_objects
 from raftkv.values.inventory import BackedUp, Inventory
 from tests.unit.backup_samples import upload_at
 from tests.unit.leader import OLD
@@ -175,3 +178,70 @@ def test_a_use_ends_before_a_snapshot_in_which_no_key_has_the_object(table, last
     assert (
         backed_up.last_use(1, Extent(2, 9), Catalogue(cluster=CLUSTER, uploads=(upload_at(5),))) == last_use
     )
+
+
+@pytest.mark.parametrize(
+    ("state", "live", "age_ms", "is_trimmed"),
+    [("live", 0, 11, True), ("live", 0, 10, False), ("live", 5, 11, False), ("retired", 0, 11, False)],
+)
+async def test_only_an_expired_change_is_trimmed_and_only_for_an_object(
+    state, live, age_ms, is_trimmed
+) -> None:
+    history = Mock(window=Mock(age_ms=10), after=lambda _: iter([Mock(times=[0], revisions=[7])]))
+    collector = Collector(
+        Mock(),
+        lambda: Mock(history=history),
+        propose := AsyncMock(),
+        restorable=Mock(),
+        log_time_ms=lambda: age_ms,
+    )
+
+    await collector._age_history([StoredObject(1, state, 5, live)])
+    history.window = None
+    await collector._age_history([StoredObject(1, state, 5, live)])
+
+    assert propose.call_args_list == [call(TrimHistory(7))] * is_trimmed
+
+
+@pytest.mark.parametrize(("unused", "due_ms", "retired"), [([1, 2], 0, [(2,)]), ([1], 0, [()]), ([1], 1, [])])
+async def test_an_object_stays_while_a_retry_may_read_it(unused: list[int], due_ms: int, retired) -> None:
+    outcome = Item(b"key", b"", "", 1, 1, 1, reference=Reference(1, 0, 5, bytes(32)))
+    outcomes = Mock(due_ms=due_ms, results_with_references=lambda: ([each] for each in [outcome]))
+    collector = Collector(
+        Mock(),
+        lambda: Mock(idempotency=outcomes),
+        propose := AsyncMock(),
+        restorable=Mock(),
+        log_time_ms=lambda: 0,
+    )
+    asyncio.get_running_loop().call_soon(other_task := Mock())
+
+    await collector._retire(unused)
+
+    assert propose.call_args_list == [call(RetireObjects(numbers)) for numbers in retired]
+    assert other_task.called
+
+
+async def test_no_live_object_is_proposed_as_garbage(node: Node) -> None:
+    node.upload(b"key")
+    before = node.machine.applied_index
+
+    await node.collector.collect()
+
+    assert node.machine.applied_index == before
+
+
+async def test_an_inherited_object_goes_once_no_backup_needs_it(node: Node, monkeypatch) -> None:
+    monkeypatch.setattr(garbage, "OBJECTS_AT_ONCE", 1)
+    number, store = node.upload(b"key"), node.store(OLD)
+    node.delete(b"key", forget=True)
+    node.take_snapshot()
+    save_move(store, CLUSTER, MoveRecord(inherited_below=number + 1), None)
+    asyncio.get_running_loop().call_soon(other_task := Mock())
+    await node.collector._sweep()
+    assert (node.numbers_in(OLD), other_task.called) == ([number], True)
+
+    release_values(PublishedSnapshots(store, CLUSTER), node.machine.applied_index)
+    await node.collector._sweep()
+
+    assert node.numbers_in(OLD) == []

@@ -124,3 +124,53 @@ def test_a_setting_that_is_absent_is_harmless_but_a_forbidden_one_is_unknown(cli
     assert bucket.check_settings() == s3.Findings([], keeps_old_versions=True)
     with pytest.raises(StoreUnavailable):
         bucket.check_settings()
+
+
+def test_a_server_that_loses_the_probes_object_is_rejected(client: Client, bucket: s3.S3Bucket) -> None:
+    client.get_object = Mock(side_effect=refusal(404, "NoSuchKey"))
+
+    with pytest.raises(StoreUnavailable, match="doesn't honour"):
+        bucket.prepare()
+
+
+def test_a_swap_that_is_refused_without_a_conflict_is_an_error(client, bucket, monkeypatch) -> None:
+    version = bucket.swap("a", b"1", None)
+    client.put_object = Mock(side_effect=refusal(412, "PreconditionFailed"))
+    monkeypatch.setattr(bucket, "prepare", Mock())
+
+    assert bucket.swap("a", b"2", "another version") is None
+    with pytest.raises(StoreUnavailable, match="doesn't honour"):
+        bucket.swap("a", b"2", version)
+
+
+def test_an_endpoint_that_is_no_url_is_explained(bucket: s3.S3Bucket, monkeypatch) -> None:
+    monkeypatch.setattr(s3.boto3.session, "Session", lambda: Mock(**{"client.side_effect": ValueError}))
+
+    with pytest.raises(StoreUnavailable, match="is not a URL"):
+        bucket.load("a")
+
+
+@pytest.mark.parametrize(
+    ("scope", "covers"),
+    [
+        ({}, True),
+        ({"Status": "Disabled"}, False),
+        ({"Prefix": "other/"}, False),
+        ({"Filter": {"Prefix": "other/"}}, False),
+        ({"Filter": {"And": {"Prefix": "other/"}}}, False),
+        ({"Filter": {"And": {"Prefix": "prod/"}}}, True),
+        ({"Filter": {"Tag": {"Key": "a"}}}, False),
+        ({"Filter": {"And": {"Tags": [{"Key": "a"}]}}}, False),
+    ],
+)
+def test_a_rule_counts_only_if_it_covers_the_store(client, bucket, scope: dict, covers: bool) -> None:
+    client.get_bucket_versioning = Mock(return_value={"Status": "Enabled"})
+
+    def findings(action: str) -> s3.Findings:
+        rule = {"Status": "Enabled", action: {"Days": 1}, **scope}
+        client.get_bucket_lifecycle_configuration = Mock(return_value={"Rules": [rule]})
+        return bucket.check_settings()
+
+    assert bool(findings("Expiration").harmful_rules) == covers
+    assert findings("NoncurrentVersionExpiration") == s3.Findings([], keeps_old_versions=not covers)
+    assert findings("AbortIncompleteMultipartUpload").keeps_old_versions

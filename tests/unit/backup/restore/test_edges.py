@@ -1,0 +1,174 @@
+"""What a restore does with unclear times, unreadable entries and the tokens of a download."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv.backup.layout.catalogue import Chain
+from raftkv.backup.layout.ranges import TimeBounds
+from raftkv.backup.restore import tokens
+from raftkv.backup.restore.changes import Changes
+from raftkv.backup.restore.moments import Block, Moment, NotRestorable, index_at
+from raftkv.backup.restore.recovery import History, Target
+from raftkv.backup.restore.restore_plan import Claim, Records, RestorePlan, make_plan, read_plan
+from raftkv.backup.restore.timeline import Timeline
+from raftkv.backup.restore.tokens import Download, load_download, save_download
+from raftkv.errors import BadRequest, SnapshotDamaged, StoreUnavailable
+from raftkv.kv.machine import Machine
+from raftkv.kv.tokens import Token, User
+from raftkv.model import Membership
+from tests.sim.bucket import MemoryBucket
+from tests.unit.backup_samples import TERM, TIME_MS, Source, upload_at
+from tests.unit.snapshot_samples import CLUSTER
+
+MEMBERSHIP = Membership(CLUSTER, (), ())
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Source:
+    return Source(tmp_path, count=8)
+
+
+def index_among(time_ms: int, blocks: list[Block], times: dict[int, tuple[int, int]]) -> int:
+    def times_of(block: Block) -> list[tuple[int, TimeBounds]]:
+        return [(index, TimeBounds(*times[index])) for index in range(block.first, block.last + 1)]
+
+    return index_at(time_ms, blocks, 1000, times_of, {})
+
+
+def test_a_block_whose_bound_is_too_early_has_not_begun() -> None:
+    blocks = [Block(2, 2, 10, 10, 0, after=0), Block(4, 4, 10, 50, 0, after=2)]
+
+    with pytest.raises(NotRestorable, match="entries 3 to 3 are missing"):
+        index_among(20, blocks, {2: (10, 10), 4: (50, 50)})
+
+
+def test_a_time_is_ambiguous_if_an_earlier_entry_may_be_later() -> None:
+    blocks, times = [Block(2, 4, 10, 50, 0, after=0)], {2: (10, 10), 3: (50, 50), 4: (20, 20)}
+
+    assert index_among(50, blocks, times) == 4
+    with pytest.raises(NotRestorable, match="more than one position") as raised:
+        index_among(30, blocks, times)
+    assert raised.value.nearest == (Moment(2), Moment(4))
+
+
+@pytest.mark.parametrize(("time_s", "is_known"), [(7, False), (8, True), (20, True), (21, False)])
+def test_an_idle_cluster_had_its_state_from_the_snapshot_to_the_statement(source, time_s, is_known) -> None:
+    source.publish(8)
+    source.add(source.begin(8), 8, as_of_ms=TIME_MS + 20_000)
+
+    with nullcontext() if is_known else pytest.raises(NotRestorable):
+        assert Timeline(source.store, CLUSTER).index_at(TIME_MS + time_s * 1000) == 8
+
+
+@pytest.mark.parametrize(
+    ("chain", "time_ms"),
+    [(Chain(9, pruned_ms=5), 5), (Chain(9), TIME_MS + 8000), (Chain(7, pruned_ms=5), TIME_MS + 8000)],
+)
+def test_the_pruned_log_dates_only_the_snapshot_at_its_end(
+    source: Source, chain: Chain, time_ms: int
+) -> None:
+    source.store.change(CLUSTER, lambda known: replace(known, uploads=(upload_at(8),), log=(chain,)))
+
+    assert Timeline(source.store, CLUSTER)._snapshot_times() == {8: time_ms}
+
+
+@pytest.mark.parametrize(
+    ("change", "is_current"),
+    [({"term": 9}, True), ({"log": (Chain(5),)}, False), ({"uploads": ()}, False)],
+)
+def test_a_timeline_is_outdated_once_a_snapshot_or_the_log_is_pruned(source, change, is_current) -> None:
+    source.store.change(CLUSTER, lambda known: replace(known, uploads=(upload_at(8),), log=(Chain(2),)))
+    timeline = Timeline(source.store, CLUSTER)
+
+    source.store.change(CLUSTER, lambda known: replace(known, **change))
+
+    assert timeline.is_current() == is_current
+
+
+@pytest.mark.parametrize(
+    ("leaders", "may_hide"), [((), False), (((1, 0), (2, 900)), False), (((1, 900), (2, 0)), True)]
+)
+def test_a_later_gap_matters_only_if_a_clock_was_behind(source: Source, leaders, may_hide: bool) -> None:
+    timeline, blocks = Timeline(source.store, CLUSTER), [Block(2, 5, 10, 50, 0, 0), Block(8, 9, 60, 70, 0, 5)]
+    timeline.log = Mock(leaders_at=lambda *_: leaders)
+
+    with pytest.raises(NotRestorable, match="entries 6 to 7") if may_hide else nullcontext():
+        timeline._check_gaps(20, blocks, last=3)
+
+
+def test_an_unreadable_entry_ends_the_restore_and_is_named_in_the_warning(source: Source) -> None:
+    newest = source.archive(6)
+    source.log[7] = (TERM, source.log[7][1][:-3])
+    source.machine = lambda _: Machine()
+    source.add(newest, 8)
+
+    with pytest.raises(NotRestorable, match="log entry 7 can't be read"):
+        History(source.store, CLUSTER).state(Target())
+    problem = tokens._replay_tokens(Timeline(source.store, CLUSTER), Machine(), 1, 8)
+    assert problem
+    assert "is not in the store" not in problem
+
+
+def test_a_download_revokes_the_tokens_that_it_did_not_see_but_no_user() -> None:
+    kinds = {"valid": Token, "revoked": Token, "user": User}
+    table = Mock(
+        __iter__=lambda _: (kind(name, name, (), b"", b"", (1, 1, 1), 0) for name, kind in kinds.items())
+    )
+
+    Download(time_ms=0, valid_ids=("valid",)).update(table)
+
+    table.delete.assert_called_once_with("revoked")
+
+
+def test_a_download_counts_only_until_the_store_has_a_later_entry(source: Source) -> None:
+    source.publish(8)
+    save_download(source.store, CLUSTER, Download(time_ms=5))
+
+    assert [load_download(source.store, CLUSTER, last) for last in (8, 9)] == [
+        Download(time_ms=5, index=8),
+        None,
+    ]
+
+
+@pytest.mark.parametrize(("end", "keys"), [(None, 2), (b"c", 1)])
+def test_changes_are_searched_up_to_the_end_of_the_range_if_it_has_one(end, keys: int) -> None:
+    changes = Changes(b"b", end, count=5)
+
+    changes.add(Mock(open_history=Mock(new=[(1, key, None, bytes(99)) for key in (b"a", b"b", b"c")])), 0)
+
+    assert [(each.key, each.created) for each in changes.found] == [(b"b", keys)]
+
+
+def test_two_stores_with_different_plans_stop_the_restore() -> None:
+    buckets = MemoryBucket(), MemoryBucket()
+    for bucket, state_hash in zip(buckets, "ab", strict=True):
+        plan = RestorePlan(MEMBERSHIP, Target(), Target(), state_hash)
+        Records(bucket, None, Mock()).create(f"{CLUSTER}.restore", plan)
+
+    with pytest.raises(BadRequest, match="differently"):
+        read_plan(Records(*buckets, Mock()), MEMBERSHIP, Target())
+
+
+def test_a_plan_holds_even_if_the_store_does_not_show_it_yet() -> None:
+    plan = make_plan(Mock(read=lambda *_: []), MEMBERSHIP, Target(), Mock(target=Target(to_index=8)))
+
+    assert plan.target == Target(to_index=8)
+
+
+def test_only_the_fallback_may_be_out_of_reach() -> None:
+    down = Mock(**{"read.side_effect": StoreUnavailable("no response", reason="timed_out")})
+
+    assert Records(MemoryBucket(), down, Mock()).read("a.claim", Claim) == []
+    with pytest.raises(StoreUnavailable):
+        Records(down, MemoryBucket(), Mock()).read("a.claim", Claim)
+
+
+def test_an_unreadable_claim_is_not_taken_for_none() -> None:
+    with pytest.raises(SnapshotDamaged, match="Restore all members anew"):
+        Records(Mock(read=lambda _: b"rotten"), None, Mock()).read("a.claim", Claim)

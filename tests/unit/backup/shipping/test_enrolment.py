@@ -1,0 +1,151 @@
+"""Which store a cluster may write to, and how its backups pause and pass to another store."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older import format_1
+from raftkv.backup.older.markers import mark_copied_values
+from raftkv.backup.shipping.backup import WithoutLog
+from raftkv.backup.shipping.enrolment import Committed, Enrolment, StoreUse
+from raftkv.backup.shipping.position import Position
+from raftkv.errors import StoreUnavailable
+from raftkv.model import StoreIdentity, StoreList
+from tests.sim.bucket import MemoryBucket
+from tests.unit.backup.shipping.test_backup import TERM, Member
+from tests.unit.backup_samples import upload_at
+from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
+
+ELSEWHERE = StoreList(StoreIdentity("file:///new", "1" * 32))
+
+
+def enrolment_of(store: BackupStore, **committed: object) -> Enrolment:
+    enrolment = Enrolment(store, CLUSTER, clock=lambda: 0)
+    enrolment.observe(Committed(**committed))
+    return enrolment
+
+
+def member_in(directory: Path) -> Member:
+    member = Member(directory, directory / "local")
+    member.store.bucket.prepare()
+    member.pass_time(1)
+    return member
+
+
+@pytest.mark.parametrize("has_values", [False, True])
+@pytest.mark.parametrize("was_copied_to", [False, True])
+def test_a_restored_cluster_records_only_the_store_with_its_values(has_values, was_copied_to) -> None:
+    store = BackupStore(MemoryBucket())
+    if was_copied_to:
+        mark_copied_values(store, CLUSTER)
+    is_refused = has_values and not was_copied_to
+
+    with pytest.raises(StoreUnavailable, match="this cluster's values") if is_refused else nullcontext():
+        assert enrolment_of(store, has_values=has_values).enrol() is StoreUse.WAITING
+
+    assert (store.id() is None) == is_refused
+
+
+@pytest.mark.parametrize("committed", [{"level_1": True}, {"has_values": True}])
+def test_a_recorded_store_is_only_verified(committed: dict[str, bool]) -> None:
+    with pytest.raises(StoreUnavailable, match="mounted"):
+        enrolment_of(BackupStore(MemoryBucket()), recorded=ELSEWHERE.primary, **committed).enrol()
+
+
+def test_without_a_record_the_log_is_sent_only_in_format_1(tmp_path: Path) -> None:
+    store = BackupStore(DirectoryBucket(tmp_path))
+    format_1.create(store.bucket, CLUSTER)
+    enrolment = enrolment_of(store, level_1=True)
+    assert [enrolment.admits_log(leads=leads) for leads in (False, True)] == [True, False]
+    assert enrolment.enrol() is StoreUse.FORMAT_1
+    assert (enrolment.admits_log(leads=True), enrolment.observe(Committed(level_1=True))) == (True, False)
+
+    assert [enrolment.observe(Committed()) for _ in range(2)] == [True, False]
+    assert not enrolment.admits_log(leads=False)
+
+
+@pytest.mark.parametrize("term", [TERM, TERM + 1])
+def test_a_pause_stops_both_shippers_until_the_term_ends(tmp_path: Path, term: int) -> None:
+    member = member_in(tmp_path)
+    backup = member.backup
+    backup.pause(TERM)
+    backup.switch_to(ELSEWHERE)
+    member.write(b"a")
+    backup.request(publish(member.local, random_machine(1, 1)), done := Mock())
+
+    for _ in range(3):
+        member.now += 1
+        backup.advance(Position(term, member.journal, 3, 1), None, member.remembered)
+
+    is_paused = term == TERM
+    assert (backup.archived() < 3, not done.called, backup.successor == ELSEWHERE) == (is_paused,) * 3
+
+
+def test_no_switch_follows_a_pause_that_has_ended(tmp_path: Path) -> None:
+    backup = Member(tmp_path, tmp_path / "local").backup
+    backup.pause(TERM)
+    backup.resume()
+
+    backup.switch_to(ELSEWHERE)
+
+    assert backup.successor is None
+
+
+def test_an_open_request_passes_to_the_next_store_and_the_old_one_gets_nothing(tmp_path: Path) -> None:
+    old, new = member_in(tmp_path / "old"), member_in(tmp_path / "new")
+    manifest = publish(new.local, random_machine(1, 1))
+    old.backup.request(manifest, done := Mock())
+
+    old.backup.hand_over(new.backup)
+    old.write(b"a")
+    old.newest = publish(old.local, random_machine(1, 1))
+    old.now += 1000
+    for member in (old, new):
+        member.pass_time(0.5)
+
+    done.assert_called_once_with(manifest)
+    assert (old.backup.archived(), old.store.catalogue(CLUSTER).uploads) == (2, ())
+
+
+def test_a_request_also_finds_out_whether_the_store_still_has_the_log(tmp_path: Path) -> None:
+    member = member_in(tmp_path)
+    member.pass_time(2)
+    before = member.backup.log_status().ranges
+
+    member.backup.request(publish(member.local, random_machine(1, 1)), Mock())
+    member.pass_time(1)
+
+    assert member.backup.log_status().ranges == before + 1
+
+
+def test_the_backups_are_idle_only_while_neither_shipper_works(tmp_path: Path) -> None:
+    backup = Member(tmp_path, tmp_path / "local").backup
+    for worker in (backup._log_shipper._worker, backup._snapshot_shipper.worker):
+        worker.is_busy = True
+        assert not backup.is_idle
+        worker.is_busy = False
+    assert backup.is_idle
+
+
+def test_a_gap_is_not_reported_as_open_before_the_snapshots_are_known(tmp_path: Path) -> None:
+    backup = Member(tmp_path, tmp_path / "local").backup
+    backup._snapshot_schedule.now = Mock(gap=5)
+    assert not backup.log_status().open_gap
+
+    backup._snapshot_schedule.on_checked(TERM, Mock(published=None))
+    assert backup.log_status().open_gap
+
+
+def test_without_a_log_another_history_is_reported_once() -> None:
+    shipper = WithoutLog("file:///store", snapshots := Mock())
+
+    for _ in range(2):
+        shipper.advance(Position(TERM, [], 4, 0), may_send=True, snapshot=upload_at(5))
+
+    assert (shipper.is_confirmed, snapshots.recheck_store.call_count) == (False, 1)
