@@ -10,6 +10,10 @@ leader does not show that, because a member that is catching up hears it all the
 The first assumes that the message was not old on arrival. After a silence it may be, since it may have waited
 behind a large one, in a partition, or while this process was paused. So then messages count again only once a
 linearizable read has made the round trip.
+
+Writes can also form a queue without any silence: if a link becomes slow, those in transit trickle in for a
+long time. So while writes arrive, a read goes through the same queue now and then. Messages count only for an
+election timeout after such a read began, which limits how long they can have waited.
 """
 
 from __future__ import annotations
@@ -26,6 +30,7 @@ from raftkv.raft.engine import Engine
 # A member that is further behind than this many ticks forgets the oldest, and so overstates its staleness.
 UNAPPLIED_MAX: Final = 1000
 READ_S_MAX: Final = 60.0  # Only a lost response takes this long.
+READS_PER_TIMEOUT: Final = 4  # Over a long distance too, the next read completes before the last one expires.
 
 
 class Staleness:
@@ -35,6 +40,7 @@ class Staleness:
         self._current_at = -math.inf
         self._unapplied: deque[LeaderCommit] = deque(maxlen=UNAPPLIED_MAX)  # oldest first
         self._read_began_at = -math.inf  # of the last linearizable read that has completed
+        self._read_last_index = 0  # this member's, when that read began
         self._is_reading = False
 
     def seconds(self) -> float:
@@ -46,12 +52,21 @@ class Staleness:
     def tick(self) -> None:
         core = self._core
         self._update(core.clock())
-        if self._doubts_messages and not self._is_reading and core.leader not in (None, core.name):
+        is_due = self._needs_read(core.timing.election_timeout_s_max / READS_PER_TIMEOUT)
+        if is_due and not self._is_reading and core.leader not in (None, core.name):
             self._read()
 
     @property
     def _doubts_messages(self) -> bool:
-        return self._read_began_at < self._core.follower.silence_ended_at
+        return self._needs_read(self._core.timing.election_timeout_s_max)
+
+    def _needs_read(self, valid_s: float) -> bool:
+        """Whether the last read was followed by a silence, or by writes and more than `valid_s`."""
+        core = self._core
+        has_expired = (
+            core.last_index != self._read_last_index and core.clock() > self._read_began_at + valid_s
+        )
+        return has_expired or self._read_began_at < core.follower.silence_ended_at
 
     def _update(self, now: float) -> None:
         core, unapplied = self._core, self._unapplied
@@ -72,12 +87,12 @@ class Staleness:
         self._current_at = max(self._current_at, at)
 
     def _read(self) -> None:
-        began_at = self._core.clock()
+        began_at, last_index = self._core.clock(), self._core.last_index
 
         def ended(error: RaftkvError | None) -> None:
             self._is_reading = False
             if error is None:
-                self._read_began_at = began_at
+                self._read_began_at, self._read_last_index = began_at, last_index
                 self._was_current(began_at)
 
         with suppress(RaftkvError):  # The next tick tries again.

@@ -32,13 +32,39 @@ class Observed(Cluster):
         return self.staleness[node.name].seconds()
 
 
-def test_the_data_of_a_healthy_cluster_is_fresh_without_any_reads() -> None:
+def test_the_data_of_a_quiet_cluster_is_fresh_without_any_reads() -> None:
     cluster = Observed()
     cluster.leader.put(b"a")
+    cluster.pass_time(1)
+    rounds = cluster.second.engine.reads.rounds
     cluster.pass_time(2)
     assert cluster.age_s(cluster.leader) == 0
     assert cluster.age_s(cluster.second) < FRESH_S
-    assert cluster.second.engine.reads.rounds == 0
+    assert cluster.second.engine.reads.rounds == rounds
+
+
+def test_the_data_stays_fresh_under_writes() -> None:
+    cluster = Observed()
+    for _ in range(30):
+        cluster.leader.put(b"a")
+        cluster.pass_time(0.1)
+        assert cluster.age_s(cluster.second) < FRESH_S
+
+
+def test_messages_that_trickle_out_of_a_queue_make_nothing_fresh() -> None:
+    cluster = Observed()
+    leader, follower = cluster.leader, cluster.second
+    queued: list[AppendEntries] = []
+    receive, follower.engine.receive = follower.engine.receive, lambda _, __, message: queued.append(message)
+    for _ in range(20):
+        leader.put(b"a")
+        cluster.settle()
+    appends = [each for each in queued if type(each) is AppendEntries and each.entries]
+    for message in appends[:15]:  # The gaps are too short to count as silence.
+        receive(leader.name, leader.instance, message)
+        cluster.pass_time(0.2)
+    assert follower.engine.core.last_applied > appends[10].prev_log_index
+    assert cluster.age_s(follower) >= 3 - cluster.timing.election_timeout_s_max - FRESH_S
 
 
 def test_the_data_ages_while_a_member_hears_its_leader_but_lacks_writes() -> None:
