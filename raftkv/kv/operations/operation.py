@@ -331,6 +331,11 @@ def size_of(key: Key, value: bytes, content_type: str) -> int:
     return len(key) + len(value) + (0 if content_type == DEFAULT_CONTENT_TYPE else len(content_type.encode()))
 
 
+def may_need_values(command: Operation) -> bool:
+    """Whether this kind of command can have the result `Cold`. Those that can override `Operation.needs`."""
+    return type(command).needs is not Operation.needs
+
+
 def references(records: Iterable[Record | None]) -> list[Reference]:
     """Returns where the records' values are in the store. Skips absent keys, and values in memory."""
     existing = filter(None, records)

@@ -21,7 +21,7 @@ from raftkv.errors import BadRequest, NotReady, Overloaded, RaftkvError, ValueNo
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
-from raftkv.kv.operations.operation import KeyWrite, Operation
+from raftkv.kv.operations.operation import KeyWrite, may_need_values
 from raftkv.kv.operations.values import WithValues
 from raftkv.model import Applied, Cold, Reference
 from raftkv.raft.requests.proposals import Done
@@ -33,11 +33,6 @@ from raftkv.values.resolver import HELD_BYTES_MAX, Resolver
 DELAY_S: Final = 1.0  # the longest that a response is held back
 
 Outcome = Sequence[Applied] | RaftkvError
-
-
-def may_need_values(command: Command) -> bool:
-    """Whether this kind of command can have the result `Cold`. Those that can override `Operation.needs`."""
-    return type(command).needs is not Operation.needs
 
 
 def may_be_overtaken(command: Command, machine: Machine) -> bool:

@@ -33,13 +33,14 @@ from raftkv.errors import (
     RaftkvError,
 )
 from raftkv.kv.operations import Command, Forwarded, Idempotency
+from raftkv.kv.operations.operation import may_need_values
 from raftkv.kv.operations.values import WithValues
 from raftkv.model import Applied
 from raftkv.raft.requests.forwarding import ForwardedWrites
 from raftkv.raft.requests.proposals import Done
 from raftkv.service.consensus import Consensus
 from raftkv.service.writes.admission import Admission, Admitted, size_of
-from raftkv.service.writes.cold_writes import Attempt, ColdWrites, Throttle, may_need_values
+from raftkv.service.writes.cold_writes import Attempt, ColdWrites, Throttle
 from raftkv.service.writes.idempotency import keys_of
 from raftkv.system.clock import Deadline, deadline_in
 from raftkv.values.resolver import Resolver
