@@ -8,6 +8,10 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from raftkv.backup.buckets.timeouts import ObjectUnreadable
+from raftkv.backup.comparison import Comparison, Holdings
+from raftkv.backup.expiry.restorable import raise_floor
+from raftkv.backup.expiry.retention import Newest
 from raftkv.backup.layout import stored_log
 from raftkv.backup.layout.catalogue import Catalogue, Chain, Section
 from raftkv.backup.layout.damage import Damage, Extent
@@ -15,7 +19,8 @@ from raftkv.backup.layout.ranges import object_name
 from raftkv.backup.layout.uploads import Pin
 from raftkv.errors import StoreFenced
 from raftkv.replicas.backups import AnyCopy, StoredBackups, _may_have, scheduled_sizes
-from tests.unit.backup_samples import CLUSTER, Source
+from raftkv.snapshot import store as snapshot_store
+from tests.unit.backup_samples import CLUSTER, TIME_MS, Source
 from tests.unit.replicas.test_repair import spoil
 
 
@@ -205,3 +210,138 @@ def test_a_deposed_leader_reads_no_further_range(own: Source) -> None:
     ):
         with pytest.raises(StoreFenced):
             work()
+
+
+@pytest.mark.parametrize("lost", ["nothing", "the manifest"])
+def test_a_repair_writes_only_what_is_damaged(own, other, backups, monkeypatch, lost: str) -> None:
+    snapshot = own.publish(9).id
+    other.snapshots.publish(own.local, snapshot, term=1, publisher="n1")
+    (upload,) = own.snapshots.catalogue().snapshots
+    names = [upload.manifest_object] if lost == "the manifest" else []
+    own.memory.remove(names)
+    monkeypatch.setattr(own.store.guarded, "rewrite", rewrite := Mock(wraps=own.store.guarded.rewrite))
+    monkeypatch.setattr(backups.snapshots, "copy", copy := Mock())
+
+    backups.supply_snapshot(Damage("snapshot", snapshot), [other.store])
+
+    assert ([call.args[0] for call in rewrite.call_args_list], copy.called) == (names, False)
+
+
+def test_a_first_attempt_repairs_every_chunk_that_a_source_has(own, other, backups, monkeypatch) -> None:
+    monkeypatch.setattr(snapshot_store, "CHUNK_RAW_BYTES", 100)
+    snapshot = own.publish(9).id
+    other.snapshots.publish(own.local, snapshot, term=1, publisher="n1")
+    lose_snapshot(other, slice(1))
+
+    assert backups.supply_snapshot(lose_snapshot(own), [other.store]).piece == 0
+    assert own.snapshots.read_chunk(snapshot, 1) == own.local.read_chunk(snapshot, 1)
+
+
+def test_no_object_is_rewritten_by_a_catalogue_that_has_guessed_them(own: Source, backups) -> None:
+    manifest = own.publish(9)
+    guessed = replace(own.snapshots.catalogue().snapshots[0], chunks=len(manifest.chunks) + 1)
+
+    assert backups._rewrite(guessed, AnyCopy([own.store], CLUSTER), Damage("snapshot", manifest.id)) is None
+
+
+def test_a_complete_log_is_searched_for_holes_by_its_heads_alone(own, backups, monkeypatch) -> None:
+    own.archive(5, 9, 13)
+    monkeypatch.setattr(backups, "_verify_log", verify := Mock())
+
+    backups.verify_unlisted(own.memory.objects, recent_log=False, whole_log=True)
+
+    assert not verify.called
+
+
+def extend(backups: StoredBackups, own: Source, origin: Source) -> None:
+    backups.extend_log(Comparison(Holdings.read(origin.store, CLUSTER), Holdings.read(own.store, CLUSTER)))
+
+
+def test_a_deposed_leader_copies_no_further_range(own: Source, other: Source) -> None:
+    other.archive(5)
+
+    with pytest.raises(StoreFenced):
+        extend(StoredBackups(own.store, CLUSTER, Mock(side_effect=StoreFenced("deposed"))), own, other)
+
+    assert own.archived.newest() is None
+
+
+def test_a_copy_records_the_lost_start_of_the_log(own, other, backups) -> None:
+    other.archive(5, 9, 13)
+    lose_ranges(other, 2)
+
+    extend(backups, own, other)
+
+    assert own.snapshots.catalogue().lost == ((2, 5),)
+
+
+def test_the_floor_of_the_values_is_copied_once(own, other, backups, monkeypatch) -> None:
+    other.archive(5, 9, 13)
+    other.store.change(CLUSTER, lambda known: replace(known, values_floor=12))
+    monkeypatch.setattr("raftkv.replicas.backups.raise_floor", spy := Mock(wraps=raise_floor))
+
+    extend(backups, own, other)
+
+    assert (own.snapshots.catalogue().values_floor, spy.call_count) == (12, 1)
+
+
+def test_an_origin_without_entries_gives_a_copy_no_log(own, other, backups) -> None:
+    other.begin(5)
+
+    extend(backups, own, other)
+
+    assert own.archived.newest() is None
+
+
+def test_a_copy_that_lacks_the_last_entries_is_not_stated_to_be_complete(own, other, backups) -> None:
+    newest = other.archive(5)
+    extend(backups, own, other)
+    before = own.archived.newest()
+    other.add(newest, 9, as_of_ms=2 * TIME_MS)
+    lose_ranges(other, 6)
+
+    extend(backups, own, other)
+
+    assert own.archived.newest() == before
+
+
+def test_a_copy_is_sealed_where_the_origins_snapshot_ends(own, other, backups) -> None:
+    other.archive(3)
+    extend(backups, own, other)
+    other.publish(3)
+
+    extend(backups, own, other)
+
+    assert own.archived.newest().first == 4
+
+
+@pytest.mark.parametrize("lost_in", ["the copy", "the origin"])
+def test_only_an_origin_that_knows_its_end_states_the_end_of_a_copy(
+    own, other, backups, lost_in: str
+) -> None:
+    for source in (own, other):
+        source.archive(5)
+    own.memory.remove([f"{CLUSTER}.log"])
+    if lost_in == "the origin":
+        other.memory.remove([f"{CLUSTER}.log"])
+
+    extend(backups, own, other)
+
+    assert own.archived.newest().stated == (lost_in == "the copy")
+
+
+@pytest.mark.parametrize("has_values", [False, True])
+def test_pruning_a_copy_releases_values_only_if_there_are_any(own, backups, has_values: bool) -> None:
+    own.archive(5, 9, 13, 17, 21)
+    own.publish(9)
+
+    left = backups.prune(Catalogue(cluster=CLUSTER), Newest(1), 0, has_values=has_values)
+
+    assert left == own.snapshots.catalogue()
+    assert (left.values_floor, len(left.log[0].sections)) == (9 * has_values, 1)
+
+
+def test_a_range_that_is_only_inaccessible_is_not_beyond_recovery(own, backups, monkeypatch) -> None:
+    monkeypatch.setattr(own.store.guarded, "read", Mock(side_effect=ObjectUnreadable("no", reason="refused")))
+
+    assert backups._is_beyond_recovery(2) is False

@@ -3,8 +3,10 @@ ones."""
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import nullcontext
 from dataclasses import replace as replace_field
+from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -12,8 +14,9 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.backup.buckets.bucket import WrappedBucket
+from raftkv.backup.expiry.agreed_retention import AgreedRetention
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.older.markers import load_move, mark_superseded
+from raftkv.backup.older.markers import load_move, mark_superseded, rewrite_move
 from raftkv.backup.status import MoveStatus
 from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.kv.machine import Machine
@@ -22,7 +25,8 @@ from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import StoreIdentity
 from raftkv.replicas import migration, mirroring
 from raftkv.replicas.backups import StoredBackups
-from raftkv.replicas.jobs import CONFLICTS_MAX, used_by_keys
+from raftkv.replicas.jobs import CONFLICTS_MAX, find_users, used_by_keys
+from raftkv.replicas.maintenance import POLL_S
 from raftkv.replicas.migration import Votes
 from raftkv.replicas.replica import SUSPECT_MS, Replica
 from raftkv.replicas.schedule import next_batch
@@ -580,3 +584,113 @@ def test_a_batch_does_not_end_among_pieces_that_are_due_at_the_same_time() -> No
     batch = next_batch({1: 9, 2: 9}, until_ms=0, now_ms=5, interval_ms=1, bytes_max=1)
 
     assert (batch.numbers, batch.has_more) == ([1, 2], False)
+
+
+@pytest.mark.parametrize("term", [None, 1])
+async def test_the_leader_learns_the_retention_of_the_others_before_a_round(leader, spy, term) -> None:
+    updates, leader.term = spy(AgreedRetention, "update"), term
+
+    await leader.jobs["scrub"]()
+
+    assert updates.called == (term is not None)
+
+
+@pytest.mark.parametrize(("mirror", "term", "left"), [(None, None, 0), (None, 1, 5), (MIRROR, None, 5)])
+async def test_without_a_mirror_any_round_ends_a_followers_count_of_unmirrored_bytes(
+    leader, mirror, term, left
+) -> None:
+    leader.restart(OLD, mirror)
+    leader.values.mirror.unmirrored_bytes, leader.term = 5, term
+
+    await leader.jobs["scrub"]()
+
+    assert leader.values.mirror.unmirrored_bytes == left
+
+
+async def test_a_leader_that_has_not_compared_its_history_tries_again_soon(leader: Leader) -> None:
+    leader._backup = Mock(is_confirmed=False, divergence=None)
+
+    assert await leader.jobs["scrub"]() == POLL_S
+
+
+async def test_other_tasks_run_during_a_search_of_all_keys(leader: Leader) -> None:
+    number = leader.upload(b"a")
+    asyncio.get_running_loop().call_soon(other_task := Mock())
+
+    assert [key async for _, key, _ in find_users(leader, {number})] == [b"a"]
+    assert other_task.called
+
+
+@pytest.mark.parametrize(("cause", "is_kept"), [("deposed", False), ("timed_out", False), ("full", True)])
+async def test_a_move_forgets_what_the_target_has_unless_that_is_only_full(
+    leader, monkeypatch, cause, is_kept
+) -> None:
+    move = leader.maintenance.migration
+    move._replica = Mock()
+    monkeypatch.setattr(move, "_finish", AsyncMock(side_effect=StoreUnavailable("it fails", reason=cause)))
+    leader.term = None if cause == "deposed" else 1
+
+    await leader.jobs["switch_store"]()
+
+    assert (move._replica is not None) == is_kept
+
+
+async def test_a_move_does_not_finish_in_another_store(leader: Leader) -> None:
+    leader.buckets[OLD].objects.clear()
+
+    await leader.jobs["switch_store"]()
+
+    assert not leader.maintenance.migration.has_finished(leader.membership.store)
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+@pytest.mark.parametrize("is_listed", [False, True])
+async def test_a_lost_record_of_a_move_is_written_again_and_everything_is_checked_anew(
+    leader: Leader, is_recorded: bool, is_listed: bool
+) -> None:
+    move, left = leader.maintenance.migration, (StoreIdentity(NEW, "1" * 32),)
+    move._job.begin(1)
+    move._replica, move._needed = Mock(), () if is_listed else left
+    if is_recorded:
+        rewrite_move(leader.store(OLD), CLUSTER, left, 1)
+    unapplied = replace(leader.membership, leaving=left if is_listed else (), index=1 << 30)
+
+    await move._finish(unapplied, unapplied.store)
+
+    assert load_move(leader.store(OLD), CLUSTER).document.needed == left
+    assert (move.status().needed, move._replica is not None) == ((NEW,), is_recorded)
+
+
+async def test_without_values_a_move_needs_no_source(leader: Leader) -> None:
+    leader.restart(NEW)
+    check = partial(leader.maintenance.migration._check_target, leader.membership, can_copy=False)
+    await check()
+
+    leader.upload(b"a")
+    with pytest.raises(StoreUnavailable, match="does not have this cluster's values"):
+        await check()
+
+
+async def test_a_new_leader_waits_for_its_comparison_before_it_leaves_backups_behind(leader: Leader) -> None:
+    backup = Mock(is_confirmed=False, divergence=None)
+    asyncio.get_running_loop().call_soon(setattr, backup, "is_confirmed", True)
+
+    assert await leader.maintenance.migration._takes_backups(backup, CLUSTER)
+
+
+async def test_backups_of_a_store_that_is_out_of_reach_are_not_waited_for(leader, spy, monkeypatch) -> None:
+    leader.restart(NEW)
+    leader.buckets[OLD].reachable = False
+    leader._backup._snapshot_shipper.worker.is_busy, asked = True, spy(migration.Migration, "_takes_backups")
+
+    await leader.jobs["switch_store"]()
+
+    assert (leader._backup.successor.primary.url, asked.called) == (NEW, False)
+
+
+def test_a_failing_store_keeps_its_error_if_the_move_has_none(leader: Leader) -> None:
+    leader.restart(NEW)
+    leader.maintenance.migration.attempted_term = 1
+    failing = replace_field(leader._backup.status(), state="failing", error="it is down")
+
+    assert leader.maintenance.explained(failing).error == "it is down"

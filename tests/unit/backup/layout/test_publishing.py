@@ -15,6 +15,7 @@ from raftkv.backup.layout.damage import NO_END, Damage, Extent, merged
 from raftkv.backup.layout.publishing import ABANDONED_MS, GRACE_MS, OLD_MS, SMALL_BYTES
 from raftkv.backup.layout.uploads import Pin, SharedRun, Stage, Upload
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreFenced
+from raftkv.snapshot import store as snapshot_store
 from tests.unit.backup_samples import TERM, Source, upload_at
 from tests.unit.snapshot_samples import CLUSTER, publish
 
@@ -274,8 +275,10 @@ def test_an_unknown_snapshot_is_missing_in_a_named_store(source: Source) -> None
         source.snapshots.manifest(upload_at(8).snapshot)
 
 
-def test_the_first_damaged_chunk_is_the_one_that_is_named(source: Source) -> None:
+def test_the_first_damaged_chunk_is_the_one_that_is_named(source: Source, monkeypatch) -> None:
+    monkeypatch.setattr(snapshot_store, "CHUNK_RAW_BYTES", 100)
     manifest = source.publish(8)
+    assert len(manifest.chunks) > 1
     (upload,) = source.snapshots.catalogue().snapshots
     source.memory.remove(name for number in (0, 1) for name in upload.chunk_objects(number))
 
