@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -15,6 +15,7 @@ from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, Put
 from raftkv.kv.operations.values import (
     NONCE_BITS,
+    AbandonUpload,
     PutReference,
     ReserveObject,
     ReserveUniqueObject,
@@ -456,3 +457,15 @@ def test_the_middle_of_the_history_is_found_across_its_segments() -> None:
     segments = [Mock(revisions=revisions) for revisions in ([1, 2], [3, 4, 5], [6])]
 
     assert offload._middle_revision(Mock(after=lambda _: segments)) == 4
+
+
+@pytest.mark.parametrize("level", [AbandonUpload.since - 1, AbandonUpload.since])
+async def test_a_full_store_is_cleaned_up_at_once_only_if_every_member_knows_the_command(level: int) -> None:
+    submit = AsyncMock(side_effect=[StoreUnavailable("the store is full", reason="full"), None])
+    store, propose = Mock(level=level, background=Mock(submit=submit)), Mock()
+
+    with pytest.raises(StoreUnavailable):
+        await offload.write_and_commit(store, propose, 1, 5, [], is_mirrored=False)
+
+    is_known = level == AbandonUpload.since
+    assert (type(propose.call_args.args[0]) is AbandonUpload, submit.call_count) == (is_known, 1 + is_known)

@@ -15,11 +15,13 @@ from raftkv.kv.machine import Machine
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Applied, Item, Reference, StoreIdentity
 from raftkv.system.clock import deadline_in
+from raftkv.values.cache import ENTRY_BYTES, Cache
 from raftkv.values.pool import Pool
 from raftkv.values.resolver import Resolver
 from raftkv.values.status import values_samples, values_status
 from raftkv.values.transfer import SecondCopy, _discard
 from tests.unit.leader import MIRROR, OLD, Leader
+from tests.unit.values.test_offload import SIZE, Node
 
 
 @pytest.fixture
@@ -174,3 +176,25 @@ async def test_a_result_that_is_cancelled_at_shutdown_is_dropped_quietly(caplog)
     await asyncio.wait([task])
 
     assert (done.called, resolver._tasks, caplog.messages) == (False, set(), [])
+
+
+async def test_a_read_that_was_cancelled_caches_nothing_and_a_value_counts_once(caplog) -> None:
+    read = asyncio.get_running_loop().create_future()
+    cache = Cache(lambda _: read, 1 << 20)
+    cache.start_read(Reference(1, 0, 5, b"digest"))
+    read.cancel()
+    await asyncio.sleep(0)
+    assert (cache.bytes, caplog.messages) == (0, [])
+
+    for _ in range(2):
+        cache._add(b"digest", b"value")
+    assert cache.bytes == len(b"value") + ENTRY_BYTES
+
+
+async def test_a_node_without_a_store_has_no_cold_value_at_hand(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    node.forget_history()
+    await node.move()
+    _, (found,), _ = node.machine.items.read(b"", None, 1)
+
+    assert Resolver().cached(found, SIZE) is Resolver().start_read(found, SIZE) is None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -225,3 +226,10 @@ def test_the_files_are_checked_before_connecting(binding, tmp_path: Path, text: 
     bucket.names("")
 
     assert [handle.options[option] for handle in binding.handles] == [str(keyring)]
+
+
+def test_a_missing_library_is_named_with_the_way_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "rados", None)
+
+    with pytest.raises(ConfigError, match=f"apt-get install {rados.PACKAGE}"):
+        rados.load_binding()

@@ -9,12 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.backup.buckets.bucket import RECORD
+from raftkv.backup.layout.catalogue import Chain
 from raftkv.backup.layout.documents import checked, encode
 from raftkv.backup.layout.store import FORMAT, BackupStore, StoreRecord
 from raftkv.errors import SnapshotDamaged, StoreUnavailable
 from raftkv.levels import WITH_SHARED_CHUNKS
 from raftkv.model import StoreIdentity
 from tests.sim.bucket import MemoryBucket
+from tests.unit.backup_samples import upload_at
 from tests.unit.snapshot_samples import CLUSTER
 
 ID, OTHER_ID = "1" * 32, "2" * 32
@@ -113,3 +115,44 @@ def test_a_change_that_overlaps_the_conversion_goes_to_the_new_catalogue(store, 
 def test_a_document_of_another_kind_is_damaged() -> None:
     with pytest.raises(SnapshotDamaged, match="can't be read"):
         checked(encode({"id": 1}), StoreRecord)
+
+
+@pytest.mark.parametrize(
+    ("fields", "has_backups"),
+    [({}, False), ({"log": (Chain(2),)}, True), ({"uploads": (upload_at(5),)}, True)],
+)
+def test_a_store_has_backups_of_a_listed_cluster_with_a_snapshot_or_a_log(store, fields, has_backups) -> None:
+    with_catalogue(store).change(CLUSTER, lambda known: replace(known, **fields))
+    assert store.has_backups(CLUSTER) == has_backups
+
+    store._change_clusters(lambda _: ())
+    assert not store.has_backups(CLUSTER)
+
+
+def test_a_removed_cluster_leaves_nothing_and_the_others_stay(store: BackupStore) -> None:
+    other = "f" * 32
+    with_catalogue(store).change(other, lambda known: known)
+    store.bucket.write((f"{CLUSTER}.{name}", b"") for name in ("log", "copied"))
+
+    store.remove_cluster(CLUSTER, [f"{CLUSTER}.log"])
+
+    assert (store.clusters(), store.bucket.names("")) == ([other], [f"{other}.catalogue", RECORD])
+
+
+def test_a_finding_waits_for_room_until_it_is_stored_or_replaced(store: BackupStore) -> None:
+    def find(**fields: int) -> None:
+        store.record_finding(CLUSTER, "subject", lambda known: replace(known, **fields))
+
+    swap = with_catalogue(store).bucket.swap
+    store.bucket.swap = Mock(side_effect=StoreUnavailable("the store is full", reason="full"))
+    find(term=2)
+    assert store.change(CLUSTER, lambda known: known).term == 2
+    store.bucket.swap = swap
+    find(scrubbed_ms=5)
+    assert (store.catalogue(CLUSTER).term, store.has_unrecorded(CLUSTER)) == (1, False)
+
+    store.bucket.swap = Mock(side_effect=StoreUnavailable("the store is full", reason="full"))
+    find(term=3)
+    store.bucket.swap = swap
+    store.flush(CLUSTER)
+    assert (BackupStore(store.bucket).catalogue(CLUSTER).term, store.has_unrecorded(CLUSTER)) == (3, False)

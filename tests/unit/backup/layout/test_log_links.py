@@ -143,3 +143,13 @@ def test_a_head_is_read_again_only_if_it_is_long_and_plausible(length: int, size
         ranges.read_head(bucket, CLUSTER, 2)
 
     assert bucket.read.call_count == reads
+
+
+def test_a_listing_gives_only_this_clusters_ranges() -> None:
+    names = [object_name(CLUSTER, 2), object_name("f" * 32, 3), ranges.register_name(CLUSTER)]
+
+    assert list(ranges.sealed_firsts(CLUSTER, names)) == [2]
+
+
+def test_a_head_of_format_1_is_dated_by_its_times() -> None:
+    assert replace(Head.of_new_chain(CLUSTER, 1, 0, 0), times=((2, 10), (3, 20))).bounds_ms == (10, 20)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -10,11 +11,19 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.backup.layout import publishing, snapshots
-from raftkv.backup.layout.catalogue import Catalogue, Chain, Section, summarized, with_patch
+from raftkv.backup.layout.catalogue import (
+    Catalogue,
+    Chain,
+    Section,
+    begin_chain,
+    summarized,
+    with_damage,
+    with_patch,
+)
 from raftkv.backup.layout.damage import NO_END, Damage, Extent, merged
 from raftkv.backup.layout.publishing import ABANDONED_MS, GRACE_MS, OLD_MS, SMALL_BYTES
 from raftkv.backup.layout.uploads import Pin, SharedRun, Stage, Upload
-from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreFenced
+from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.snapshot import store as snapshot_store
 from tests.unit.backup_samples import TERM, Source, upload_at
 from tests.unit.snapshot_samples import CLUSTER, publish
@@ -291,3 +300,124 @@ def test_a_rebuilt_catalogue_has_no_upload_of_another_cluster(source: Source) ->
         source.memory.objects[f"{name}.00000.0"] = b"chunk"
 
     assert source.store.rebuilt(CLUSTER).uploads == ()
+
+
+def test_a_snapshot_that_is_damaged_already_keeps_its_own_problem() -> None:
+    lender = upload_at(10)
+    borrower = upload_at(20, damage="its own", shared={lender.name: (SharedRun(0, 1, 0),)})
+
+    after = with_damage(catalogue_of(lender, borrower), lender, "rotten", set(lender.locations()))
+
+    assert [each.damage for each in after.uploads] == ["rotten", "its own"]
+
+
+def test_a_new_chain_does_not_extend_one_that_has_ended() -> None:
+    assert begin_chain(catalogue_of(log=(Chain(2, last=5),)), 20, ended=9).log == (
+        Chain(2, last=5),
+        Chain(20),
+    )
+
+
+@pytest.mark.parametrize(
+    ("patch", "log"),
+    [((3, 4), (Chain(2, last=5), Chain(20))), ((8, 9), (Chain(2, last=5), Chain(8, last=9), Chain(20)))],
+)
+def test_only_a_patch_between_the_chains_becomes_one(patch: tuple[int, int], log) -> None:
+    catalogue = catalogue_of(log=(Chain(2, last=5), Chain(20)), lost=(Extent(3, 4), Extent(6, 19)))
+
+    assert with_patch(catalogue, Extent(*patch)).log == log
+
+
+def test_chunks_are_read_without_the_catalogue_until_the_snapshot_is_deleted(
+    source: Source, monkeypatch
+) -> None:
+    manifest = source.snapshots.manifest(source.publish(8).id)
+    (upload,) = source.snapshots.catalogue().snapshots
+    with monkeypatch.context() as patch:
+        patch.setattr(source.store, "catalogue", None)
+        assert source.snapshots.read_chunk(manifest.id, 0) == source.local.read_chunk(manifest.id, 0)
+    assert source.snapshots.location(manifest.chunks[0].name).startswith(upload.chunk_objects(0)[0])
+
+    source.snapshots.change(lambda known: publishing.delete(known, [manifest.id], 0))
+
+    with pytest.raises(SnapshotMissing):
+        source.snapshots.read_chunk(manifest.id, 0)
+
+
+def test_a_deposed_leader_reads_back_no_further_chunk(source: Source) -> None:
+    source.publish(8)
+    catalogue = source.snapshots.catalogue()
+
+    with pytest.raises(StoreFenced):
+        source.snapshots.confirm(catalogue, catalogue.snapshots[0], Mock(side_effect=StoreFenced("deposed")))
+
+
+def test_a_manifest_that_a_working_store_refuses_counts_as_damage(source: Source, monkeypatch) -> None:
+    manifest = source.publish(8)
+    monkeypatch.setattr(source.memory, "read", Mock(side_effect=StoreUnavailable("bad sector", reason="io")))
+
+    assert "bad sector" in source.snapshots.verify(manifest.id)
+
+
+def test_a_lender_whose_manifest_is_gone_is_recorded_as_damaged(source: Source) -> None:
+    for index in (6, 7):
+        source.publish(index)
+    source.memory.remove([source.snapshots.catalogue().snapshots[0].manifest_object])
+
+    source.publish(8)
+
+    assert [each.index for each in source.snapshots.catalogue().intact] == [7, 8]
+
+
+@pytest.mark.parametrize("shares", [False, True])
+def test_a_claim_fails_if_a_sweep_has_begun_to_delete_what_it_shares(
+    source, monkeypatch, shares: bool
+) -> None:
+    manifest = source.publish(8)
+    (lender,) = source.snapshots.catalogue().snapshots
+    overlap = snapshots._Overlap(lender, {lender.name: (SharedRun(0, 1, 0),)} if shares else {})
+    monkeypatch.setattr(source.snapshots, "_find_overlap", lambda _: overlap)
+    source.memory.remove([lender.manifest_object])
+
+    with pytest.raises(SnapshotMissing) if shares else nullcontext():
+        source.snapshots._claim(manifest, replace(lender, name="new", state="uploading"), Mock())
+
+
+def test_a_removed_pin_does_not_come_back_with_a_rebuilt_catalogue(source: Source) -> None:
+    snapshot = source.publish(8).id
+    source.snapshots.pin(snapshot, "audit")
+    assert source.store.rebuilt(CLUSTER).snapshot(snapshot).pinned == "audit"
+
+    source.snapshots.unpin(snapshot)
+    assert source.store.rebuilt(CLUSTER).snapshot(snapshot).pinned == ""
+
+
+def test_an_aborted_upload_is_swept_at_once_and_an_abandoned_one_by_the_leader(source: Source) -> None:
+    aborted, abandoned = (upload_at(index, state="uploading") for index in (7, 8))
+    source.snapshots.change(lambda known: known.with_uploads(aborted, abandoned))
+    source.memory.write((each.chunk_objects(0)[0], b"chunk") for each in (aborted, abandoned))
+
+    source.snapshots._abort(aborted, StoreFenced("deposed"))
+    assert [bool(source.memory.names(each.name)) for each in (aborted, abandoned)] == [False, True]
+
+    source.snapshots.remove_unfinished(TERM)
+    assert source.memory.names(abandoned.name) == []
+
+
+def test_a_full_store_deletes_the_manifest_before_it_asks_what_is_shared(source: Source, monkeypatch) -> None:
+    source.publish(8)
+    (upload,) = source.snapshots.catalogue().snapshots
+    has_manifest = []
+    monkeypatch.setattr(
+        source.memory, "swap", Mock(side_effect=StoreUnavailable("it is full", reason="full"))
+    )
+    monkeypatch.setattr(
+        source.snapshots,
+        "_remove_objects",
+        lambda *_: has_manifest.append(upload.manifest_object in source.memory.objects),
+    )
+
+    with pytest.raises(StoreUnavailable, match="full"):
+        source.snapshots.delete_all([upload])
+
+    assert (has_manifest, source.snapshots.catalogue().snapshots) == ([False], ())

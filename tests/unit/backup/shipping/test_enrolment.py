@@ -115,8 +115,10 @@ def test_an_open_request_passes_to_the_next_store_and_the_old_one_gets_nothing(t
 
 def test_a_request_also_finds_out_whether_the_store_still_has_the_log(tmp_path: Path) -> None:
     member = member_in(tmp_path)
-    member.pass_time(2)
+    member.pass_time(3)
     before = member.backup.log_status().ranges
+    member.pass_time(1)
+    assert member.backup.log_status().ranges == before
 
     member.backup.request(publish(member.local, random_machine(1, 1)), Mock())
     member.pass_time(1)
@@ -140,6 +142,8 @@ def test_a_gap_is_not_reported_as_open_before_the_snapshots_are_known(tmp_path: 
 
     backup._snapshot_schedule.on_checked(TERM, Mock(published=None))
     assert backup.log_status().open_gap
+    backup._snapshot_schedule.now = Mock(gap=0)
+    assert not backup.log_status().open_gap
 
 
 def test_without_a_log_another_history_is_reported_once() -> None:
@@ -149,3 +153,12 @@ def test_without_a_log_another_history_is_reported_once() -> None:
         shipper.advance(Position(TERM, [], 4, 0), may_send=True, snapshot=upload_at(5))
 
     assert (shipper.is_confirmed, snapshots.recheck_store.call_count) == (False, 1)
+
+
+def test_stopping_answers_an_open_request(tmp_path: Path) -> None:
+    backup = Member(tmp_path, tmp_path / "local").backup
+    backup.request(Mock(), done := Mock())
+
+    backup.stop()
+
+    assert "stopping" in str(done.call_args.args[0])

@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from raftkv.backup.expiry.retention import Newest, Window
 from raftkv.backup.layout.catalogue import Catalogue
 from raftkv.backup.layout.damage import Extent
-from raftkv.backup.shipping.log_shipper import HistoryCheck, _Leader, _Stage
+from raftkv.backup.shipping.log_additions import CLOCK_STEP_MS, STATEMENT_S, Additions, LeaderClocks
+from raftkv.backup.shipping.log_shipper import FOLLOWER_POLL_S, HistoryCheck, _Leader, _Stage
 from raftkv.backup.shipping.position import Position
 from raftkv.backup.shipping.snapshot_shipper import (
     HOUSEKEEPING_S,
+    NOT_READY_S,
+    SUPERSEDED_S,
     ArchivePolicy,
+    Outcome,
     ShipperInput,
     SnapshotJob,
     SnapshotSchedule,
     SnapshotShipper,
 )
 from raftkv.backup.shipping.worker import CONFLICTS_MAX
-from raftkv.errors import StoreFenced, StoreUnavailable
+from raftkv.errors import SnapshotMissing, StoreFenced, StoreUnavailable
 from tests.unit.backup.shipping.test_log_shipper import Node as LogNode
 from tests.unit.backup.shipping.test_snapshot_shipper import Node
 from tests.unit.backup_samples import upload_at
@@ -242,3 +247,235 @@ def test_a_longer_log_is_proof_once_the_same_leader_has_committed_there(
     check.on_deposed()
 
     assert (check.divergence is not None) == is_proven
+
+
+def test_a_stopping_node_answers_those_who_wait_and_starts_no_job(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    node.archiver.request(node.snapshot(5), done := Mock())
+
+    node.archiver.stop()
+
+    assert (type(done.call_args.args[0]), node.step()) == (StoreFenced, 0)
+
+
+@pytest.mark.parametrize("terms", [(2,), (None, 1)])
+def test_the_store_is_read_once_after_each_change_of_the_role(tmp_path: Path, terms) -> None:
+    node = Node(tmp_path)
+    node.archiver.recheck_store()
+    assert [node.step(), node.step()] == [1, 0]
+
+    for node.term in terms:
+        jobs = node.step()
+
+    assert [jobs, node.step()] == [1, 0]
+
+
+def test_no_snapshot_is_taken_for_a_store_that_fails(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    node.step()
+    node.revision = 1
+    node.archiver.schedule.wants_snapshot = lambda: True
+    assert node.advance()
+
+    node.archiver._on_error(1, TIMED_OUT)
+    assert not node.advance()
+
+
+@pytest.mark.parametrize(
+    ("outcome", "pause_s"), [(None, NOT_READY_S), (SnapshotMissing("it is gone"), SUPERSEDED_S)]
+)
+def test_a_job_that_could_not_begin_is_repeated_after_a_pause(
+    tmp_path: Path, outcome, pause_s: float
+) -> None:
+    node = Node(tmp_path)
+    node.step()
+    node.archiver.recheck_store()
+    if outcome is not None:
+        node.snapshot(5)
+    node.advance()
+
+    node.jobs.pop()[1](outcome)
+
+    assert ([node.step(pause_s / 2), node.step(pause_s / 2)], node.archiver.failures.total) == ([0, 1], 0)
+
+
+def test_an_upload_ends_at_its_next_chunk_when_the_term_changes(tmp_path: Path, caplog) -> None:
+    caplog.set_level("INFO", "raftkv.backup")
+    node = Node(tmp_path)
+    node.archiver.request(node.snapshot(5), done := Mock())
+    node.advance()
+    node.term = 2
+    node.advance()
+
+    node.work()
+
+    assert (type(done.call_args.args[0]), node.listed, node.archiver.worker.steps) == (StoreFenced, [], 1)
+    assert ("snapshot_publish_broken_off" in caplog.text, node.archiver.failures.total) == (True, 0)
+    node.step()
+    assert "snapshots=0 unfinished=1" in caplog.text
+
+
+@pytest.mark.parametrize(("is_requested", "has_target"), [(False, True), (True, False), (True, True)])
+def test_only_a_request_has_the_stored_snapshot_read_back(is_requested: bool, has_target: bool) -> None:
+    catalogue = Catalogue(cluster=CLUSTER, uploads=(upload_at(5),))
+    snapshots = Mock(
+        catalogue=lambda: catalogue,
+        confirm=Mock(side_effect=TIMED_OUT),
+        remove_unfinished=Mock(side_effect=TIMED_OUT),
+    )
+    job = job_of(
+        schedule_at(),
+        snapshots=snapshots,
+        term=1,
+        is_requested=is_requested,
+        target=Mock(index=5) if has_target else None,
+    )
+
+    with suppress(StoreUnavailable):
+        job.run()
+
+    assert snapshots.confirm.called == (is_requested and has_target)
+
+
+@pytest.mark.parametrize(("stored", "is_sent"), [(49, True), (60, False)])
+def test_an_outdated_snapshot_is_replaced_although_the_log_would_do(stored: int, is_sent: bool) -> None:
+    snapshots = Mock(is_worth_sending=lambda *_: False)
+    job = job_of(schedule_at(), snapshots=snapshots, local=MagicMock(), is_requested=False)
+
+    outcome = job._publish(Outcome(upload_at(stored), Mock(), Mock()), Mock(index=70))
+
+    assert (snapshots.publish.called, outcome.decided) == (is_sent, True)
+
+
+def test_a_follower_polls_rarely_and_only_while_the_store_may_lack_entries() -> None:
+    leader = LogNode()
+    leader.write(3)
+    follower = LogNode("n2", leader.bucket)
+    follower.journal, follower.applied, follower.term = leader.journal, leader.applied, None
+    follower.archived.newest = polls = Mock(wraps=follower.archived.newest)
+    follower.archive._on_error(TIMED_OUT)
+
+    tick(follower, 1, 0, 0, FOLLOWER_POLL_S - 1)
+    assert (polls.call_count, follower.archive.failures.in_row) == (1, 0)
+    tick(leader, 0, 0, 0)
+    tick(follower, 1, 0, FOLLOWER_POLL_S, 0)
+
+    assert (polls.call_count, follower.archive.archived, follower.archive._role.poll) == (
+        2,
+        leader.applied,
+        None,
+    )
+
+
+def tick(node: LogNode, *pauses_s: float) -> None:
+    for pause_s in pauses_s:
+        node.now += pause_s
+        node.archive.advance(Position(node.term, node.journal, node.applied, node.applied, node.log_time_ms))
+
+
+@pytest.fixture
+def current() -> LogNode:
+    """A leader that has just sent all of its entries."""
+    node = LogNode()
+    node.write(3)
+    tick(node, 0, 0, 0)
+    assert node.archive.archived == node.applied
+    return node
+
+
+def test_what_a_follower_knows_to_be_archived_never_decreases(current: LogNode) -> None:
+    current.term, current.archive.archived = None, current.applied + 1
+    current.write(2)
+
+    tick(current, FOLLOWER_POLL_S, 0)
+
+    assert current.archive.archived == current.applied - 1
+
+
+def test_a_new_leader_counts_what_the_store_has_before_it_sends(current: LogNode) -> None:
+    successor = LogNode("n2", current.bucket)
+    successor.journal, successor.applied, successor.term = current.journal, current.applied, 2
+    tick(successor, 0)
+    successor.held = []
+
+    tick(successor, 0, 1)
+
+    assert (successor.archive.archived, successor.archive.status().lag_s) == (current.applied, 0)
+
+
+def test_a_leader_that_is_elected_again_reads_the_store_again(current: LogNode) -> None:
+    current.term = 2
+
+    current.archive.advance(Position(2, current.journal, current.applied, 0), may_send=False)
+
+    assert (current.archive._role.term, current.archive._role.stage) == (2, _Stage.UNREAD)
+
+
+@pytest.mark.parametrize("terms", [(None,), (2, 2, None)])
+def test_a_suspicion_ends_with_the_term(current: LogNode, terms) -> None:
+    current.archive._history.compare(Mock(last=99), Position(1, current.journal, current.applied, 0))
+
+    for term in terms:
+        current.write(1)
+        current.archive.advance(Position(term, current.journal, current.applied, 0), may_send=False)
+
+    assert current.archive.divergence is None
+
+
+@pytest.mark.parametrize("cause", ["nothing", "a check", "a conflict", "a snapshot"])
+def test_an_idle_leader_writes_early_only_for_a_reason(current: LogNode, cause: str) -> None:
+    shipper, before = current.archive, current.archive.status().ranges
+    if cause == "a check":
+        shipper.restate()
+    if cause == "a conflict":
+        current.now += 1
+        shipper._on_error(StoreFenced("another writer"))
+        tick(current, 0, 0)
+        assert shipper.status().ranges == before, "it leaves the other writer an interval"
+
+    for _ in range(4):
+        current.now += 1
+        now = Position(1, current.journal, current.applied, 0, current.log_time_ms)
+        shipper.advance(now, snapshot=upload_at(current.applied) if cause == "a snapshot" else None)
+
+    assert (shipper.status().ranges - before, shipper._conflicts) == (cause != "nothing", 0)
+
+
+def test_statements_are_frequent_again_after_a_write(current: LogNode) -> None:
+    current.now += 10_000
+    current.write(1)
+    tick(current, 0)
+    before = current.archive.status().ranges
+
+    tick(current, STATEMENT_S)
+
+    assert current.archive.status().ranges == before + 1
+
+
+def test_revisions_are_kept_only_for_entries_that_are_not_sent() -> None:
+    additions = Additions(lease_s=1, clock=lambda: 0, wall_clock=lambda: 0)
+    for index in (2, 3):
+        additions.on_applied(Position(1, [], index, 10 * index))
+
+    additions.on_sent(Mock(last=2))
+
+    assert list(additions._revisions) == [(3, 30)]
+
+
+@pytest.mark.parametrize(("step_ms", "clocks"), [(CLOCK_STEP_MS, 1), (CLOCK_STEP_MS + 1, 2)])
+def test_jitter_is_no_step_of_the_clock(step_ms: int, clocks: int) -> None:
+    leader = LeaderClocks()
+    leader.begin_term(1, 0)
+
+    leader.observe(step_ms, in_flight=range(3, 3))
+
+    assert len(leader.of_entries(2, [1, 1])) == clocks
+
+
+def test_beginning_the_log_ends_a_failure() -> None:
+    node = LogNode()
+    node.archive._on_error(TIMED_OUT)
+
+    tick(node, 1, 0)
+
+    assert (node.archive.failures.in_row, node.archive.status().ranges) == (0, 0)
