@@ -469,3 +469,59 @@ async def test_a_full_store_is_cleaned_up_at_once_only_if_every_member_knows_the
 
     is_known = level == AbandonUpload.since
     assert (type(propose.call_args.args[0]) is AbandonUpload, submit.call_count) == (is_known, 1 + is_known)
+
+
+async def test_a_rest_ends_in_time_without_any_write(node: Node) -> None:
+    node.mover._rest = offload._Rest(until=asyncio.get_running_loop().time(), until_bytes=1 << 60)
+
+    assert node.mover.is_due
+
+
+@pytest.mark.parametrize("is_mirror_down", [False, True])
+async def test_without_pressure_only_a_sparse_pack_is_rewritten(
+    node: Node, monkeypatch, is_mirror_down
+) -> None:
+    monkeypatch.setattr(offload, "PACK_VALUES_MAX", 1)
+    node.forget_history()
+    for _ in range(2):
+        before = await node.move()
+    node.mover._cursor, node.mover.marks = offload.Cursor(lambda: node.machine), NO_MARKS
+    node.mover._sparse, node.values.mirror.is_failing = frozenset({before[1]}), is_mirror_down
+
+    after = await node.move()
+    assert (after[1] == before[1], node.mover._sparse == frozenset()) == (is_mirror_down, is_mirror_down)
+    after = await node.move()
+    assert (after[0], after[2:]) == (before[0], [None, None])
+
+
+async def test_a_lost_pack_that_no_key_needs_is_not_rewritten(node: Node) -> None:
+    node.forget_history()
+    node.values.lost = frozenset(await node.move())
+    for key in KEYS:
+        node.apply(Delete(key))
+
+    await node.mover.find_sparse_packs()
+
+    assert node.mover._sparse == frozenset()
+
+
+@pytest.mark.parametrize(
+    ("moved_bytes", "memory_is_low", "goes_on"),
+    [(0, False, False), (offload.PACK_BYTES, False, True), (0, True, True)],
+)
+async def test_the_next_round_begins_at_once_after_a_whole_pack_or_if_memory_is_low(
+    node: Node, moved_bytes: int, memory_is_low: bool, goes_on: bool
+) -> None:
+    node.memory_is_low = memory_is_low
+
+    assert await node.mover._end_packing(Mock(moved_bytes=moved_bytes, blocked_revision=2)) == goes_on
+
+
+async def test_a_mover_that_has_moved_something_is_no_longer_exhausted(node: Node, monkeypatch) -> None:
+    monkeypatch.setattr(offload, "PACK_VALUES_MAX", 1)
+    node.forget_history()
+    node.mover._found_nothing, node.mover._rest = True, offload._Rest(until_bytes=1 << 60)
+    assert node.mover.is_exhausted
+
+    await node.move()
+    assert not node.mover.is_exhausted

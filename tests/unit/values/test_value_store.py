@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -15,6 +16,7 @@ from raftkv.kv.machine import Machine
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Applied, Item, Reference, StoreIdentity
 from raftkv.system.clock import deadline_in
+from raftkv.values import copying
 from raftkv.values.cache import ENTRY_BYTES, Cache
 from raftkv.values.pool import Pool
 from raftkv.values.resolver import Resolver
@@ -198,3 +200,23 @@ async def test_a_node_without_a_store_has_no_cold_value_at_hand(tmp_path: Path) 
     _, (found,), _ = node.machine.items.read(b"", None, 1)
 
     assert Resolver().cached(found, SIZE) is Resolver().start_read(found, SIZE) is None
+
+
+@pytest.mark.parametrize("has_mirror", [False, True])
+def test_only_a_node_without_a_mirror_misses_that_of_the_others(leader: Leader, has_mirror: bool) -> None:
+    leader.restart(OLD, MIRROR if has_mirror else None)
+
+    assert bool(leader.values.mirror.named_only_by_others(Mock(mirror=lambda _: MIRROR))) != has_mirror
+
+
+@pytest.mark.parametrize(("content", "match"), [(b"ab--cd", True), (b"ab--cx", False), (b"xb--cd", False)])
+def test_each_value_of_an_object_is_checked_across_pieces(monkeypatch, content: bytes, match: bool) -> None:
+    monkeypatch.setattr(copying.record, "reference", lambda each: each)
+    digests = copying.Digests(
+        Reference(1, offset, 2, hashlib.sha256(value).digest()) for offset, value in ((0, b"ab"), (4, b"cd"))
+    )
+
+    for byte in content:
+        digests.update(bytes([byte]))
+
+    assert digests.match == match

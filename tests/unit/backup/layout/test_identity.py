@@ -156,3 +156,14 @@ def test_a_finding_waits_for_room_until_it_is_stored_or_replaced(store: BackupSt
     store.bucket.swap = swap
     store.flush(CLUSTER)
     assert (BackupStore(store.bucket).catalogue(CLUSTER).term, store.has_unrecorded(CLUSTER)) == (3, False)
+
+
+def test_the_record_is_written_once_for_a_cluster_and_outranks_an_old_index(store: BackupStore) -> None:
+    store.create(ID)
+    store.bucket.swap = Mock(wraps=store.bucket.swap)
+    store.bucket.index_of_format_1 = lambda: {"unknown": b""}
+
+    for _ in range(2):
+        store._register_cluster(CLUSTER)
+
+    assert (store.bucket.swap.call_count, store.has_format_1()) == (1, False)

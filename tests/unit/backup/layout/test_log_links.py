@@ -11,11 +11,12 @@ from msgspec.structs import replace
 
 from raftkv.backup.layout import ranges, stored_log
 from raftkv.backup.layout.catalogue import Chain
+from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.ranges import HEAD_BYTES, PATCH, Clock, Head, Range, encode_range, object_name
 from raftkv.backup.layout.stored_log import Addition, NewestRange
 from raftkv.errors import SnapshotDamaged, StoreUnavailable
 from raftkv.kv.command import encode_entry
-from tests.unit.backup_samples import TERM, Source
+from tests.unit.backup_samples import TERM, Source, upload_at
 from tests.unit.snapshot_samples import CLUSTER
 
 NO_OP = b"\1"
@@ -153,3 +154,44 @@ def test_a_listing_gives_only_this_clusters_ranges() -> None:
 
 def test_a_head_of_format_1_is_dated_by_its_times() -> None:
     assert replace(Head.of_new_chain(CLUSTER, 1, 0, 0), times=((2, 10), (3, 20))).bounds_ms == (10, 20)
+
+
+def test_only_a_snapshot_that_ends_inside_the_newest_range_seals_it() -> None:
+    newest = NewestRange(range_of(5, NO_OP, NO_OP), None)
+
+    assert [index for index in range(3, 9) if newest.is_sealed_by(upload_at(index))] == [5, 6]
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_chain_that_has_ended_must_have_its_last_range(source: Source, has_ended: bool) -> None:
+    with pytest.raises(SnapshotDamaged, match="is gone") if has_ended else nullcontext():
+        assert list(source.archived.walk(Chain(2, last=5 * has_ended), 1, None)) == []
+
+
+def test_the_register_hides_a_shorter_sealed_range_at_its_place(source: Source) -> None:
+    source.memory.objects[object_name(CLUSTER, 2)] = encoded(2, NO_OP)[1]
+    newest = NewestRange(range_of(2, NO_OP, NO_OP), "version")
+
+    assert list(source.archived.heads(Chain(2), newest)) == [newest.range.head]
+
+
+def test_an_intact_log_is_searched_with_one_request_for_each_head(source: Source, monkeypatch) -> None:
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", 1)
+    newest, log = source.archive(5, 9, 12), source.archived
+    monkeypatch.setattr(source.memory, "read", read := Mock(wraps=source.memory.read))
+
+    assert [log._start_of(Chain(2), index, newest) for index in (2, 20)] == [2, 13]
+    assert read.call_count == 0
+    assert [each.extent for each in log.scan(Extent(2, 12))] == [(2, 5), (6, 9), (10, 12)]
+    assert read.call_count == 3
+
+    log.enter_sections()
+    read.reset_mock()
+    log.enter_sections()
+    assert read.call_count == 0, "no range was sealed since"
+
+
+def test_a_statement_can_supply_the_revision_that_a_backlog_left_unknown(source: Source) -> None:
+    newest = source.archived.add(source.begin(1), Addition([source.log[2]], (Clock(2, 0, 0),)))
+
+    assert source.archived.add(newest, Addition([], (), revision=3)).range.head.revision == 3
