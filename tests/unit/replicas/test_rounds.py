@@ -15,8 +15,12 @@ from msgspec.structs import replace
 
 from raftkv.backup.buckets.bucket import WrappedBucket
 from raftkv.backup.expiry.agreed_retention import AgreedRetention
+from raftkv.backup.layout.catalogue import Catalogue
+from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.older.markers import load_move, mark_superseded, rewrite_move
+from raftkv.backup.older.markers import load_move, mark_superseded, rewrite_move, successor_of
+from raftkv.backup.shipping.backup import Backup
+from raftkv.backup.shipping.snapshot_shipper import SnapshotShipper
 from raftkv.backup.status import MoveStatus
 from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.kv.machine import Machine
@@ -28,7 +32,7 @@ from raftkv.replicas.backups import StoredBackups
 from raftkv.replicas.jobs import CONFLICTS_MAX, find_users, used_by_keys
 from raftkv.replicas.maintenance import POLL_S
 from raftkv.replicas.migration import Votes
-from raftkv.replicas.replica import SUSPECT_MS, Replica
+from raftkv.replicas.replica import SUSPECT_MS, Outcome, Replica
 from raftkv.replicas.schedule import next_batch
 from raftkv.values.garbage import Collector
 from raftkv.values.inventory import BackedUp
@@ -694,3 +698,68 @@ def test_a_failing_store_keeps_its_error_if_the_move_has_none(leader: Leader) ->
     failing = replace_field(leader._backup.status(), state="failing", error="it is down")
 
     assert leader.maintenance.explained(failing).error == "it is down"
+
+
+async def test_a_former_store_that_has_caught_up_as_the_mirror_is_no_longer_superseded(
+    leader: Leader,
+) -> None:
+    mark_superseded(leader.store(MIRROR), CLUSTER, OLD)
+
+    await leader.run("mirror")
+
+    assert successor_of(leader.store(MIRROR), CLUSTER) is None
+
+
+async def test_a_new_term_must_catch_up_before_the_mirror_counts_as_a_copy(leader: Leader) -> None:
+    mirror = leader.maintenance._mirror
+    await leader.run("mirror")
+    leader.term = 2
+    mirror._job.begin(2)
+
+    await mirror._identify(CLUSTER, leader.membership.stores, leader.store(OLD))
+
+    assert not mirror.is_copy_of(leader.membership.store)
+
+
+async def test_what_a_pass_on_the_mirror_finds_is_passed_on(leader: Leader, monkeypatch) -> None:
+    outcome = Outcome(Mock(losses=("a snapshot",)), repaired=[1], unavailable=[2])
+    monkeypatch.setattr(Replica, "run", AsyncMock(return_value=outcome))
+
+    await leader.run("mirror")
+
+    maintenance = leader.maintenance
+    assert (maintenance.scrub.status().repaired, leader.values.suspects) == (1, {2})
+    assert maintenance._mirror._known.losses == ("a snapshot",)
+
+
+@pytest.mark.parametrize("has_read_due", [False, True])
+async def test_what_the_scrub_finds_reaches_the_backups(
+    leader: Leader, spy, monkeypatch, has_read_due
+) -> None:
+    outcome = Outcome(Catalogue(cluster=CLUSTER, lost=(Extent(2, 3),)), has_read_due=has_read_due)
+    monkeypatch.setattr(Replica, "run", AsyncMock(return_value=outcome))
+    rechecks, checks = spy(SnapshotShipper, "recheck_store"), spy(Backup, "check_log")
+    leader.values.suspects.add(1)
+
+    await leader.jobs["scrub"]()
+
+    assert (rechecks.called, checks.called, leader.values.suspects) == (True, has_read_due, set())
+
+
+async def test_no_suspect_is_reported_to_a_store_with_another_history(leader: Leader) -> None:
+    leader.term, leader._backup = None, Mock(divergence=StoreUnavailable("diverged", reason="other_history"))
+    leader.values.suspects.add(1)
+
+    await leader.jobs["scrub"]()
+
+    assert (leader.values.suspects, f"{CLUSTER}.scrub" in leader.buckets[OLD].objects) == ({1}, False)
+
+
+async def test_a_mirror_that_works_is_a_source_before_the_cluster_lists_it(leader: Leader) -> None:
+    await leader.jobs["mirror"]()
+    mirror = leader.store(MIRROR)
+
+    assert leader.membership.copies == ()
+    assert leader.maintenance.scrub._with_this_history(
+        leader.store(OLD), mirror, leader.membership, True
+    ) == [mirror]

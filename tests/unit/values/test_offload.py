@@ -525,3 +525,21 @@ async def test_a_mover_that_has_moved_something_is_no_longer_exhausted(node: Nod
 
     await node.move()
     assert not node.mover.is_exhausted
+
+
+async def test_draining_goes_on_after_a_recall_and_ends_with_the_history_of_the_packs(node: Node) -> None:
+    node.forget_history()
+    await node.move()
+    node.apply(Delete(b"a"))
+    node.apply(SetValueMode("draining"))
+    cursor = node.mover._cursor
+    asyncio.get_running_loop().call_soon(other_task := Mock())
+    batch = await cursor.gather(node.mover._is_cold, offload.PACK_BYTES)
+    assert other_task.called
+
+    await node.mover._recall(offload.ValueBatch(batch.pairs[:1], value_bytes=SIZE))
+    assert await node.mover._end_draining(cursor)
+    node.mover._cursor = offload.Cursor(lambda: node.machine)
+    await node.move()
+
+    assert (node.machine.objects.mode, node.machine.history.floor) == ("off", node.machine.revision)

@@ -19,9 +19,9 @@ from raftkv.system.clock import deadline_in
 from raftkv.values import copying
 from raftkv.values.cache import ENTRY_BYTES, Cache
 from raftkv.values.pool import Pool
-from raftkv.values.resolver import Resolver
+from raftkv.values.resolver import Resolver, filled
 from raftkv.values.status import values_samples, values_status
-from raftkv.values.transfer import SecondCopy, _discard
+from raftkv.values.transfer import READS_IN_FLIGHT, SecondCopy, _discard, read_range, write_object
 from tests.unit.leader import MIRROR, OLD, Leader
 from tests.unit.values.test_offload import SIZE, Node
 
@@ -220,3 +220,61 @@ def test_each_value_of_an_object_is_checked_across_pieces(monkeypatch, content: 
         digests.update(bytes([byte]))
 
     assert digests.match == match
+
+
+def test_a_large_value_is_never_read_into_its_record(leader: Leader) -> None:
+    leader.upload(b"key")
+    _, (found,), _ = leader.machine.items.read(b"key", None, 1)
+
+    assert Resolver(Mock()).start_read(found, 99) is None
+    assert filled(found, {hashlib.sha256(b"value").digest(): b"value"}) == found
+
+
+def test_a_store_that_was_found_is_not_looked_for_again(leader: Leader, monkeypatch) -> None:
+    stores = leader.values.stores
+    stores.look_at_own(leader.membership.cluster, leader.membership.store)
+    monkeypatch.setattr(stores, "source", source := Mock())
+
+    assert (list(leader.values._other_buckets(leader.membership)), source.called) == ([], False)
+
+
+def test_another_history_is_an_error_and_an_undecided_one_only_stops_deletions(leader: Leader) -> None:
+    leader._backup = Mock(is_confirmed=False, divergence=None)
+    assert not leader.values.may_delete()
+
+    leader._backup.divergence = StoreUnavailable("it has diverged", reason="other_history")
+    with pytest.raises(StoreUnavailable, match="diverged"):
+        leader.values.may_delete()
+
+
+@pytest.mark.parametrize("direction", ["upload", "download"])
+async def test_a_failed_transfer_cancels_its_other_requests(direction: str) -> None:
+    async def parts():
+        for _ in range(9):
+            yield bytearray(1)
+
+    failed, *others = jobs = [asyncio.get_running_loop().create_future() for _ in range(READS_IN_FLIGHT)]
+    failed.set_exception(StoreUnavailable("no response", reason="timed_out"))
+    pool, copy = Mock(**{"submit.side_effect": jobs}), Mock()
+    if direction == "upload":
+        transfer = write_object(pool, 1, parts(), copy)
+    else:
+        transfer = anext(read_range(pool, Reference(1, 0, 1 << 30, b""), range(1 << 29)))
+
+    with pytest.raises(StoreUnavailable):
+        await transfer
+
+    assert (others[0].cancelled(), copy.close.called) == (True, direction == "upload")
+
+
+async def test_an_upload_goes_on_without_a_mirror_that_has_failed_once() -> None:
+    write = asyncio.get_running_loop().create_future()
+    write.set_exception(StoreUnavailable("the mirror is full", reason="full"))
+    values = Mock(**{"mirror.write_part.return_value": write})
+    copy = SecondCopy(values, 1, left_s=1)
+
+    for part in range(2):
+        copy.write(part, bytearray(1))
+        await copy.wait()
+
+    assert values.mirror.write_part.call_count == 1

@@ -15,6 +15,7 @@ from raftkv.backup.restore import tokens
 from raftkv.backup.restore.changes import Changes
 from raftkv.backup.restore.moments import Block, Moment, NotRestorable, index_at
 from raftkv.backup.restore.recovery import History, Target
+from raftkv.backup.restore.replay import Replayer
 from raftkv.backup.restore.restore_plan import Claim, Records, RestorePlan, make_plan, read_plan
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup.restore.tokens import Download, load_download, save_download
@@ -22,9 +23,10 @@ from raftkv.errors import BadRequest, SnapshotDamaged, StoreUnavailable
 from raftkv.kv.machine import Machine
 from raftkv.kv.tokens import Token, User
 from raftkv.model import Membership
+from raftkv.raft.protocol import PROTOCOL
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup_samples import TERM, TIME_MS, Source, upload_at
-from tests.unit.snapshot_samples import CLUSTER
+from tests.unit.snapshot_samples import CLUSTER, publish
 
 MEMBERSHIP = Membership(CLUSTER, (), ())
 
@@ -172,3 +174,131 @@ def test_only_the_fallback_may_be_out_of_reach() -> None:
 def test_an_unreadable_claim_is_not_taken_for_none() -> None:
     with pytest.raises(SnapshotDamaged, match="Restore all members anew"):
         Records(Mock(read=lambda _: b"rotten"), None, Mock()).read("a.claim", Claim)
+
+
+def test_of_two_machines_the_first_ones_plan_holds() -> None:
+    records = Records(MemoryBucket(), None, Mock())
+
+    plans = [
+        make_plan(records, MEMBERSHIP, Target(), Mock(target=Target(to_index=index), machine=Machine()))
+        for index in (8, 9)
+    ]
+
+    assert [each.target.to_index for each in plans] == [8, 8]
+
+
+def test_a_fallback_that_is_in_use_is_announced_once_and_must_be_read() -> None:
+    source = Mock(
+        wraps=MemoryBucket(), **{"create.side_effect": StoreUnavailable("it is full", reason="full")}
+    )
+    fallback = Mock(**{"read.side_effect": StoreUnavailable("no response", reason="timed_out")})
+    records = Records(source, fallback, report := Mock())
+
+    for name in ("a.claim", "b.claim"):
+        records.create(name, Claim("id", "host", "/data"))
+
+    assert (report.call_count, fallback.prepare.call_count) == (1, 1)
+    with pytest.raises(StoreUnavailable):
+        records.read("a.claim", Claim)
+
+
+def test_a_snapshot_that_was_passed_over_is_named_in_the_result(source: Source) -> None:
+    source.archive(8)
+    source.publish(7)
+    (upload,) = source.snapshots.catalogue().snapshots
+    source.memory.remove([upload.manifest_object])
+
+    (damage,) = source.recover().damage
+
+    assert upload.manifest_object in damage
+
+
+def test_a_failed_restore_names_the_latest_state_and_what_was_asked_for(source: Source) -> None:
+    source.archive(8, newest=source.begin(6))
+    source.publish(7)
+    history = History(source.store, CLUSTER, report := Mock())
+
+    with pytest.raises(NotRestorable, match="log entry 4 can't be restored: no snapshot"):
+        history.state(Target(to_index=4))
+
+    assert "looking for the nearest" in report.call_args_list[0].args[0]
+    replayer = Replayer(history, Mock(), Mock(), on_damage=Mock())
+    assert history._confirmed([], replayer) == [Moment(8, source.machine(8).revision, TIME_MS + 8000)]
+
+
+def test_a_search_has_the_changes_of_one_interval_at_a_time(source: Source) -> None:
+    source.archive(8)
+    source.publish(6)
+    changes = Changes(b"last", b"last\0", count=9)
+
+    found = [
+        [each.revision for each in changes.found]
+        for _ in History(source.store, CLUSTER).search(Target(), changes)
+    ]
+
+    assert found == [
+        [source.machine(index).revision for index in indexes] for indexes in ((7, 8), (2, 3, 4, 6))
+    ]
+
+
+def test_the_end_of_a_listed_log_is_unknown_without_its_register(source: Source) -> None:
+    source.archive(8)
+    assert not Timeline(source.store, CLUSTER).end_is_unknown
+
+    source.memory.remove([f"{CLUSTER}.log"])
+    assert Timeline(source.store, CLUSTER).end_is_unknown
+
+
+def test_the_protocol_level_is_that_of_the_newest_snapshot(source: Source) -> None:
+    for index, level in ((6, PROTOCOL - 1), (8, PROTOCOL)):
+        manifest = publish(source.local, source.machine(index), TERM, level=level)
+        source.snapshots.publish(source.local, manifest.id, term=TERM, publisher="n1")
+
+    assert Timeline(source.store, CLUSTER).last_level() == PROTOCOL
+
+
+def test_an_entry_without_commands_is_a_state_too(source: Source) -> None:
+    source.archive(8)
+
+    assert source.recover(to_index=5).machine.applied_index == 5
+
+
+@pytest.mark.parametrize("has_tokens", [False, True])
+@pytest.mark.parametrize(
+    ("problem", "end_is_unknown", "log", "warning"),
+    [
+        ("", False, (Chain(2),), ""),
+        ("a gap", True, (), "a gap"),
+        ("", True, (), "the newest part of the log"),
+        ("", False, (), "the store has no log"),
+    ],
+)
+def test_a_restore_warns_if_a_revocation_may_be_missing(
+    monkeypatch, has_tokens, problem, end_is_unknown, log, warning
+) -> None:
+    monkeypatch.setattr(tokens, "_closest_tokens", lambda *_: (Mock(tokens=["a token"] * has_tokens), 1))
+    monkeypatch.setattr(tokens, "_replay_tokens", lambda *_: problem)
+    monkeypatch.setattr(tokens, "_apply_download", lambda *_: 0)
+    timeline, reports = Mock(end_is_unknown=end_is_unknown, catalogue=Mock(log=log)), []
+
+    tokens.tokens_at(timeline, 8, Machine(), reports.append, on_damage=Mock())
+
+    assert [warning in each for each in reports] == [True] * bool(warning and has_tokens)
+
+
+def test_tokens_come_from_the_newest_readable_snapshot_up_to_the_index(source: Source) -> None:
+    for index in (4, 6, 8):
+        source.publish(index)
+    source.memory.remove([source.snapshots.catalogue().snapshots[1].manifest_object])
+
+    _, index = tokens._closest_tokens(Timeline(source.store, CLUSTER), 7, Machine(), on_damage := Mock())
+
+    assert (index, on_damage.call_count) == (4, 1)
+
+
+def test_a_time_before_a_gap_is_refused_if_the_missing_entries_may_be_earlier(source: Source) -> None:
+    newest = source.add(source.begin(1), 4)
+    source.add(source.begin(6, newest), 8, leaders=((TERM - 1, TIME_MS + 5000), (TERM, TIME_MS)))
+
+    with pytest.raises(NotRestorable, match="entries 5 to 6 are not in the store"):
+        Timeline(source.store, CLUSTER).index_at(TIME_MS + 3000)
