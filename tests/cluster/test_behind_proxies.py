@@ -114,6 +114,7 @@ def use_keys(client: SyncClient) -> None:
     client.put_json("json", [1])
     assert (client.get_json("json"), client.get_item("json").version) == ([1], 1)
     assert (client.append("log", "ab").length, client.incr("count").value) == (2, 1)
+    assert len(list(client.history("count"))) == 1
     assert client.txn(success=[Put("a", "1"), Get("a")]).responses[1]["value"] == b"1"
 
     results = []
@@ -167,6 +168,11 @@ def use_administration(client: SyncClient, url: str) -> None:
     client.set_role("reader", [("read", "a")])
     token = client.create_token("ci", [("write", "builds/")])
     assert [each["name"] for each in (*client.roles(), *client.tokens())] == ["reader", "ci"]
+    assert client.set_token_quota(token["id"], leases_max=1) <= client.set_prefix_quota("builds/", keys_max=1)
+    assert client.quotas()["prefixes"][0]["keys_max"] == 1
+    assert client.delete_token_quota(token["id"]) <= client.delete_prefix_quota("builds/")
+    assert client.usage()["keys"] > 0
+    assert client.client_usage()["clients"]
     assert client.revoke_token(token["id"]) < client.delete_role("reader")
 
     first = client.create_snapshot()["id"]
@@ -251,6 +257,11 @@ def test_every_command(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert "reader" in run("role list")
     run(f"token revoke {token} --yes")
     run("role delete reader --yes")
+    run("quota set builds/ --keys 1")
+    assert "builds/" in run("quota list")
+    run("quota delete builds/")
+    assert "KEYS" in run("usage").upper()
+    assert "cd" in run("kv history k")
 
     for line in ("status", "top --once", "doctor", "member list", "cluster health"):
         assert "n1" in run(line)
