@@ -5,6 +5,7 @@ It starts on first use, stops at the end of the test run, and keeps all its stat
 
 from __future__ import annotations
 
+import mmap
 import os
 import secrets
 import shutil
@@ -12,7 +13,7 @@ import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -59,6 +60,21 @@ class Ceph:
 
     def admin(self, *arguments: str) -> str:
         return self.run("ceph", *arguments)
+
+    def damage(self, data: bytes) -> None:
+        """Overwrites the start of these random bytes wherever the OSD's disk has them, underneath Ceph."""
+        self.run("kill-osd")
+        with (self.directory / "osd" / "block").open("r+b") as file, mmap.mmap(file.fileno(), 0) as disk:
+            end, damaged = 0, 0
+            with suppress(OSError):  # The file is sparse, and this is raised after its last data.
+                while True:
+                    start = os.lseek(file.fileno(), end, os.SEEK_DATA)
+                    end = os.lseek(file.fileno(), start, os.SEEK_HOLE)
+                    while (start := disk.find(data[:64], start, end)) >= 0:
+                        disk[start : start + 8] = bytes(8)
+                        damaged += 1
+        assert damaged
+        self.run("start-osd")
 
     def new_location(self) -> Location:
         """Returns an empty namespace."""

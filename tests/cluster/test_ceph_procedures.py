@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 from contextlib import closing
@@ -137,6 +138,37 @@ def test_a_cluster_moves_between_two_cephs_and_survives_the_loss_of_one(tmp_path
         "backup", "restore", "--from", source, "--snapshots", own, *member, "--new-cluster-id", "ab" * 16
     )
     staging.starts_well("--snapshots", own)
+
+
+@follows("ceph.md: An object that Ceph can't read")
+def test_an_unfound_value_is_given_up_and_comes_back_from_the_mirror(tmp_path: Path) -> None:
+    with running_ceph() as ceph, Site(tmp_path, 1) as site:
+        store, mirror = ceph.url(ceph.new_location()), (tmp_path / "mirror").as_uri()
+        site.flags = {"n1": site.flags_for(store, mirror, "--scrub-interval", "5s")}
+        site.start_all()
+        site.wait_ready()
+        wait_until(lambda: site.status("n1").get("scrub"))
+        site.put("damaged")
+        site.wait_mirrored(mirror)
+        site.stop("n1")
+        ceph.run("kill-osd")
+        ceph.run("start-osd")  # This replays its own log, which would otherwise undo the damage.
+        ceph.damage(site.values["damaged"][8192:])
+        site.start("n1")
+
+        def unfound_group() -> str:
+            """`ceph health detail` needs a manager, which this Ceph lacks, so each group is asked."""
+            pools = json.loads(ceph.admin("osd", "dump", "--format=json"))["pools"]
+            groups = (f"{pool['pool']}.{number:x}" for pool in pools for number in range(pool["pg_num"]))
+            return next(
+                (g for g in groups if json.loads(ceph.admin("pg", g, "list_unfound"))["num_unfound"]), ""
+            )
+
+        line = quoted("ceph pg PG mark_unfound_lost delete", {"PG": wait_until(unfound_group)})
+        ceph.admin(*line.split()[1:])
+        wait_until(lambda: "object_repaired" in site.log_path("n1").read_text())
+        site.is_well()
+        assert "sound" in site.raftkv("backup", "verify", "--from", store)
 
 
 def test_a_pool_that_is_deleted_and_created_again_is_found_without_a_restart(ceph: Ceph) -> None:
