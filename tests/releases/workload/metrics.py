@@ -30,10 +30,11 @@ VARYING = re.compile(
     r"process_(open_fds|.*memory)|_(free|available)_bytes|_term\{|_alarm\{|_not_ready|_http_slow|_state_hash_check"
     r"|_in_flight|_pending|_running|_http_connections\{|peer_(lag|backlog)|log_archive_(index|lag|ranges|bytes)"
     r"|(apply|sync|fsync_duration|late)_(seconds|bytes)_count"
+    r"|read_rounds"  # While writes arrive, followers also read on their own, to measure their staleness.
 )
 # These include a few entries that the leader writes on its own, or bytes that new fields add.
 ROUGH = re.compile(
-    r"(applied|commit|last|durable|match|snapshot)_index|commands|proposals_(committed|applied)|read_rounds"
+    r"(applied|commit|last|durable|match|snapshot)_index|commands|proposals_(committed|applied)"
     r"|_accepted|(sent|received|upload|journal|journal_sync|snapshot|history|idempotency)_bytes"
 )
 
