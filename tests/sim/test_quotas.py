@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import pytest
 
 from raftkv.kv.machine import Machine
@@ -27,14 +25,16 @@ MUTANTS = {
 
 
 def test_usage_equals_a_recount_and_no_quota_is_exceeded() -> None:
-    counts: Counter[str] = Counter()
-    for seed in seeds(10):
+    """Only about one seed in five installs a snapshot, so the sweep goes on until it has seen everything."""
+    refusals = (f"{kind} refused" for kind in ("Put", "Transaction", "GrantOwnedLease", "OwnedClaim"))
+    unseen = {*refusals, "expiries that freed a quota", "snapshots installed", "restored with quotas"}
+    for number, seed in enumerate(seeds(100), 1):
         result = run_quotas(seed)
         assert result.violation is None, f"seed {seed}: {result.message}"
-        counts.update(result.counts)
-    refusals = (f"{kind} refused" for kind in ("Put", "Transaction", "GrantOwnedLease", "OwnedClaim"))
-    for event in (*refusals, "expiries that freed a quota", "snapshots installed", "restored with quotas"):
-        assert counts[event], event
+        unseen -= {event for event, count in result.counts.items() if count}
+        if number >= 10 and not unseen:
+            break
+    assert not unseen
 
 
 @pytest.mark.soak
