@@ -126,7 +126,7 @@ class WatchCharge:
         limit, count = self._quota(), ledger.watches_of(self._owner) + 1
         if limit is not None and count > limit:
             raise BeyondQuota(self._owner, "watches", limit, count).error()
-        if not self._slots.resize((self._count + 1) // WATCHES_PER_SLOT):
+        if not self._slots.resize(self._count // WATCHES_PER_SLOT):
             raise self._no_room(
                 f"{ledger.slots.capacity} connections are open, where {WATCHES_PER_SLOT} watches count as "
                 f"one ({ledger.limits.flag('connections_max')})"
@@ -157,7 +157,7 @@ class WatchCharge:
     def _shrink(self) -> None:
         """A part that was evicted is empty already, and must not grow again."""
         self._memory.resize(min(self._memory.size, self._bytes))
-        self._slots.resize(min(self._slots.size, self._count // WATCHES_PER_SLOT))
+        self._slots.resize(min(self._slots.size, max(0, self._count - 1) // WATCHES_PER_SLOT))
 
     def _no_room(self, reason: str) -> Overloaded:
         owner, count = self._owner, self._ledger.watches_of(self._owner)

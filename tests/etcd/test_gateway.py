@@ -106,7 +106,7 @@ async def test_one_body_renews_several_leases(node: Node) -> None:
 
 @pytest.mark.parametrize("limits", [Limits(connections_max=10)])
 async def test_the_watches_of_a_body_count_as_connections(node: Node) -> None:
-    response = await node.http("POST", "/v3/watch", b'{"create_request": {}}' * 32 * 10)
+    response = await node.http("POST", "/v3/watch", b'{"create_request": {}}' * (32 * 10 + 1))
     assert json.loads(response.body)["error"]["code"] == Code.RESOURCE_EXHAUSTED
 
 
