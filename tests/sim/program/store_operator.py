@@ -472,6 +472,7 @@ class StoreOperator(User):
             await self.alarm("values_lost")
             await self._delete_for_good(key)
         for place in places:
+            self._notes_offers = False  # The mirror notices the loss after the store has.
             await self._heals_by_itself(place)
 
     async def block_an_object(self) -> None:
