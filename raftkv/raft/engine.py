@@ -217,7 +217,12 @@ class Engine:
         self.handle(lambda: self._on_peer_connected(peer))
 
     def peer_disconnected(self, peer: str) -> None:
-        self.handle(lambda: self.core.peer_disconnected(peer))
+        def disconnected() -> None:
+            self.core.peer_disconnected(peer)
+            # A removed member that restarts before the next tick would never hear of its removal again.
+            self.changes.departures.tick()
+
+        self.handle(disconnected)
 
     def peer_gone(self, peer: str) -> None:
         """Reports that the process of `peer` seems to have ended. If it led, an election begins early."""

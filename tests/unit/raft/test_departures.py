@@ -54,12 +54,17 @@ def test_a_removed_member_can_read_for_a_limited_time(monkeypatch) -> None:
     assert not cluster.serves_third
 
 
-@pytest.mark.parametrize("event", ["disconnects", "falls silent", "the leader changes"])
+@pytest.mark.parametrize(
+    "event", ["disconnects", "restarts between two ticks", "falls silent", "the leader changes"]
+)
 def test_a_departure_ends_early(event: str) -> None:
     cluster = Shrinking()
     cluster.remove_third()
     if event == "disconnects":
         cluster.leader.engine.peer_disconnected(cluster.third.name)
+    elif event == "restarts between two ticks":
+        cluster.leader.engine.peer_disconnected(cluster.third.name)
+        cluster.leader.engine.peer_connected(cluster.third.name)
     elif event == "falls silent":
         cluster.cut = {cluster.third.name}
         cluster.wait(1.1)
