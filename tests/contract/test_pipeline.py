@@ -161,3 +161,16 @@ async def test_the_leader_checks_a_forwarded_write_against_its_own_tokens_and_le
         with pytest.raises(Unauthenticated):
             authorize(owner, Put(b"mine/a", b""))
     await node.close()
+
+
+@pytest.mark.parametrize(("method", "target"), [("PUT", "/v1/kv/a"), ("GET", "/v1/kv/a"), ("GET", "/v1/kv")])
+async def test_a_cluster_rejects_only_the_clients_of_its_own_successor(
+    node: Node, method: str, target: str
+) -> None:
+    own, other = "c" * 32, "d" * 32
+    node.consensus.leadership = replace(node.consensus.leadership, cluster=own)
+    await node.http("PUT", "/v1/kv/a", b"")
+    rejected = await node.http(method, target, headers={"Raftkv-Predecessors": f"{other} {own}"})
+    assert (rejected.status, rejected.json["code"]) == (503, "not_ready")
+    assert len(node.consensus.proposed) == 1
+    assert (await node.http(method, target, headers={"Raftkv-Predecessors": other})).status == 200

@@ -131,3 +131,19 @@ async def test_an_overdue_attempt_stays_open_only_if_it_counts_as_sent(accepts: 
 
     await asyncio.wait([node.attempt])
     assert (node.attempt.cancelled(), node.overdue) == (True, 0)
+
+
+async def test_requests_name_every_predecessor_that_a_node_has_named() -> None:
+    """A late response of the middle cluster names fewer, and must not let the client go back to it."""
+    first, second = "a" * 32, "b" * 32
+    replies = (written(**{"Raftkv-Predecessors": named}) for named in (f"{second} {first}", first))
+    async with (
+        FakeNode(*replies, written(), Reply(200, b'{"revision": 7}')) as node,
+        Client(node.url) as client,
+    ):
+        for _ in range(3):
+            await client.put("k", b"v")
+        await client.revision()
+        await client.status(node.url)  # Tools ask one node about itself, whichever cluster it is in.
+    sent = [set(request.headers.get("raftkv-predecessors", "").split()) for request in node.requests]
+    assert sent == [set(), {first, second}, {first, second}, {first, second}, set()]
