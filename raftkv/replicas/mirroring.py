@@ -101,6 +101,10 @@ class Mirroring:
         try:
             return await self._round(membership.cluster, membership.stores)
         except StoreUnavailable as error:
+            if self._known is not None and is_full(error) and self._state is _State.CAUGHT_UP:
+                # A pass that fails early never learns of the members' latest uploads, so pruning could not
+                # free them. One more listing shows them.
+                self._known.replica.doubt()
             self._state = _State.OTHER_HISTORY if error.reason == OTHER_HISTORY else _State.UNCONFIRMED
             if self._known is not None and not is_full(error):  # It may be another store when it is back.
                 self._known.index = 0

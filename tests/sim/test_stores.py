@@ -39,6 +39,7 @@ REGRESSION_SEEDS = {
     "a mirror becomes the store, and loses an object of its own pin": 311579,
     "the new store is lost with the record of the move, and an upload is in the old one": 320721,
     "a paused leader wakes up after its successor has finished the move": 2962,
+    "a full mirror never learns of an upload that it could delete": 6251,
 }
 
 

@@ -441,7 +441,8 @@ async def test_damage_is_repaired_as_soon_as_the_mirror_can_be_read(start, down:
         await leader.run("scrub")
         assert len(recorded(leader)) == 2
         await run_jobs(leader)
-    else:
+    else:  # A full mirror is listed once more, and not in every round.
+        assert ("the listing", 0) in await reads_of(leader, "mirror")
         assert ("the listing", 0) not in await reads_of(leader, "mirror")
 
     assert (recorded(leader), leader.maintenance.scrub.status().repaired) == ((), 1)

@@ -138,7 +138,7 @@ async def test_damage_is_tried_again_at_once_when_the_mirror_is_back(leader: Lea
     ("error", "doubts"),
     [
         (StoreUnavailable("down", reason="io"), True),
-        (StoreUnavailable("full", reason="full"), False),
+        (StoreUnavailable("full", reason="full"), True),
         (ValueError("a bug"), False),
     ],
 )
