@@ -1,5 +1,6 @@
 """What a user of etcdctl or Consul types either works, or is answered with what does."""
 
+import os
 import re
 import shlex
 import subprocess
@@ -98,5 +99,7 @@ from raftkv.net.tls.contexts import system_context
 assert not _SSL_CONTEXT_VERIFIED.get_ca_certs()
 assert system_context().get_ca_certs()  # An https endpoint still gets them.
 print(*sys.modules)"""
-    output = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
+    # With any of these variables, the command loads the settings, to warn of one that is misspelled.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
+    output = subprocess.check_output([sys.executable, "-c", code], env=environment, text=True)
     assert not {"cluster.formats", "cluster.migration", "raftkv.kv", "rich", "difflib"} & set(output.split())
