@@ -1,7 +1,8 @@
 """The manual's pages on stores and backups, as their tests read them.
 
 `test_store_manual.py` checks that every section has a test that `follows` it, and that every command stands
-in a test as it stands on the page. Fenced examples are left to `test_documentation.py` and `test_readme.py`.
+in a test as it stands on the page. That leaves out the blocks that `test_documentation.py` and
+`test_readme.py` run.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
+
+from tests.documentation.examples import blocks
 
 T = TypeVar("T")
 
@@ -28,7 +31,7 @@ def _sections() -> dict[str, str]:
     """Returns the text of each section, by `page: heading`."""
     sections = {}
     for page, wanted in PAGES.items():
-        text = re.sub(r"(?ms)^```.*?^```$", "", (DOCS / page).read_text())
+        text = re.sub(r"(?ms)^```(?!sh)\w.*?^```$", "", (DOCS / page).read_text())
         for section in re.split(r"(?m)^#+ ", text)[1:]:
             heading, _, body = section.partition("\n")
             if re.match(wanted, heading):
@@ -37,8 +40,9 @@ def _sections() -> dict[str, str]:
 
 
 def _commands(text: str) -> set[str]:
-    """Finds the indented lines, and the `raftkv` commands within sentences."""
-    lines = re.findall(r"(?m)^ {4,}(\S.*?)(?: +# .*)?$", text.replace("\\\n", ""))
+    """Finds the lines of the blocks marked as not run, and the `raftkv` commands within sentences."""
+    code = "".join(block.text for block in blocks(text) if block.why_not_run)
+    lines = filter(None, code.replace("\\\n", "").splitlines())
     return {" ".join(line.split()) for line in (*lines, *re.findall(r"`(raftkv\s[^`]+)`", text))}
 
 

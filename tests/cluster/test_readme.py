@@ -96,15 +96,15 @@ def test_quick_start_has_at_most_eight_steps() -> None:
     assert len([*examples(README["Start"])]) + 2 <= 8
 
 
-def page(*lines: str) -> str:
-    return "\n".join(["```sh", *lines, "```", ""])
+def page(*commands: str, output: str | None = None) -> str:
+    return "\n".join(["```sh", *commands, "```", "" if output is None else f"```output\n{output}\n```\n"])
 
 
 def test_incorrect_page_is_detected(tmp_path: Path) -> None:
     with Walk(tmp_path) as walk:
-        assert walk.run_page(page("echo $((1 + 1))  # 2", "false || echo no", "# no")) == 2
+        assert walk.run_page(page("echo $((1 + 1))", "false || echo no", output="2\nno")) == 2
         with pytest.raises(Failed, match=r"should print\n3\nand printed\n2"):
-            walk.run_page(page("echo $((1 + 1))  # 3"))
+            walk.run_page(page("echo $((1 + 1))", output="3"))
         with pytest.raises(Failed, match="exit code 7"):
             walk.run_page(page("(exit 7)"))
         with pytest.raises(Failed, match="did not become ready"):
@@ -114,7 +114,7 @@ def test_incorrect_page_is_detected(tmp_path: Path) -> None:
 def test_skipped_commands_are_reported_with_a_reason(tmp_path: Path) -> None:
     output: list[str] = []
     with Walk(tmp_path, skip={r"^rm\b": "it deletes"}, echo=output.append) as walk:
-        walk.run_page(page("rm -rf nothing", "echo b  # b"))
+        walk.run_page(page("rm -rf nothing", "echo b", output="b"))
         assert walk.skipped == [("rm -rf nothing", "it deletes")]
     assert output == ["skipped: rm -rf nothing\n    it deletes", "$ echo b"]
 

@@ -36,8 +36,12 @@ START_SECONDS_MAX = 300.0  # an emulated processor is slow, and the machine may 
 FIRST_STEPS = """\
 ```sh
 raftkv up
-raftkv kv put hello world      # revision 2  created true
-raftkv kv get hello            # world
+raftkv kv put hello world
+raftkv kv get hello
+```
+```output
+revision 2  created true
+world
 ```
 """
 

@@ -1,16 +1,16 @@
 """Extracts the examples from the documentation and runs them verbatim.
 
-All ```sh blocks run in one bash, command by command. Each ```python block runs as a separate program. A
-command's expected output follows it as a comment, so the example can be copied as it is:
+The blocks of a page mean this:
 
-    raftkv kv get hello                       # world
-    raftkv kv list                            # or below, if it is longer than a line
-    # key    revision  …
+- All `sh` blocks run in one shell, command by command. They hold nothing but commands, because an interactive
+  zsh, the shell of macOS, takes a comment for arguments.
+- An `output` block shows what the `sh` block above it prints. It may leave out the first commands. `…`
+  matches anything within a line, and on its own line matches any number of lines.
+- Each `python` block runs as a separate program. A comment after a `print` is a line of expected output.
+- A block with `title="NAME"` is saved under that name for the commands that follow.
+- A block below the line `<!-- not run: REASON -->` is left out.
 
-`…` matches anything within a line, and on its own line matches any number of lines. A comment that does not
-directly follow a command is an ordinary comment. In a program, each comment after a `print` is a line of
-expected output. A block with `title="NAME"` is saved under that name for the commands that follow. Parsing is
-pure, and `Shell` does the I/O.
+Parsing is pure, and `Shell` does the I/O.
 """
 
 from __future__ import annotations
@@ -24,35 +24,71 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-_BLOCK = re.compile(r'^```(\w*)(?: title="(?P<file>[^"]+)")?\n(?P<text>.*?)^```$', re.MULTILINE | re.DOTALL)
-_TRAILING_COMMENT = re.compile(r"^(.*?\S)(?: {2,}|\t+)# ?(.*)$")
+from markdown_it import MarkdownIt
+
+_INFO = re.compile(r'(?P<language>\w*)(?: title="(?P<file>[^"]+)")?')
+_NOT_RUN = re.compile(r"<!-- not run: (.+) -->")
 _PRINTED = re.compile(r"^\s*print\(.*?\)  # (.*)$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
+class Block:
+    """A block of code. An indented one, without a fence, has no `language`."""
+
+    line: int
+    language: str | None
+    file: str | None
+    text: str
+    why_not_run: str | None
+
+
+@dataclass(frozen=True, slots=True)
 class Example:
-    """A command or a program. `printed` is its expected output, or None if the page gives none."""
+    """A command or a program. `block` is the line at which its block begins.
+
+    `printed` is the expected output of the block, if the page gives one and this command is the last.
+    """
 
     line: int
     text: str
     printed: str | None
     program: bool = False
+    block: int | None = None
+
+
+def blocks(markdown: str) -> Iterator[Block]:
+    """Yields the blocks of code in page order, also those within lists."""
+    mark = None
+    for token in MarkdownIt().disable("inline").parse(markdown):
+        if token.map and token.type == "code_block":
+            yield Block(token.map[0] + 1, None, None, token.content, None)
+        elif token.map and token.type == "fence":
+            info = _INFO.match(token.info)
+            assert info is not None
+            yield Block(token.map[0] + 2, info["language"], info["file"], token.content, mark and mark[1])
+        mark = _NOT_RUN.match(token.content.strip()) if token.type == "html_block" else None
 
 
 def examples(markdown: str) -> Iterator[Example]:
     """Yields the examples in page order."""
-    for block in _BLOCK.finditer(markdown):
-        line = markdown[: block.start("text")].count("\n") + 1
-        if block["file"]:
-            yield Example(line, f"printf %s {shlex.quote(block['text'])} > {block['file']}", None)
-        elif block[1] == "sh":
-            yield from _commands(block["text"], line)
-        elif block[1] == "python":
-            lines = _PRINTED.findall(block["text"])
-            yield Example(line, block["text"], "\n".join(lines) if lines else None, program=True)
+    found = list(blocks(markdown))
+    for block, following in zip(found, [*found[1:], None], strict=False):
+        if block.why_not_run:
+            continue
+        if block.file:
+            yield Example(block.line, f"printf %s {shlex.quote(block.text)} > {block.file}", None)
+        elif block.language == "sh":
+            *others, last = _commands(block)
+            yield from others
+            if following is not None and following.language == "output":
+                last = replace(last, printed=following.text.rstrip("\n"))
+            yield last
+        elif block.language == "python":
+            lines = _PRINTED.findall(block.text)
+            yield Example(block.line, block.text, "\n".join(lines) if lines else None, program=True)
 
 
 def sections(markdown: str) -> dict[str, str]:
@@ -61,33 +97,20 @@ def sections(markdown: str) -> dict[str, str]:
     return {match[1]: "\n" * markdown.count("\n", 0, match.start()) + match[0] for match in found}
 
 
-def _commands(block: str, first_line: int) -> Iterator[Example]:
-    """A command continues while a quote is open or a line ends in a backslash. Its output follows it."""
-    lines = block.splitlines()
-    index = 0
-    while index < len(lines):
-        if not lines[index].strip() or lines[index].startswith("#"):
-            index += 1
-            continue
-        start, text, comment = index, "", None
-        while True:
-            match = _TRAILING_COMMENT.match(lines[index])
-            if match is not None and _is_complete(text + match[1]):
-                text, comment = text + match[1], match[2]
-            else:
-                text += lines[index]
-            index += 1
-            if _is_complete(text) or index == len(lines):
-                break
-            text += "\n"
-        printed = [] if comment is None else [comment]
-        while index < len(lines) and lines[index].startswith("#"):
-            printed.append(lines[index].removeprefix("#").removeprefix(" "))
-            index += 1
-        yield Example(first_line + start, text, "\n".join(printed) if printed else None)
+def _commands(block: Block) -> Iterator[Example]:
+    """A command continues while a quote is open or a line ends in a backslash."""
+    lines: list[str] = []
+    for number, line in enumerate(block.text.splitlines(), block.line):
+        if lines or line.strip():
+            lines.append(line)
+        if lines and is_complete(text := "\n".join(lines)):
+            yield Example(number + 1 - len(lines), text, None, block=block.line)
+            lines = []
+    if lines:
+        raise Failed(f"line {block.line}: the block ends within a command")
 
 
-def _is_complete(text: str) -> bool:
+def is_complete(text: str) -> bool:
     if text.endswith("\\"):
         return False
     try:
@@ -123,6 +146,8 @@ class Shell:
 
     def __init__(self, directory: Path, environment: Mapping[str, str]) -> None:
         self._marker = secrets.token_hex(8)
+        self._block: int | None = None
+        self._outputs: list[str] = []  # of that block's commands so far
         self._errors = directory / f".{self._marker}"
         self._process = subprocess.Popen(
             ["bash", "--noprofile", "--norc"],
@@ -159,8 +184,12 @@ class Shell:
         location = f"line {example.line}: {example.text}"
         if code != 0:
             raise Failed(f"{location}\nexit code {code}\n{output}\n{errors}")
-        if example.printed is not None and not output_matches(example.printed, output):
-            raise Failed(f"{location}\nshould print\n{example.printed}\nand printed\n{output}\n{errors}")
+        if example.block is None or example.block != self._block:
+            self._block, self._outputs = example.block, []
+        self._outputs.append(output.removesuffix("\n") + "\n" if output else "")
+        endings = ["".join(self._outputs[first:]) for first in range(len(self._outputs))]
+        if example.printed is not None and not any(output_matches(example.printed, each) for each in endings):
+            raise Failed(f"{location}\nshould print\n{example.printed}\nand printed\n{endings[0]}\n{errors}")
         return output
 
     def _read_to_marker(self, command: str, deadline: float) -> str:

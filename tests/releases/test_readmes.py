@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local import find_base_port
+from tests.documentation.examples import is_complete
 from tests.documentation.walk import Walk
 from tests.releases.history import RELEASES, ROOT, Release, checkout
 
@@ -30,6 +31,30 @@ def with_documented_differences(readme: str, release: Release) -> str:
     return readme
 
 
+def with_output_blocks(readme: str) -> str:
+    """Up to 0.4.0, a command's output was a comment beside it or below it. This moves it to a block."""
+
+    def convert(block: re.Match[str]) -> str:
+        steps: list[tuple[str, list[str]]] = []
+        for paragraph in block[1].split("\n\n"):
+            command = ""
+            for line in re.sub(r"\A(#.*\n?)*", "", paragraph).splitlines():
+                if line.startswith("#") and not command:
+                    steps[-1][1].append(line[2:])
+                    continue
+                code, *printed = re.split(r"(?: {2,}|\t+)# ?", line, maxsplit=1)
+                command += code + "\n"
+                if is_complete(command.rstrip()):
+                    steps.append((command, printed))
+                    command = ""
+        return "".join(
+            f"```sh\n{command}```\n" + ("\n".join(["```output", *printed, "```\n"]) if printed else "")
+            for command, printed in steps
+        )
+
+    return re.sub(r"(?ms)^```sh\n(.*?)^```$", convert, readme)
+
+
 @pytest.mark.needs("curl", "git history")
 @pytest.mark.parametrize(
     "release",
@@ -45,4 +70,4 @@ def test_examples_match_their_documented_output(release: Release, tmp_path: Path
     shutil.copytree(ROOT / "raftkv" / "kv", tmp_path / "raftkv" / "kv", ignore=shutil.ignore_patterns("__*"))
 
     with Walk(tmp_path, skip=SKIPPED_COMMANDS, base_port=find_base_port()) as walk:
-        assert walk.run_page(readme) - len(walk.skipped) >= 10
+        assert walk.run_page(with_output_blocks(readme)) - len(walk.skipped) >= 10

@@ -12,15 +12,29 @@ PAGE = """\
 # A page
 
 ```sh
-# of what follows
-one 'a # b'  # first
+one 'a # b'
 two \\
-  more   # second
-# third
+  more
 
 three '{
   "a": 1}'
 ```
+
+```output
+first
+second
+```
+
+<!-- not run: it needs a second machine -->
+```sh
+four
+```
+
+1. In a list:
+
+    ```sh
+    five
+    ```
 
 ```text
 not run
@@ -38,10 +52,11 @@ for each in "ab":
 def test_commands_and_programs_are_extracted_with_their_output() -> None:
     program = 'print(1 + 1)  # 2\nprint("x")\nfor each in "ab":\n    print(each)  # a …\n'
     assert list(examples(PAGE)) == [
-        Example(5, "one 'a # b'", "first"),
-        Example(6, "two \\\n  more", "second\nthird"),
-        Example(10, "three '{\n  \"a\": 1}'", None),
-        Example(19, program, "2\na …", program=True),
+        Example(4, "one 'a # b'", None, block=4),
+        Example(5, "two \\\n  more", None, block=4),
+        Example(8, "three '{\n  \"a\": 1}'", "first\nsecond", block=4),
+        Example(25, "five", None, block=25),
+        Example(33, program, "2\na …", program=True),
     ]
 
 
@@ -78,3 +93,17 @@ def test_shell_keeps_its_variables_and_reports_failures(tmp_path: Path) -> None:
         with pytest.raises(Failed, match="did not end in time"):
             shell.run("sleep 100", timeout_s=0.2)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_output_is_that_of_the_last_commands_of_one_block(tmp_path: Path) -> None:
+    def run(output: str) -> None:
+        page = f"```sh\necho a\n```\n```sh\necho b\nprintf c\ntrue\necho d\n```\n```output\n{output}\n```"
+        with Shell(tmp_path, {}) as shell:
+            for example in examples(page):
+                shell.check(example)
+
+    for right in ("b\nc\nd", "c\nd", "d"):
+        run(right)
+    for wrong in ("a\nb\nc\nd", "b\nd", "c"):
+        with pytest.raises(Failed, match="should print"):
+            run(wrong)
