@@ -14,14 +14,24 @@ const ARROW_PX = 22; // The width of the arrow in front of a folder.
 /** The keys that begin with `prefix`, up to the next slash. */
 class Folder {
   rows = new Map(); // elements, by the full name of the key or folder
-  cursor = null;
+  loading = Promise.resolve();
 
   constructor(prefix, level, list) {
     Object.assign(this, { prefix, level, list });
+    this.more = rowOf('Show more', level, 'more', () => this.load(PAGE));
   }
 
-  /** Reloads the visible rows and `more` further ones, and then the open subfolders. */
+  /**
+   * Reloads the visible rows and `more` further ones, and then the open subfolders. Loads take turns, or a slow
+   * refresh would replace the rows of a later load with its own, older and fewer ones.
+   */
   async load(more = 0) {
+    const read = () => this.read(more);
+    await (this.loading = this.loading.then(read, read));
+    await Promise.all([...this.rows.values()].filter(isOpen).map((row) => row.folder.load()));
+  }
+
+  async read(more) {
     const count = Math.max(PAGE, this.rows.size) + more;
     const entries = [];
     let cursor = null;
@@ -32,20 +42,17 @@ class Folder {
       cursor = page.next_cursor;
     } while (cursor && entries.length < count);
     entries.sort(([one], [other]) => (one < other ? -1 : 1));
-    this.show(entries, cursor);
-    await Promise.all([...this.rows.values()].filter(isOpen).map((row) => row.folder.load()));
+    this.show(entries, Boolean(cursor));
   }
 
   /** `entries` has pairs of a name and whether it is a folder. Rows that stay keep their element and their state. */
-  show(entries, cursor) {
+  show(entries, hasMore) {
     const names = [...this.rows.keys()];
     const same = names.length === entries.length && names.every((name, at) => name === entries[at][0]);
-    if (same && cursor === this.cursor && this.list.firstChild) return;
+    if (same && hasMore === this.list.contains(this.more)) return;
     const focused = document.activeElement;
     this.rows = new Map(entries.map(([name, isFolder]) => [name, this.rows.get(name) ?? this.row(name, isFolder)]));
-    this.cursor = cursor;
-    const more = () => this.load(PAGE);
-    this.list.replaceChildren(...this.rows.values(), ...(cursor ? [rowOf('Show more', this.level, 'more', more)] : []));
+    this.list.replaceChildren(...this.rows.values(), ...(hasMore ? [this.more] : []));
     if (this.list.contains(focused)) focused.focus();
   }
 
@@ -123,7 +130,7 @@ export class KeyTree extends Part {
     const first = this.root.rows.size === 0;
     this.root.show(
       prefixes.map((prefix) => [prefix, true]),
-      null,
+      false,
     );
     const rows = [...this.root.rows.values()];
     await Promise.all(rows.map((row) => (first ? setOpen(row, true) : isOpen(row) && row.folder.load())));

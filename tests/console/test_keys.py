@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from playwright.sync_api import APIResponse, Page, Route, expect
 
 from cluster.local import LocalCluster
 from raftkv.client import SyncClient
 from tests.console.conftest import LIMITS, OpenPage
+from tests.waiting import wait_until
 
 CONFLICT = "Somebody else changed this key"
 
@@ -347,6 +350,27 @@ def test_many_keys_are_paged_and_searched_on_demand(
     expect(rows).to_have_count(401)
     page.get_by_role("searchbox").fill("1234-")
     expect(page.get_by_role("link", name="many/1234-2")).to_be_visible()
+
+
+def test_a_slow_refresh_does_not_undo_show_more(
+    nodes: LocalCluster, client: SyncClient, open_page: OpenPage
+) -> None:
+    client.batch(({"op": "put", "key": f"slow/{n:03}", "value": ""} for n in range(201)), lambda result: None)
+    page = open_page(nodes.api_url("n1"))
+    page.get_by_role("treeitem", name="slow/").click()
+    rows = page.get_by_role("group").get_by_role("treeitem")
+    expect(rows.last).to_have_text("Show more")
+    held = []
+    page.route(re.compile(r"prefix=slow.*limit=200\b"), lambda route: held.append(route), times=1)
+    client.put("slow/000", "changed")
+    # Playwright runs the route's handler only during a call.
+    wait_until(lambda: page.evaluate("true") and held, "a refresh of the folder")
+    rows.last.click()
+    with page.expect_response(held[0].request.url):
+        held[0].continue_()
+    client.put("slow/0000", "")
+    expect(page.get_by_role("treeitem", name="0000")).to_be_visible()
+    expect(rows.last).to_have_text("200")
 
 
 def test_the_tree_supports_keyboard_navigation(
