@@ -216,7 +216,6 @@ member transfer-leader --to n9
 ls bundle.tar.gz
 ? doctor --snapshots $STORE
 ? doctor --endpoints $CLOSED
-cluster values -o json
 ? snapshot create
 ? backup verify latest --from $STORE
 backup export c/a --from $STORE
@@ -281,6 +280,9 @@ etcd-config -- --name n1 --unknown-flag
 ? etcd-config -- --name n1 --cipher-suites TLS_RSA_WITH_AES_128_CBC_SHA
 kv del --all
 kv del --all --yes -o json
+# This counts bytes, so it comes when no lock is left, whose key has a random length.
+kv put c/a one
+cluster values -o json
 """
 LEADERLESS = """
 kv get later --timeout 0.2
