@@ -576,12 +576,11 @@ class RaftNode:
         """Returns once a majority of the new voters has shown that it stores entries. Raises like
         `change_membership`. Half of the time is left for the change itself."""
         after = engine.changes.plan(change)
-        if after.voters == engine.membership.voters or engine.changes.has_proven_quorum(after):
+        if after.voters == engine.membership.voters:
             return
         index, end = engine.probe_disks(), self._loop.time() + seconds_until(deadline) / 2
-        while not engine.changes.has_proven_quorum(after, index=index):
+        while late := engine.changes.lacking_for_quorum(after, index):
             if self._loop.time() >= end:
-                late = sorted(set(after.voters) - engine.changes.proven_disks(index))
                 raise QuorumAtRisk(
                     f"{', '.join(late)} did not store an entry in time, and after this change the cluster "
                     "could commit nothing without that. Check their disks, or give the request more time"

@@ -76,24 +76,17 @@ class MembershipChanges:
             self._check_can_vote(change.name)
         return after
 
-    def has_proven_quorum(self, after: Membership, *, index: int | None = None) -> bool:
-        """Whether a majority of these voters has just stored an entry, or else has the one at `index`.
+    def lacking_for_quorum(self, after: Membership, index: int) -> list[str]:
+        """Returns the voters of `after` that have not stored the entry at `index`, or none if a majority has.
 
-        In a quiet cluster a disk can hang unnoticed, and the change would be the first entry to need it.
+        A disk can hang at any moment, unnoticed until an entry needs it, and the leader's own as well. So
+        only an entry that was appended after the request for a change shows that the change can commit.
         """
-        return is_majority(self.proven_disks(index), frozenset(after.voters))
-
-    def proven_disks(self, index: int | None) -> set[str]:
-        """Returns the members that `has_proven_quorum` counts. The leader's own disk may hang as well."""
         core = self._core
-        oldest = core.clock() - core.timing.lag_s_max
-        proven = {
-            peer
-            for peer, progress in core.replication.progress.items()
-            if (progress.stored_at > oldest if index is None else core.match_index[peer] >= index)
-        }
-        has_stored = core.log.durable_index >= (core.last_index if index is None else index)
-        return proven | {core.name} if has_stored else proven
+        stored = {peer for peer in core.replication.progress if core.match_index[peer] >= index}
+        if core.log.durable_index >= index:
+            stored.add(core.name)
+        return [] if is_majority(stored, frozenset(after.voters)) else sorted(set(after.voters) - stored)
 
     def begin(self, change: Change, done: Done, timeout_s: float = math.inf) -> Membership:
         """Appends the change, which takes effect at once. `done` is called as in `Engine.propose`.

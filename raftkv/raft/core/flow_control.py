@@ -76,8 +76,6 @@ class Progress:
     window_open: bool = True
     # How long the peer needs to get what is committed. It is infinite until the peer has got that once.
     lag_s: float = math.inf
-    # When the peer was last seen to have stored an entry that it lacked before.
-    stored_at: float = -math.inf
 
     # The unacknowledged messages, oldest first. All received ones precede all that are in transit.
     _received: deque[_Sent] = field(default_factory=deque)
@@ -91,7 +89,6 @@ class Progress:
     # The commit index at the time `_round_began_at`, which the peer has yet to reach.
     _round_index: int = 0
     _round_began_at: float = -math.inf
-    _measured_match_index: int = 0  # as of the last `measure_lag`
 
     def restart(self, sequence: int) -> None:
         """Forgets the unacknowledged messages, which were lost or rejected. The next one has `sequence`."""
@@ -151,8 +148,6 @@ class Progress:
             self.lag_s, self._round_index, self._round_began_at = round_s, commit_index, now
         else:
             self.lag_s = max(self.lag_s, round_s)
-        if match_index > self._measured_match_index:
-            self.stored_at, self._measured_match_index = now, match_index
 
     def known_lag_s(self, now: float) -> float:
         """Like `lag_s`, but until that is measured, how long the first round has taken so far."""

@@ -54,8 +54,15 @@ class Sceptic(Writer):
 
         world.record_fault(world.shape.duration_s)
         world.counts[f"{ailment} and {action}".replace("_", " ")] += 1
+        # A hasty operator acts before any node can have noticed, when every disk has only just worked.
+        is_hasty = (ailment, action) == ("hung_disk", "remove") and self.rng.random() < 0.5
+        if is_hasty:
+            await self._put(self.rng.choice(self._nodes))
+            await asyncio.sleep(0.1)
         self._afflict(self.rng.choice(self._nodes), ailment)
-        if action == "grow":
+        if is_hasty:
+            await self._remove_a_voter()
+        elif action == "grow":
             await self._fill_memory()
         else:
             await self._put(self.rng.choice(self._nodes))  # A disk that hangs shows only with a write.

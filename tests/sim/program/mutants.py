@@ -442,7 +442,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             *ONLY_RESPONSES_COUNT,
             Edit(
-                membership_changes.MembershipChanges, "has_proven_quorum", "return is_", "return True or is_"
+                membership_changes.MembershipChanges, "lacking_for_quorum", "if is_maj", "if True or is_maj"
             ),
         ),
         exposed_by=lambda shape: plot("hung_disk", "remove")(shape) or plot("filled_disk", "remove")(shape),

@@ -134,18 +134,16 @@ def test_every_member_learns_that_a_disk_hangs_and_that_it_works_again(seconds: 
 
 @pytest.mark.parametrize("hangs", [True, False])
 @pytest.mark.parametrize("role", ["third", "leader"])
-def test_a_quiet_cluster_needs_a_probe_to_trust_a_disk(role: str, hangs: bool) -> None:
+def test_only_a_new_entry_proves_a_disk(role: str, hangs: bool) -> None:
     cluster = Cluster()
     engine = cluster.leader.engine
     after = engine.changes.plan(Remove(cluster.second.name))
-    assert engine.changes.has_proven_quorum(after)
-    cluster.wait(cluster.timing.lag_s_max)
-    assert not engine.changes.has_proven_quorum(after)
     getattr(cluster, role).held_lanes = {"journal"} if hangs else set()
     index = engine.probe_disks()
+    assert engine.changes.lacking_for_quorum(after, index) == sorted(after.voters)
     cluster.wait(0.1)
-    assert engine.changes.has_proven_quorum(after, index=index) is not hangs
-    assert engine.changes.has_proven_quorum(after) is not hangs
+    late = [getattr(cluster, role).name] if hangs else []
+    assert engine.changes.lacking_for_quorum(after, index) == late
 
 
 def test_a_member_that_an_uncommitted_change_removes_no_longer_counts() -> None:
