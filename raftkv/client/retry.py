@@ -80,7 +80,7 @@ class Attempts:
         self.patient = patient
         self._ambiguous_problem: Problem | None = None  # of the latest attempt that may have written
         self._last: Problem | None = None  # of the latest attempt that failed
-        self._no_leader: Problem | None = None  # the latest response, if it reported that there is no leader
+        self._last_response: Problem | None = None  # of the latest attempt that a node rejected
         self._retries = 0  # the exponent of the backoff
 
     def responded(self, response: Response) -> Step:
@@ -140,18 +140,22 @@ class Attempts:
         """Returns the error to raise when the deadline passes."""
         if self._ambiguous_problem is not None:
             return OutcomeUnknown(self._ambiguous_problem)
-        last, no_leader = self._last, self._no_leader
-        if last is not None and last.code == "unreachable" and no_leader is not None:
-            # Without a quorum most nodes are down, but only one that responded can name the cause.
-            return Unavailable(replace(no_leader, detail=f"{no_leader.detail} (last attempt: {last.detail})"))
-        return deadline_exceeded() if last is None else Unavailable(last)
+        last, response = self._last, self._last_response
+        if last is None:
+            return deadline_exceeded()
+        if last.code != "unreachable" or response is None:
+            return Unavailable(last)
+        # Only a node that responded can name the cause. Without a quorum, that also explains the dead ones.
+        if response.code == "no_leader":
+            return Unavailable(replace(response, detail=f"{response.detail} (last attempt: {last.detail})"))
+        return Unavailable(replace(last, detail=f"{last.detail} (last response: {response.detail})"))
 
     def _retry(self, problem: Problem, delay_s_min: float = 0) -> Again | Fail:
         """Records a failed attempt. Returns a backoff with jitter, or Fail if the request must not be sent
         again."""
         self._last = problem
         if problem.status != NO_STATUS:
-            self._no_leader = problem if problem.code == "no_leader" else None
+            self._last_response = problem
         if self._write and problem.outcome == "unknown":
             self._ambiguous_problem = problem
             if not self.repeatable:

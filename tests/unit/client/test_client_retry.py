@@ -12,6 +12,7 @@ from raftkv.client.responses import (
     NotFound,
     OutcomeUnknown,
     PreconditionFailed,
+    Problem,
     Response,
     Unavailable,
 )
@@ -209,6 +210,22 @@ def test_first_failure_is_final_without_retries() -> None:
     assert isinstance(step, Fail)
     assert isinstance(step.error, Unavailable)
     assert step.error.problem.code == "unreachable"
+
+
+def test_a_dead_node_does_not_hide_why_another_refused() -> None:
+    request = attempts()
+    request.refused(Problem(503, "not_ready", "it has a successor", "not_applied", retryable=True), {})
+    request.not_sent("connection refused")
+    error = request.out_of_time()
+    assert error.problem.code == "unreachable"
+    assert "it has a successor" in str(error)
+
+
+@pytest.mark.parametrize(("status", "at_limit"), [(429, True), (503, False)])
+def test_a_node_s_limit_is_told_from_its_failure(status: int, at_limit: bool) -> None:
+    request = attempts()
+    request.responded(rejection(status, "overloaded", retryable=True))
+    assert request.is_at_limit is at_limit
 
 
 @pytest.mark.parametrize(
