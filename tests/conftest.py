@@ -147,6 +147,15 @@ def fail_on_hang() -> Generator[None, object, object]:
 pytest_runtest_setup = pytest_runtest_call = pytest_runtest_teardown = fail_on_hang
 
 
+@pytest.fixture(autouse=True)
+def restored_environment() -> Iterator[None]:
+    """A command that runs in this process may export settings, which later tests must not inherit."""
+    before = {name for name in os.environ if name.startswith("RAFTKV_")}
+    yield
+    for name in [name for name in os.environ if name.startswith("RAFTKV_") and name not in before]:
+        del os.environ[name]
+
+
 @pytest.fixture(scope="session", autouse=True)
 def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Hides the user's `RAFTKV_*` variables and CLI contexts from the processes that tests start."""
