@@ -9,7 +9,7 @@ proxy are told apart by their tokens.
 | a connection, or a stream that needs a task | `slots` |
 | an unfinished request, or an unread response | `memory` |
 | a watch | `watch_memory`; also `slots`, if it shares a stream with many others |
-| a request that waits for a lock or a change | the slot of its connection or stream |
+| a request that waits for a lock, a change or a revision | the slot of its connection or stream |
 
 These are budgets (`raftkv/budget.py`). Nothing is refused while one has room, and then only to the owner that
 holds the most.
@@ -19,17 +19,21 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
 from raftkv.budget import CONNECTION, STREAM, Budget, Holder, Part
 from raftkv.config.limits import Limits, watch_bytes_max
 from raftkv.errors import Overloaded
 from raftkv.kv.quotas import BeyondQuota
 from raftkv.net.throttled_log import ThrottledLog
+from raftkv.service import locks
 from raftkv.service.watch_feeds import Range
+from raftkv.system.futures import while_wanted
+
+T = TypeVar("T")
 
 _refusals: Final = ThrottledLog(logging.getLogger("raftkv.http"))
 
@@ -85,6 +89,11 @@ class Ledger:
             yield
         finally:
             _add(self._waiters, owner, -1)
+
+    async def wait(self, owner: str, event: Awaitable[T], check: Callable[[], None]) -> T:
+        """Awaits the event as a waiter. Raises as soon as `check` finds that the request may not go on."""
+        with self.waiting(owner):
+            return await while_wanted(event, check, locks.RECHECK_S)
 
     def usage(self) -> dict[str, Usage]:
         """Returns the usage of each owner that has any. It visits every connection and stream."""

@@ -60,8 +60,8 @@ async def has_changed(request: Request, start: bytes, end: bytes | None) -> bool
     )
     began = monotonic()
     glob = request.query.get("glob")
-    with request.pipeline.ledger.waiting(request.client):
-        changed = await service.watches.changed(((start, end),), after, deadline=request.deadline, glob=glob)
+    change = service.watches.changed(((start, end),), after, deadline=request.deadline, glob=glob)
+    changed = await request.wait(change)
     request.exclude_from_latency(monotonic() - began)
     if changed:  # the change may have woken many requests
         request.extend_deadline(LONG_POLL_GRACE_S)

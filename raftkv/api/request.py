@@ -59,6 +59,7 @@ from raftkv.wire.responses import JSON, Response
 PERCENT: Final = ord("%")
 ONE_KEY: Final = frozenset({"read_key", "write_key", "read_lock"})  # values of `Route.access`
 _Body = TypeVar("_Body")
+_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -464,7 +465,20 @@ class Request:
 
     def read_barrier(self, freshness: Freshness) -> Awaitable[None]:
         """Waits until this node's state is fresh enough. Raises like `Reads.read_barrier`."""
-        return self.pipeline.service.read_barrier(freshness, deadline=self.deadline, owner=self.caller.id)
+        service, revision = self.pipeline.service, freshness.min_revision
+        barrier = service.read_barrier(freshness, deadline=self.deadline, owner=self.caller.id)
+        return barrier if revision is None or revision <= service.machine.revision else self.wait(barrier)
+
+    def wait(self, event: Awaitable[_Result]) -> Awaitable[_Result]:
+        """Waits for something that may never happen, such as a change. The request counts as a waiter
+        meanwhile. If its client leaves or loses its rights, this raises ConnectionResetError, or like
+        `recheck_rights`."""
+        return self.pipeline.ledger.wait(self.client, event, self._check_client)
+
+    def _check_client(self) -> None:
+        if self.connection.gone:  # Its slot has been released, so nothing else bounds such requests.
+            raise ConnectionResetError("the client is gone")
+        self.recheck_rights()
 
     def check_writable(self, *, keyed: bool = False) -> None:
         """Raises the error of `Writes.check_leads` unless this node can propose or forward a write. `keyed`

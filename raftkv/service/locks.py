@@ -70,6 +70,7 @@ from raftkv.model import Applied, Item, Result
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
+from raftkv.system.futures import while_wanted
 
 RENEWALS_PER_TTL: Final = 3
 RECHECK_S: Final = 1.0  # how often a waiter checks that its client is still there and still authorized
@@ -245,31 +246,10 @@ class _Waiter:
             await self._confirm()
         else:
             next_duty_at = min(self._wait_ends, self._renew_at, self._grace_ends, began + WATCH_S_MAX)
-            await self._watch_while_wanted(predecessor, Deadline(next_duty_at))
+            watch = self._watch(predecessor, Deadline(next_duty_at))
+            with suppress(ConnectionError, Unauthenticated, Forbidden):  # `run` checks the client next.
+                await while_wanted(watch, self._check_client, RECHECK_S)
         self._client.waited(monotonic() - began)
-
-    async def _watch_while_wanted(self, predecessor: Key, deadline: Deadline) -> None:
-        """Like `_watch`, but returns early if `_check_client` would raise. A timer checks that, because it
-        costs far less than waking each waiter, and starting its watch again."""
-        loop = asyncio.get_running_loop()
-        timer: asyncio.TimerHandle
-
-        def recheck() -> None:
-            nonlocal timer
-            try:
-                self._check_client()
-            except (ConnectionError, RaftkvError):
-                interrupt.reschedule(loop.time())
-            else:
-                timer = loop.call_later(RECHECK_S, recheck)
-
-        timer = loop.call_later(RECHECK_S, recheck)
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(None) as interrupt:
-                    await self._watch(predecessor, deadline)
-        finally:
-            timer.cancel()
 
     async def _watch(self, predecessor: Key, deadline: Deadline) -> None:
         watches, revision = self._service.watches, self._service.machine.revision

@@ -91,6 +91,41 @@ def raising_in_block(background: Completion[None]) -> Iterator[None]:
         background.result()  # raises the failure
 
 
+async def while_wanted(wait: Awaitable[T], check: Callable[[], None], every_s: float) -> T:
+    """Awaits `wait`. If `check` raises meanwhile, this cancels the wait and raises that error.
+
+    A timer calls `check`, because that costs far less than waking the task and starting its wait again."""
+    timeout = asyncio.timeout(None)
+    checks = _Checks(check, every_s, timeout)
+    try:
+        async with timeout:
+            return await wait
+    except TimeoutError:
+        if not checks.failures:
+            raise
+        raise checks.failures.pop() from None  # If it stayed there, its traceback would form a cycle.
+    finally:
+        checks.timer.cancel()
+
+
+class _Checks:
+    """Calls `check` regularly. Its first failure makes `timeout` expire."""
+
+    def __init__(self, check: Callable[[], None], every_s: float, timeout: asyncio.Timeout) -> None:
+        self.failures: list[Exception] = []
+        self.timer = asyncio.get_running_loop().call_later(every_s, self._run, check, every_s, timeout)
+
+    def _run(self, check: Callable[[], None], every_s: float, timeout: asyncio.Timeout) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            check()
+        except Exception as error:  # noqa: BLE001  # The waiting task raises it.
+            self.failures.append(error)
+            timeout.reschedule(loop.time())
+        else:
+            self.timer = loop.call_later(every_s, self._run, check, every_s, timeout)
+
+
 def _call_on(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
     with suppress(RuntimeError):  # the loop is closed, so nobody is waiting
         loop.call_soon_threadsafe(callback)

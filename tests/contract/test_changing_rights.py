@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from raftkv.access.guard import Guard
 from raftkv.api.scheduler import Scheduler
 from raftkv.config.limits import Limits
 from raftkv.kv.leases import LeaseTable
@@ -16,6 +17,7 @@ from raftkv.kv.operations import Command, GrantLease, LeasedPut, Put, SetRole, u
 from raftkv.kv.tokens import Grant, Permission, Role
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.protocol import PROTOCOL
+from raftkv.service import locks
 from raftkv.service.resources import Reading
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, request
@@ -47,8 +49,12 @@ class Team:
     def set_role(self, *grants: Grant) -> None:
         self.run(SetRole(Role("team", grants)))
 
+    @property
+    def waiters(self) -> int:
+        return sum(usage.waiters for usage in self.node.api.ledger.usage().values())
+
     async def until_waiting(self) -> None:
-        await until(lambda: any(usage.waiters for usage in self.node.api.ledger.usage().values()))
+        await until(lambda: self.waiters)
 
 
 @pytest.fixture
@@ -71,6 +77,50 @@ async def test_a_long_poll(team: Team, grants: tuple[Grant, ...], goes_on: bool)
     team.set_role(*grants)
     await team.admin("PUT", "/v1/kv/a/k", b"new")
     assert (await poll).status == (200 if goes_on else 403)
+
+
+WAITS = pytest.mark.parametrize("query", ["after={}", "min_revision={}", "consistency=stale&min_revision={}"])
+
+
+def waiting_target(team: Team, query: str) -> str:
+    """Returns a read of `a/k` that waits for a change, or for two more revisions."""
+    revision = team.node.service.machine.revision + (2 if "min_revision" in query else 0)
+    return f"/v1/kv/a/k?{query.format(revision)}&timeout=50s"
+
+
+@WAITS
+async def test_a_wait_ends_when_its_rights_do(team: Team, query: str, monkeypatch) -> None:
+    monkeypatch.setattr(locks, "RECHECK_S", 0.001)
+    read = asyncio.create_task(team.http("GET", waiting_target(team, query)))
+    await team.until_waiting()
+    team.set_role(SHARED)
+    assert (await read).status == 403
+    assert not team.waiters
+
+
+@WAITS
+async def test_a_wait_outlasts_a_check_of_other_rights(team: Team, query: str, monkeypatch) -> None:
+    monkeypatch.setattr(locks, "RECHECK_S", 0.001)
+    read = asyncio.create_task(team.http("GET", waiting_target(team, query)))
+    await team.until_waiting()
+    team.set_role(*OWN)
+    checks, check_time = [], Guard.check_time
+    monkeypatch.setattr(Guard, "check_time", lambda *arguments: checks.append(check_time(*arguments)))
+    await until(lambda: len(checks) > 1)
+    for _ in range(2):
+        await team.admin("PUT", "/v1/kv/a/k", b"new")
+    assert (await read).status == 200
+
+
+@WAITS
+async def test_a_wait_ends_when_its_connection_is_evicted(team: Team, query: str, monkeypatch) -> None:
+    monkeypatch.setattr(locks, "RECHECK_S", 0.001)
+    async with team.http.connect() as connection:
+        connection.send(request("GET", waiting_target(team, query), team.http.headers))
+        await team.until_waiting()
+        (slot,) = team.node.api.ledger.slots.parts()
+        assert slot.holder.evict()
+        await until(lambda: not team.waiters)
 
 
 @CHANGES
