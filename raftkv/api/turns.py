@@ -77,7 +77,9 @@ async def check_work(
     if keys <= limit or not isinstance(transaction, Transaction):
         return keys
     await request.read_barrier(freshness)
-    visited = await request.service.queries.visited_keys(transaction, limit, request.deadline)
+    visited = await request.service.queries.visited_keys(
+        transaction, limit, request.deadline, request.caller.id
+    )
     if visited > limit:
         raise BadRequest(
             f"the ranges of this transaction count as at least {visited} keys, and the limit is {limit} "

@@ -84,7 +84,7 @@ async def read_only(request: Request, command: Command, freshness: Freshness) ->
     await request.read_barrier(freshness)
     await turns.check_work(request, command, turns.many_range_keys(request, command), freshness)
     await turns.take(request)
-    result = await request.service.queries.run(command, request.deadline)
+    result = await request.service.queries.run(command, request.deadline, request.caller.id)
     request.recheck_rights()
     return result_of(request, Applied(index=0, result=result))
 

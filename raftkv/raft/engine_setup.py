@@ -24,9 +24,10 @@ class EngineSettings:
     history: Window = HISTORY
     lasting_history: Window | None = None  # for etcd's clients, if it differs
     # A leader rejects writes while this many, or this many bytes of them, wait for the next entry. Both
-    # are above what the service admits by default, because it shares its limits by token and these are not.
-    waiting_commands_max: int = 20_000
-    waiting_bytes_max: int = 96 << 20
+    # are above what the service admits by default for any number of tokens (`service/shares.py`), because it
+    # shares its limits by token and these are not.
+    waiting_commands_max: int = 100_000
+    waiting_bytes_max: int = 192 << 20
 
 
 @dataclass(frozen=True, slots=True)

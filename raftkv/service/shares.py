@@ -1,9 +1,14 @@
-"""Shares a limit on requests in flight among tokens, so that one token's flood gets no other refused.
+"""Shares a limit on requests in flight among tokens, so that no flood gets another token refused.
 
-One token may use all of a limit. A request in flight can't be evicted, as a connection can
-(`raftkv/budget.py`), so the others get in through a *reserve* above the limit. A token may use the reserve as
-long as it then holds no more than is left of it. So a token that has filled the limit gets none of it, the
-next one at most half, and a third at most half of the rest.
+One token may use all of a limit. Beyond the limit, **a token is refused only if it would hold more than its
+equal share**, among the tokens that hold something. So the largest holders are refused, however many they
+are, and a token that holds nothing always gets a small request in. That lets an administrator revoke the
+others. The node's own requests, such as probes, count as one more token.
+
+A request in flight can't be evicted, as a connection can (`raftkv/budget.py`). So a newcomer's share comes on
+top of the limit, until the requests of the larger holders end. If none ends, the second token adds a half,
+the third a third, and so on. That sum grows only with the logarithm of the number of tokens. For bytes it
+would still be too much memory, so there the equal shares are taken of a quarter of the limit.
 
 This is the hot path, and it is compiled.
 """
@@ -12,21 +17,22 @@ from __future__ import annotations
 
 from typing import Final
 
-RESERVE_DIVISOR: Final = 4  # Half of such a reserve fits the largest write, under the default limits.
+BYTES_DIVISOR: Final = 4
 
 
 class Shares:
-    """What each owner holds of `limit`. An owner is the id of a token, or a name for the node itself.
+    """What each owner holds of `limit`. An owner is the id of a token, or a name for the node itself. Equal
+    shares are taken of `limit // divisor`.
 
     The user keeps the total, which includes the requests without an owner. Those can't be told apart, so they
-    get no reserve, and need not be added here.
+    get no share, and need not be added here.
     """
 
-    __slots__ = ("_ceiling", "_held", "limit")
+    __slots__ = ("_held", "_shared", "limit")
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, divisor: int = 1) -> None:
         self.limit = limit
-        self._ceiling = limit + limit // RESERVE_DIVISOR
+        self._shared = limit // divisor
         self._held: dict[str, int] = {}  # only the owners that hold something
 
     def room(self, owner: str, total: int) -> int:
@@ -34,7 +40,9 @@ class Shares:
         free = self.limit - total
         if not owner:
             return free
-        return max(free, (self._ceiling - total - self._held.get(owner, 0)) // 2)
+        held = self._held.get(owner, 0)
+        owners = len(self._held) if held else len(self._held) + 1
+        return max(free, max(1, self._shared // owners) - held)
 
     def add(self, owner: str, amount: int) -> None:
         """Notes what the owner has taken, or given back if `amount` is negative."""

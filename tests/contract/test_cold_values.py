@@ -533,6 +533,20 @@ async def test_the_writes_that_wait_for_the_store_are_bounded():
             await second
 
 
+async def test_a_token_that_fills_the_wait_for_the_store_leaves_another_its_share():
+    async with running_node() as node:
+        service, node.store.paused = node.service, True
+        append = Append(b"k/01", b"!", 1 << 20)
+        size = append.size_bytes + sum(reference.length for reference in append.needs(service.machine))
+        cold = ColdWrites(lambda: service.machine, service.writes.keys, service.resolver, bytes_max=8 * size)
+        owners = ["noisy"] * 9 + ["quiet"]
+        waits = [asyncio.create_task(cold.attach(append, deadline_in(60), owner)) for owner in owners]
+        await until(lambda: node.store.held)
+        node.store.resume()
+        outcomes = await asyncio.gather(*waits, return_exceptions=True)
+        assert [at for at, outcome in enumerate(outcomes) if isinstance(outcome, Overloaded)] == [8]
+
+
 async def test_a_failed_fetch_does_not_deny_that_an_earlier_attempt_may_commit():
     async with running_node() as node:
         command = keyed(Append(b"k/01", b"!", 1 << 20), b"key")

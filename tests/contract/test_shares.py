@@ -1,21 +1,31 @@
-"""A token that fills a limit on requests in flight is refused, while other tokens and probes get through."""
+"""Tokens that fill a limit on requests in flight are refused, while other tokens and probes get through."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
+from random import Random
 
 import pytest
 
 from raftkv.config.limits import Limits
+from raftkv.errors import Overloaded
+from raftkv.kv.operations import Put
+from raftkv.kv.tokens import TOKENS_MAX
 from raftkv.net.tls.credentials import Security
-from raftkv.service.shares import Shares
+from raftkv.raft.engine_setup import EngineSettings
+from raftkv.raft.requests.read_index import READS_MAX
+from raftkv.service import locks
+from raftkv.service.shares import BYTES_DIVISOR, Shares
+from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http
-from tests.contract.tokens import install_token, make_token
-from tests.waiting import until
+from tests.contract.tokens import install_token, make_token, revoke
+from tests.waiting import HANG_S, until
 
 LIMIT = 8
 
@@ -68,13 +78,75 @@ async def test_a_flood_of_reads() -> None:
         assert node.service.reads.in_flight == 0
 
 
-def test_each_further_flood_gets_half_of_what_is_left_of_the_reserve() -> None:
-    shares, taken = Shares(64), []
-    for owner in "abcdef":
-        taken.append(shares.room(owner, sum(taken)))
-        shares.add(owner, taken[-1])
-        assert shares.room(owner, sum(taken)) <= 0
-    assert taken == [64, 8, 4, 2, 1, 0]
-    assert shares.room("", 64) == 0
-    shares.add("b", -8)
-    assert shares.room("b", 64) == 8
+async def test_floods_of_many_tokens_leave_room_for_another_team_a_probe_and_a_revocation(
+    monkeypatch,
+) -> None:
+    monkeypatch.setattr(locks, "RECHECK_S", 0.01)
+    async with two_teams(reads_in_flight_max=LIMIT, writes_in_flight_max=LIMIT) as (node, admin, quiet):
+        service, future = node.service, "/v1/kv/a/k?min_revision=1000&timeout=50s"
+        tokens = [install_token(make_token(("admin", b"a/")), node) for _ in range(2 * LIMIT)]
+        node.consensus.hold()
+        for token in tokens:
+            write = partial(service.writes.write_soon, deadline=deadline_in(HANG_S), owner=token.record.id)
+            with suppress(Overloaded):
+                while True:
+                    write([Put(b"a/k", b"")], lambda outcome: None)
+        flood = service.writes.in_flight
+        writes = [
+            asyncio.create_task(quiet("PUT", "/v1/kv/k", b"")),
+            asyncio.create_task(admin("DELETE", f"/v1/tokens/{tokens.pop().record.id}")),
+        ]
+        await until(lambda: any(write.done() for write in writes) or service.writes.in_flight == flood + 2)
+        node.consensus.release()
+        assert [(await write).status < 300 for write in writes] == [True, True]
+
+        reads = []
+        for token in tokens:
+            while not reads or not reads[-1].done():
+                count = service.reads.in_flight
+                reads.append(asyncio.create_task(node.http("GET", future, None, token.headers)))
+                await until(lambda count=count: reads[-1].done() or service.reads.in_flight > count)
+            assert reads.pop().result().status == 429
+        assert service.reads.in_flight > len(tokens)
+        for http, target in ((quiet, "/v1/kv/k"), (admin, "/v1/tokens"), (node.http, "/readyz")):
+            assert (await http("GET", target)).status == 200
+        for token in tokens:
+            revoke(token, node)
+        assert {(await read).status for read in reads} == {401}
+
+
+def ceiling(limit: int, divisor: int, owners: int) -> int:
+    """The most that so many owners can hold together. The first one has the limit to itself."""
+    return limit + sum(max(1, limit // divisor // count) for count in range(2, owners + 1))
+
+
+@pytest.mark.parametrize("divisor", [1, BYTES_DIVISOR])
+@pytest.mark.parametrize("seed", range(20))
+def test_only_those_above_an_equal_share_are_refused_and_the_total_is_bounded(
+    seed: int, divisor: int
+) -> None:
+    random = Random(seed)
+    limit, owners = random.choice([1, 8, 40, 400]), random.choice([1, 2, 6, 60])
+    shares, requests = Shares(limit, divisor), list[tuple[str, int]]()
+    for _ in range(100):  # In each round, one owner floods, and then a few requests end.
+        owner, size = f"token {random.randrange(owners)}", random.choice([1, 1, 3, 20])
+        while size <= shares.room(owner, sum(taken for _, taken in requests)):
+            shares.add(owner, size)
+            requests.append((owner, size))
+        held = Counter({owner: 0})
+        for name, taken in requests:
+            held[name] += taken
+        assert limit - size < held.total() <= ceiling(limit, divisor, owners)
+        assert held[owner] + size > max(1, limit / divisor / len(held))
+        assert shares.room("", held.total()) == limit - held.total()
+        random.shuffle(requests)
+        for _ in range(min(len(requests), random.choice([0, 0, 1, 10]))):
+            name, taken = requests.pop()
+            shares.add(name, -taken)
+
+
+def test_the_limits_of_the_engine_which_knows_no_tokens_are_not_reached_first() -> None:
+    limits, engine, owners = Limits(), EngineSettings(), TOKENS_MAX + 1
+    assert ceiling(limits.writes_in_flight_max, 1, owners) < engine.waiting_commands_max
+    assert ceiling(limits.write_bytes_in_flight_max, BYTES_DIVISOR, owners) < engine.waiting_bytes_max
+    assert ceiling(limits.reads_in_flight_max, 1, owners) < READS_MAX

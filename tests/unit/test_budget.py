@@ -104,6 +104,24 @@ def test_part_keeps_its_amount_when_it_grows_and_moves() -> None:
 Steps = st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 6), st.booleans(), st.booleans()))
 
 
+@given(st.lists(st.tuples(st.sampled_from("abcdefghijkl"), st.integers(1, 6), st.booleans()), min_size=20))
+def test_only_the_largest_of_any_number_of_callers_gives_way(steps: list[tuple[str, int, bool]]) -> None:
+    budget, parts = Budget(20), list[Part]()
+    for caller, size, is_idle in steps:
+        before, had_room = budget.held_by(caller), budget.taken + size <= budget.capacity
+        held = {part: budget.held_by(part.caller) for part in parts if part.size}
+        part = budget.take(caller, FakeHolder(is_idle), size)
+        largest = max((budget.held_by(other.caller) for other in held if other.caller != caller), default=0)
+        evicted = [other for other in held if not other.size]
+        if had_room:
+            assert (part is not None, evicted) == (True, [])
+        if part is None:
+            assert before + size >= largest
+        else:
+            parts.append(part)
+        assert all(held[other] >= max(largest, before + size) for other in evicted if other.caller != caller)
+
+
 @given(Steps)
 def test_total_is_accurate_and_never_exceeds_the_limit(steps: list[tuple[str, int, bool, bool]]) -> None:
     budget, parts = Budget(10), list[Part]()

@@ -78,7 +78,7 @@ def wants_leader(hasleader: str | None) -> bool:
     return hasleader is not None and hasleader.partition(",")[0] == "true"
 
 
-async def wait_until_current(service: KVService, *, wants_leader: bool) -> None:
+async def wait_until_current(service: KVService, *, wants_leader: bool, owner: str) -> None:
     """Waits up to `LEADER_WAIT_S` for this node to be up to date, before a stream creates its watches.
 
     A client that sends the metadata `hasleader` gives up for good when it is told "no leader", and every
@@ -95,7 +95,7 @@ async def wait_until_current(service: KVService, *, wants_leader: bool) -> None:
     deadline = deadline_in(LEADER_WAIT_S)
     while seconds_until(deadline):
         try:
-            await service.read_barrier(LINEARIZABLE, deadline=deadline)
+            await service.read_barrier(LINEARIZABLE, deadline=deadline, owner=owner)
         except (NoLeader, NotReady, Overloaded):
             if not service.consensus.expects_leader:
                 break

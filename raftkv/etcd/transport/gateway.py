@@ -174,7 +174,7 @@ async def watch(request: Request) -> Streamed:
     """Serves the watches that the requests in the body create."""
     messages = await _read_stream(request, pb.WatchRequest)
     needs_leader = _wants_leader(request)
-    await wait_until_current(request.service, wants_leader=needs_leader)
+    await wait_until_current(request.service, wants_leader=needs_leader, owner=request.caller.id)
     watching = WatchStream(
         request.service,
         partial(permit_another, request),

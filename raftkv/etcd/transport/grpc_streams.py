@@ -130,7 +130,7 @@ class StreamingCalls:
         """Sends the responses of a watch stream, while a second task reads its requests."""
         request = await self._open(stream)
         needs_leader = wants_leader(stream.headers.get("hasleader"))
-        await wait_until_current(request.service, wants_leader=needs_leader)
+        await wait_until_current(request.service, wants_leader=needs_leader, owner=request.caller.id)
 
         def permit_and_audit(operation: GetRange) -> None:
             """Authorizes a watch. Each is audited separately, since the response has already begun."""

@@ -32,7 +32,7 @@ from raftkv.raft.core.core import Core
 from raftkv.raft.messages import AT_ONCE, NO_READ_INDEX, ReadIndexReply, ReadIndexRequest
 
 # Each pending read takes about 200 bytes, so this limits their memory to 20 MB.
-READS_MAX = 100_000
+READS_MAX = 200_000  # above what the service admits by default, for any number of tokens
 
 EXPIRE_S = 0.05  # how late a caller may learn that its deadline has passed
 FIRST_REQUEST_ID_BITS = 48  # This leaves ample room to count up within the 63 bits of a message.

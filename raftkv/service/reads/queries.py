@@ -49,12 +49,12 @@ class Queries:
                 stored = filled(stored, values)
         return stored
 
-    async def run(self, command: Command, deadline: Deadline) -> Result:
+    async def run(self, command: Command, deadline: Deadline, owner: str = "") -> Result:
         """Runs a command that only reads on this node's state, without the log."""
         machine = self._consensus.machine
         if machine.level < WITH_UNLIMITED_KEYS or command.range_keys(machine) <= RANGE_KEYS_MAX:
             self._admission.check_response_size(command, command.response_bytes(Incoming(machine)))
-            command = await self._with_cold_values(command, deadline)
+            command = await self._with_cold_values(command, deadline, owner)
             machine = self._consensus.machine
             result = command.apply(machine, machine.revision)
         else:
@@ -63,22 +63,24 @@ class Queries:
                 incoming = Incoming(copy_of_items(self._consensus.machine))
                 size_bytes = await asyncio.to_thread(command.response_bytes, incoming)
                 self._admission.check_response_size(command, size_bytes)
-                command = await self._with_cold_values(command, deadline)
+                command = await self._with_cold_values(command, deadline, owner)
                 result = (await read_transaction(self._consensus.machine, command)).result
         if not self._consensus.machine.objects.count:
             return result
         return await self._resolver.items(result, deadline)
 
-    async def visited_keys(self, transaction: Transaction, limit: int, deadline: Deadline) -> int:
+    async def visited_keys(
+        self, transaction: Transaction, limit: int, deadline: Deadline, owner: str = ""
+    ) -> int:
         """Runs `work.visited_keys` on this node's state, in a thread."""
         async with self._long_read:
-            command = await self._with_cold_values(transaction, deadline)
+            command = await self._with_cold_values(transaction, deadline, owner)
             copy = copy_of_items(self._consensus.machine)
             if isinstance(command, WithValues):
                 copy.attach(command.values)
             return await asyncio.to_thread(work.visited_keys, transaction, copy, limit)
 
-    async def _with_cold_values(self, command: Command, deadline: Deadline) -> Command:
+    async def _with_cold_values(self, command: Command, deadline: Deadline, owner: str) -> Command:
         if not self._consensus.machine.objects.count:
             return command
-        return await self._cold.attach(command, deadline)
+        return await self._cold.attach(command, deadline, owner)

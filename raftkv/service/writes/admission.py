@@ -34,7 +34,7 @@ from raftkv.model import Applied
 from raftkv.raft.requests.proposals import Done
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
-from raftkv.service.shares import Shares
+from raftkv.service.shares import BYTES_DIVISOR, Shares
 from raftkv.service.writes.idempotency import IdempotencyKeys, keys_of
 
 
@@ -64,8 +64,8 @@ class Admission:
         self.response_bytes_in_flight = 0  # of the items that their responses will hold
 
         self._slots = Shares(in_flight_max)
-        self._bytes = Shares(bytes_in_flight_max)
-        self._response_bytes = Shares(bytes_in_flight_max)
+        self._bytes = Shares(bytes_in_flight_max, BYTES_DIVISOR)
+        self._response_bytes = Shares(bytes_in_flight_max, BYTES_DIVISOR)
         self.bytes_in_flight_max = bytes_in_flight_max  # for commands, and separately for their responses
         self._response_bytes_max = response_bytes_max
         self.etcd_response_bytes_max = max(response_bytes_max, min(bytes_in_flight_max, RESPONSE_BYTES_MAX))

@@ -25,6 +25,7 @@ from raftkv.kv.operations.operation import KeyWrite, may_need_values
 from raftkv.kv.operations.values import WithValues
 from raftkv.model import Applied, Cold, Reference
 from raftkv.raft.requests.proposals import Done
+from raftkv.service.shares import BYTES_DIVISOR, Shares
 from raftkv.service.writes.idempotency import IdempotencyKeys, keys_of
 from raftkv.system.clock import Deadline, seconds_until
 from raftkv.values import offload
@@ -60,12 +61,14 @@ class Attempt:
     done: Done
     deadline: Deadline
     submit: Callable[[Command, Done, Deadline], object]  # raises, or calls `done` by the deadline
+    owner: str
 
 
 class ColdWrites:
     """Fetches the cold values that commands need, and proposes those commands again.
 
-    At most `bytes_max` of commands and their values wait for the store at a time."""
+    At most `bytes_max` of commands and their values wait for the store at a time. That limit is shared by
+    token."""
 
     def __init__(
         self, machine: Callable[[], Machine], keys: IdempotencyKeys, resolver: Resolver, *, bytes_max: int
@@ -73,11 +76,11 @@ class ColdWrites:
         self._machine = machine
         self._keys = keys
         self._resolver = resolver
-        self._bytes_max = bytes_max
+        self._shares = Shares(bytes_max, BYTES_DIVISOR)
         self._bytes = 0  # of the commands that are waiting, with the values that they need
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def attach(self, command: Command, deadline: Deadline) -> Command:
+    async def attach(self, command: Command, deadline: Deadline, owner: str = "") -> Command:
         """Returns the command with the values that it needs in the current state. Raises StoreUnavailable,
         ValueLost, ValueNotInline, BadRequest or Overloaded."""
         values: dict[bytes, bytes] = {}
@@ -88,13 +91,17 @@ class ColdWrites:
                 attached = tuple((digest, values[digest]) for digest in needed)
                 return WithValues(command, attached, command.idempotency) if needed else command
             size = command.size_bytes + _attached_bytes(needed.values(), missing)
-            if self._bytes and self._bytes + size > self._bytes_max:
+            if self._bytes and size > self._shares.room(owner, self._bytes):
                 raise Overloaded("too many requests are waiting for values from the store; try again shortly")
-            self._bytes += size
+            self._hold(owner, size)
             try:
                 values.update(await self._resolver.fetch(missing, deadline))
             finally:
-                self._bytes -= size
+                self._hold(owner, -size)
+
+    def _hold(self, owner: str, size: int) -> None:
+        self._bytes += size
+        self._shares.add(owner, size)
 
     def ended(self, attempt: Attempt, outcome: Outcome) -> None:
         """Completes the attempt, or starts the next one."""
@@ -108,7 +115,7 @@ class ColdWrites:
     async def _retry(self, attempt: Attempt) -> None:
         command = attempt.command.command if isinstance(attempt.command, WithValues) else attempt.command
         try:
-            command = await self.attach(command, attempt.deadline)
+            command = await self.attach(command, attempt.deadline, attempt.owner)
             if not seconds_until(attempt.deadline):
                 raise NotReady("nothing was written: a value could not be read from the store in time")
             attempt.submit(command, attempt.done, attempt.deadline)

@@ -268,7 +268,7 @@ class Writes:
         if not batch:
             batch = [commands[0]]
             retry = partial(self._write_one, owner=owner, forward=forward)
-            done = partial(self.cold.ended, Attempt(commands[0], done, deadline, retry))
+            done = partial(self.cold.ended, Attempt(commands[0], done, deadline, retry, owner))
         # `pipelined` keeps the batch from coming back here.
         return self.write_soon(
             batch,
