@@ -3,18 +3,24 @@
 A delayed job keeps its place and its claim. So after an outage of whatever the jobs need, thousands of
 claimed jobs may precede the first free one. Listing them for each take would cost the square of their number.
 Instead, a worker lists them once, and then asks the history what has changed.
+
+That would not help a process that takes only one job. So a first take that meets many claims does not list
+them either, but searches for the first free job by counting.
 """
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from contextlib import suppress
 from functools import cached_property
+from itertools import pairwise
 from typing import Final
 
 from raftkv.client.encoding import Json, fields_of_keys, key_of
 from raftkv.client.reads import Reads
 from raftkv.client.responses import BadRequest, Compacted
+from raftkv.client.transactions import Transactions
 from raftkv.client.transport.requests import requests_of
 from raftkv.client.watching import Watching
 
@@ -23,9 +29,13 @@ LISTED_JOBS_MIN: Final = 8
 LISTED_JOBS_PER_RIVAL: Final = 2
 LISTED_JOBS_MAX: Final = 32
 LONG_CLAIMS_MIN: Final = 32  # Fewer claims are cheaper to list again than to follow.
+SEARCHED_RANGES: Final = 16  # in each step of a search, which takes two operations for each
+NUMBER_MAX: Final = 10**12 - 1  # of a job
+
+_COUNTED: Final = {"limit": 1, "keys_only": True}  # Such a read of a range also counts all of its keys.
 
 
-class Backlogs(Reads, Watching):
+class Backlogs(Reads, Transactions, Watching):
     """The part of `Client` that keeps long backlogs between takes, whichever `Queue` object makes them."""
 
     @cached_property
@@ -61,6 +71,7 @@ class Backlog:
         self._revision: int | None = None  # Every change up to it is known. None if that was not asked.
         self._jobs_prefix = f"{queue}/jobs/"
         self._claims_prefix = f"{queue}/taken/"
+        self._last_key = f"{queue}/last"
 
     @property
     def is_long(self) -> bool:
@@ -69,7 +80,11 @@ class Backlog:
 
     async def refresh(self, client: Backlogs) -> list[str]:
         """Returns the oldest free jobs, as of a moment after the call began."""
-        if not await self._catch_up(client):
+        if not self.is_long:
+            await self._list_claims(client, limit=LONG_CLAIMS_MIN)
+            if self.is_long and (free := await self._search(client)) is not None:
+                return free
+        if self.is_long and not await self._catch_up(client):
             await self._list_claims(client)
         wanted = min(LISTED_JOBS_MAX, LISTED_JOBS_MIN + LISTED_JOBS_PER_RIVAL * len(self.claimed))
         limit = wanted if self._unlisted else wanted + len(self.claimed)
@@ -77,13 +92,68 @@ class Backlog:
             limit *= 2  # Other workers have claimed many jobs since.
         return self.free[:wanted]
 
-    async def _list_claims(self, client: Backlogs) -> None:
-        """Starts afresh. A claim without a lease, which an import leaves behind, does not count."""
+    async def _list_claims(self, client: Backlogs, limit: int | None = None) -> None:
+        """Starts afresh. A claim without a lease, which an import leaves behind, does not count.
+        With a `limit`, all claims are known only if the backlog is not long afterwards."""
         prefix = self._claims_prefix
-        self._revision = await client.revision(prefix) if self.is_long else None
-        claims = client.list(prefix, keys_only=True)
-        self.claimed = {claim.key.removeprefix(prefix) async for claim in claims if claim.lease}
+        self._revision = await client.revision(prefix) if limit is None else None
+        claims = [claim async for claim in client.list(prefix, keys_only=True, limit=limit)]
+        if len(claims) == limit and not all(claim.lease for claim in claims):
+            claims = [claim async for claim in client.list(prefix, keys_only=True)]
+        self.claimed = {claim.key.removeprefix(prefix) for claim in claims if claim.lease}
         self._jobs, self.free, self._unlisted = set(), [], ""
+
+    async def _search(self, client: Backlogs) -> list[str] | None:
+        """Returns the first few free jobs, or None if only a listing of all claims can tell.
+
+        A range of numbers that has as many claims as jobs has no free job. That is wrong only if jobs were
+        deleted by hand, and only until their claims expire."""
+        last = await client.get(self._last_key, default=None)
+        if last is None or not last.value.isdigit() or not 0 < int(last.value) < NUMBER_MAX:
+            return None
+        uneven = await self._uneven_ranges(client, [*_split(0, int(last.value) + 1), NUMBER_MAX])
+        if uneven == []:
+            return []
+        while uneven:
+            start, end = uneven[0]
+            if end - start <= LISTED_JOBS_MAX:
+                return await self._free_from(client, f"{start:012}") or None
+            uneven = await self._uneven_ranges(client, _split(start, end))
+        return None  # Other workers have claimed the jobs of that range since, or the node can't count.
+
+    async def _uneven_ranges(self, client: Backlogs, bounds: list[int]) -> list[tuple[int, int]] | None:
+        """Returns those ranges between the bounds that have more or fewer claims than jobs. Returns None if a
+        claim has no lease, or if the cluster does not take such a transaction."""
+        ranges = list(pairwise(bounds))
+        all_leased = {
+            **fields_of_keys(prefix=self._claims_prefix),
+            "target": "lease",
+            "op": "!=",
+            "value": "0",
+        }
+        reads = [
+            {"get": {**fields_of_keys(start=f"{prefix}{start:012}", end=f"{prefix}{end:012}"), **_COUNTED}}
+            for start, end in ranges
+            for prefix in (self._jobs_prefix, self._claims_prefix)
+        ]
+        with suppress(BadRequest):
+            result = await client.txn([all_leased], reads)
+            if result.succeeded:
+                counts = [response["count"] for response in result.responses]
+                return [numbers for at, numbers in enumerate(ranges) if counts[2 * at] != counts[2 * at + 1]]
+        return None
+
+    async def _free_from(self, client: Backlogs, start: str) -> list[str]:
+        """Returns the free ones among the next jobs from this number on."""
+        prefix = self._jobs_prefix
+        listed = client.list(prefix, start=prefix + start, keys_only=True, limit=2 * LISTED_JOBS_MAX)
+        jobs = [job.key.removeprefix(prefix) async for job in listed]
+        if not jobs:
+            return []
+        prefix = self._claims_prefix
+        claims = client.list(prefix, start=prefix + start, end=f"{prefix}{jobs[-1]}\0", keys_only=True)
+        claimed = {claim.key.removeprefix(prefix) async for claim in claims if claim.lease}
+        return [number for number in jobs if number not in claimed]
 
     async def _list_jobs(self, client: Backlogs, limit: int) -> int:
         """Lists further jobs, and returns how many there were."""
@@ -138,3 +208,8 @@ class Backlog:
             self.free.insert(at, number)
         elif was_free and not is_free:
             del self.free[at]
+
+
+def _split(start: int, end: int) -> list[int]:
+    """Returns the bounds of up to `SEARCHED_RANGES` ranges that cover `start <= number < end`."""
+    return [*range(start, end, math.ceil((end - start) / SEARCHED_RANGES)), end]

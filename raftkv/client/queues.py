@@ -62,7 +62,7 @@ from raftkv.client.responses import (
     deadline_exceeded,
     transient,
 )
-from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, Transactions, nested
+from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, nested
 from raftkv.client.transport.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, requests_of
 from raftkv.client.writes import Writes
 
@@ -124,7 +124,7 @@ class JobStatus:
     value: bytes
 
 
-class Queues(Backlogs, Writes, Transactions, Coordination):
+class Queues(Backlogs, Writes, Coordination):
     """The method of `Client` that returns a queue."""
 
     def queue(

@@ -7,12 +7,24 @@ import json
 import logging
 import sys
 from contextlib import AsyncExitStack, suppress
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from raftkv.client import Client, Compare, JobStatus, LockLost, NotFound, Put, Queue, QueueEmpty
+from raftkv.client import (
+    Client,
+    Compare,
+    Delete,
+    JobStatus,
+    LockLost,
+    NotFound,
+    Put,
+    Queue,
+    QueueEmpty,
+    reads,
+)
 from raftkv.client.queue_backlog import Backlog
 from raftkv.client.transport.requests import Request, requests_of
 
@@ -238,14 +250,13 @@ def test_the_command_line_runs_lists_retries_and_deletes_jobs(raftkv_node, tmp_p
     assert run("list", "mail") == "id\tstate\tattempts\tvalue\terror\n"
 
 
-async def delay_jobs(client: Client, name: str, count: int) -> Queue:
+async def delay_jobs(client: Client, name: str, count: int, at_once: int = 50) -> Queue:
     """Returns a queue that begins with `count` delayed jobs."""
-    lease = await client.grant_lease(HOUR_S)
-    for number in range(1, count + 1):
-        claim = Put(f"{name}/taken/{number:012}", "backoff", lease=lease)
-        await client.txn(
-            success=[Put(f"{name}/jobs/{number:012}", ""), claim, Put(f"{name}/last", str(number))]
-        )
+    lease, numbers = await client.grant_lease(HOUR_S), range(1, count + 1)
+    for at in range(0, count, at_once):
+        jobs = [Put(f"{name}/jobs/{number:012}", "") for number in numbers[at : at + at_once]]
+        claims = [Put(job.key.replace("/jobs/", "/taken/"), "backoff", lease=lease) for job in jobs]
+        await client.txn(success=[*jobs, *claims, Put(f"{name}/last", str(count))])
     return client.queue(name)
 
 
@@ -274,6 +285,49 @@ async def test_ten_times_the_delayed_jobs_cost_ten_times_as_much(client: Client,
         return len(received)
 
     assert await work(80) <= 12 * await work(8)
+
+
+async def first_take(client: Client) -> int | None:
+    """Returns the job that a new process gets."""
+    client._idle_backlogs.clear()
+    with suppress(QueueEmpty):
+        async with client.queue("mail").take(timeout_s=0) as job:
+            return job.id
+    return None
+
+
+async def test_a_first_take_does_not_list_the_delayed_jobs(client: Client, monkeypatch) -> None:
+    queue = await delay_jobs(client, "mail", 1_000)
+    listed = Mock(wraps=reads.item_of)
+    monkeypatch.setattr(reads, "item_of", listed)
+    assert await first_take(client) is None
+    await queue.put("")
+    for number in (1_000, 513, 512, 1):
+        await client.delete(f"mail/taken/{number:012}")
+    for expected in (1, 512, 513, 1_000, 1_001):
+        listed.reset_mock()
+        assert await first_take(client) == expected
+        assert 0 < listed.call_count < 200
+
+
+@pytest.mark.parametrize("raftkv_settings", [{}, {"transaction_operations_max": 16}])
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (Delete("mail/taken/000000000035"), 35),
+        (Put("mail/taken/000000000002", ""), 2),
+        (Put("mail/taken/000000000035", ""), 35),
+        (Delete("mail/jobs/000000000002"), 200),
+        (Delete("mail/last"), 200),
+    ],
+    ids=["ready", "early import", "late import", "claim without a job", "no counter"],
+)
+async def test_a_first_take_gets_the_oldest_free_job(
+    client: Client, raftkv_settings: dict, change: Put | Delete, expected: int
+) -> None:
+    await delay_jobs(client, "mail", 40, at_once=5)
+    await client.txn(success=[change, Put("mail/jobs/000000000200", "")])
+    assert await first_take(client) == expected
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
