@@ -38,6 +38,9 @@ NO_LEASE: Final = 0  # in place of an id
 LEASES_MAX: Final = 1_000_000
 KEYS_MAX: Final = 10_000  # on one lease, below level 5
 LOCK_KEYS_MAX: Final = 10_000  # under one lock's prefix, because each fenced write scans them all
+LONG_QUEUE_MIN: Final = 8  # The claims of a shorter queue are scanned each time.
+KNOWN_QUEUES_MAX: Final = 256  # Beyond either of these, `LockHolders` forgets all queues.
+KNOWN_CLAIMS_MAX: Final = 3 * LOCK_KEYS_MAX
 
 _ID = struct.Struct(">Q")
 _LEASE = struct.Struct("<QQIB")
@@ -295,32 +298,56 @@ class _Lookup(NamedTuple):
 
 
 class LockHolders:
-    """Looks up the holders of locks, and caches the last result until the next write.
+    """Looks up the holders of locks in one table. What it remembers changes no result.
 
-    A lookup scans all claims. A rejected write leaves the revision as it is, so a series of writes from a
-    client that has lost its lock costs only one scan.
+    A lookup scans all claims, so two things are kept. The last result holds until the next write, which makes
+    a series of rejected writes from a client that has lost its lock cost one scan. And the order of a long
+    queue holds for good, because a key that is created later is newer than all of it. Otherwise waiters, who
+    repeat their claims, would cost the square of their number.
     """
 
-    __slots__ = ("_last",)
+    __slots__ = ("_last", "_queues")
 
     def __init__(self) -> None:
         self._last: _Lookup | None = None
+        self._queues: dict[Key, list[tuple[int, Key]]] = {}  # the tokens and keys of claims, the oldest last
 
     def token(self, lock: Key, items: Table, *, revision: int, keys_max: int) -> int:
         """Returns the holder's fencing token, or `NO_HOLDER` if the lock is free or has more than `keys_max`
         keys. `revision` is the current one of `items`."""
         last = self._last
         if last is None or last.lock != lock or last.revision != revision:
-            last = self._last = _Lookup(lock, revision, _oldest_claim(lock, items, keys_max))
+            token = self._oldest_known(lock, items, keys_max) or self._scan(lock, items, keys_max)
+            last = self._last = _Lookup(lock, revision, token)
         return last.token
 
-
-def _oldest_claim(lock: Key, items: Table, keys_max: int) -> int:
-    records = items.read(lock, prefix_end(lock), keys_max + 1).values
-    if len(records) > keys_max:  # The oldest claim may be among the keys that were not read.
+    def _oldest_known(self, lock: Key, items: Table, keys_max: int) -> int:
+        """Returns `NO_HOLDER` if only a scan can tell."""
+        queue = self._queues.get(lock)
+        while queue:
+            token, key = queue[-1]
+            stored = items.get(key)
+            if stored is not None and record.create_revision(stored) == token:
+                holds = record.lease(stored) and items.count_within(lock, prefix_end(lock)) <= keys_max
+                return token if holds else NO_HOLDER
+            queue.pop()
         return NO_HOLDER
-    claims = filter(record.lease, records)
-    return min(map(record.create_revision, claims), default=NO_HOLDER)
+
+    def _scan(self, lock: Key, items: Table, keys_max: int) -> int:
+        self._queues.pop(lock, None)
+        page = items.read(lock, prefix_end(lock), keys_max + 1)
+        if len(page.values) > keys_max:  # The oldest claim may be among the keys that were not read.
+            return NO_HOLDER
+        tokens = list(map(record.create_revision, filter(record.lease, page.values)))
+        # A key without a lease could get one, and would then be a claim that is older than some of these.
+        if len(tokens) == len(page.values) >= LONG_QUEUE_MIN:
+            if (
+                sum(map(len, self._queues.values())) > KNOWN_CLAIMS_MAX
+                or len(self._queues) > KNOWN_QUEUES_MAX
+            ):
+                self._queues.clear()
+            self._queues[lock] = sorted(zip(tokens, page.keys, strict=True), reverse=True)
+        return min(tokens, default=NO_HOLDER)
 
 
 def _is_lock_key(key: bytes, lease: int) -> bool:

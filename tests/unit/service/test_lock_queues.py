@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from unittest.mock import Mock
 
 import pytest
@@ -9,8 +10,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.errors import BadRequest
+from raftkv.kv import record
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Command, Compact, Delete, DeletePrefix, GrantLease, LeasedPut, Put
+from raftkv.kv.operations import (
+    Command,
+    Compact,
+    Delete,
+    DeletePrefix,
+    GrantLease,
+    LeasedPut,
+    Put,
+    RepeatableClaim,
+)
 from raftkv.service import lock_queue
 from raftkv.service.lock_queue import KEPT_QUEUE_KEYS_MIN, LockQueues, claims
 from tests.contract.local import LocalConsensus
@@ -49,6 +60,7 @@ COMMANDS = st.one_of(
 @given(st.lists(st.lists(COMMANDS, max_size=4), max_size=8))
 def test_a_kept_queue_equals_one_that_is_read_afresh(rounds: list[list[Command]]) -> None:
     bench = Bench(12)
+    assert bench.machine.fencing_token(LOCK)
     for commands in rounds:
         for command in commands:
             bench.run(command)
@@ -58,6 +70,7 @@ def test_a_kept_queue_equals_one_that_is_read_afresh(rounds: list[list[Command]]
         assert [queue.ahead_of(claim.token) for claim in expected] == [None, *keys][: len(keys)]
         assert (len(queue), bench.queues.claim(LOCK)) == (len(keys), next(iter(expected), None))
         assert bench.queues.claim(LOCK, 0) is None
+        assert bench.machine.fencing_token(LOCK) == (expected[0].token if expected else 0)
 
 
 def test_ten_times_the_waiters_cost_ten_times_as_much(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,6 +86,35 @@ def test_ten_times_the_waiters_cost_ten_times_as_much(monkeypatch: pytest.Monkey
         return read.call_count
 
     assert 0 < work(500) <= 12 * work(50)
+
+
+def test_ten_times_the_waiters_repeat_their_claims_at_ten_times_the_cost(monkeypatch) -> None:
+    """Each claims the lock again when it has become the holder, and so does the last one."""
+    read = Mock(wraps=record.create_revision)
+    monkeypatch.setattr(record, "create_revision", read)
+
+    def work(waiters: int) -> int:
+        bench = Bench(waiters)
+        queue = [claim.item for claim in claims(bench.machine, LOCK)]
+        read.reset_mock()
+        for holder in queue:
+            for item in (holder, queue[-1]):
+                bench.run(RepeatableClaim(item.key, b"", lease=item.lease, waiter=secrets.token_bytes(8)))
+            assert bench.machine.fencing_token(LOCK) == holder.create_revision
+            bench.run(Delete(holder.key))
+        return read.call_count
+
+    assert 0 < work(500) <= 12 * work(50)
+
+
+def test_a_known_queue_has_no_holder_while_it_is_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.kv.machine.LOCK_KEYS_MAX", 12)
+    bench = Bench(12)
+    token = bench.machine.fencing_token(LOCK)
+    bench.run(Put(LOCK + b"one more", b""))
+    assert bench.machine.fencing_token(LOCK) == 0
+    bench.run(Delete(LOCK + b"one more"))
+    assert bench.machine.fencing_token(LOCK) == token != 0
 
 
 def test_a_kept_queue_that_grows_too_long_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
