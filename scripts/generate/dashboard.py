@@ -547,6 +547,39 @@ STATE = [
     ),
 ]
 
+TEAMS = [
+    Panel(
+        "Quotas of prefixes and tokens",
+        "The share in use of the fullest quotas. An alert fires at 80%. Empty until `raftkv quota set`.",
+        [
+            (
+                f"max by (owner, what) (raftkv_owner_quota_used{{{NODES}}} "
+                f"/ raftkv_owner_quota_limit{{{NODES}}})",
+                "{{owner}} {{what}}",
+            )
+        ],
+        "percentunit",
+        field={"min": 0, "custom": {"thresholdsStyle": {"mode": "line"}}}
+        | {"thresholds": steps(("green", None), ("orange", 0.8), ("red", 1))["thresholds"]},
+    ),
+    Panel(
+        "Held for clients",
+        "The most connections, streams, watches, waiters and leases that a client has on one node.",
+        [
+            (
+                f"topk(10, max by (client, what) (raftkv_client_held{{{NODES}, what!='buffer_bytes'}}))",
+                "{{client}} {{what}}",
+            )
+        ],
+    ),
+    Panel(
+        "Time spent on long requests",
+        "The share of a node's time that a client's large lists and transactions take.",
+        [(f"max by (client) ({rate('raftkv_client_busy_seconds_total')})", "{{client}}")],
+        "percentunit",
+    ),
+]
+
 PROCESS = [
     Panel(
         "CPU",
@@ -643,6 +676,7 @@ ROWS = [
     ("Journal, disk, backups", DISK),
     ("Requests", HTTP),
     ("Data", STATE),
+    ("Teams", TEAMS),
     ("Process and security", PROCESS),
 ]
 

@@ -289,6 +289,8 @@ def test_every_panel_has_data_and_no_alert_fires(nodes: LocalCluster, tmp_path: 
     with SyncClient(nodes.api_urls(), tls=nodes.client_tls) as client:
         client.put("a", b"1")
         client.create_snapshot()
+        client.set_prefix_quota("a", keys_max=100)
+        client.txn(success=[Put("long", "v" * 900_000)])  # Only a long request makes a client busy.
     load()
     prometheus = Prometheus(nodes, tmp_path)
     try:

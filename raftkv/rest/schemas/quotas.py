@@ -32,7 +32,7 @@ class ClientUsage(TypedDict):
     connections: Annotated[Count, example(4)]
     streams: Annotated[Count, example(0)]
     watches: Annotated[Count, example(2)]
-    waiters: Annotated[Count, doc("Requests that wait for a lock or a change.", 0)]
+    waiters: Annotated[Count, doc("Requests that wait for a lock, a change or a revision.", 0)]
     buffer_bytes: Annotated[Count, doc("Unfinished requests and unread responses.", 0)]
     leases: Annotated[Count, doc("In the whole cluster. It may miss those from before a restart.", 3)]
 
