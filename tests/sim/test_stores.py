@@ -40,6 +40,7 @@ REGRESSION_SEEDS = {
     "the new store is lost with the record of the move, and an upload is in the old one": 320721,
     "a paused leader wakes up after its successor has finished the move": 2962,
     "a full mirror never learns of an upload that it could delete": 6251,
+    "the store is lost while the mirror has a bad sector in a value that only backups need": 6582,
 }
 
 

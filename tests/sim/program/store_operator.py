@@ -22,6 +22,7 @@ from unittest import mock
 
 from cluster.commands.backups import past, revert
 from cluster.commands.backups.backup import backup
+from raftkv.backup.layout.damage import Extent
 from raftkv.backup.restore.recovery import History, Target
 from raftkv.client import ClientError
 from raftkv.errors import RaftkvError, ValueLost
@@ -596,21 +597,26 @@ class StoreOperator(User):
                 self.rng.choice((flags.store, flags.mirror)).unreadable.add(name)
         for key in KEYS:
             await self.read(key)
-        await self.until(lambda: not self._unreadable_in_use(), "the repairs")
+        places = (flags.store, flags.mirror)
+        await self.until(lambda: not any(map(self._has_unreadable_values, places)), "the repairs")
 
-    def _unreadable_in_use(self) -> bool:
+    def _has_unreadable_values(self, place: Place) -> bool:
+        """Whether a key or a backup in that store needs an unreadable part. The other store has the only copy
+        of such a part, so the next episode must not destroy that yet."""
         world = self.cluster
-        objects = world.oracle.objects_at(world.flags.store)
-        in_use = (
-            stored for stored in world.committed_log.machine.objects.scan() if stored.state != "condemned"
+        objects, catalogue = (
+            world.oracle.objects_at(place),
+            world.oracle.store_at(place).catalogue(world.cluster),
         )
-        names = {
-            name
-            for stored in in_use
-            if stored.live
-            for name in objects.part_names(stored.number, stored.size)
-        }
-        return bool(names & (world.flags.store.unreadable | world.flags.mirror.unreadable))
+        return any(
+            place.unreadable.intersection(objects.part_names(each.number, each.size))
+            for each in world.committed_log.machine.objects.scan()
+            if each.state == "live"
+            or (
+                each.state == "retired"
+                and catalogue.has_state(Extent(each.first_index, each.retired_index - 1))
+            )
+        )
 
     async def fill_the_store(self) -> None:
         await self._fill(self.cluster.flags.store)
