@@ -168,6 +168,14 @@ class StoredBackups:
             self._store.guarded.rewrite(snapshot.manifest_object, encoded)
         return None
 
+    def note_forgotten(self, other: Catalogue) -> list[Upload]:
+        """Compares a rebuilt catalogue with that of another store. Records a missing start of the log as
+        lost, and returns the snapshots that this store must have had. Older ones would lack their values."""
+        own = self._store.change(self._cluster, partial(raise_floor, index=other.values_floor))
+        if own.log:
+            self._note_unread_start(other, own.log[0].first)
+        return [each for each in other.intact if each.index >= other.values_floor or each.pin is Pin.COPIED]
+
     def copy_pin(self, upload: Upload, copied: Upload) -> None:
         """A pin that was made in the mirror itself stays, whatever happens in the store. A copied one stays
         too if the store has only lost it."""

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Container, Iterable
 from contextlib import closing
 from typing import Any, Final, Protocol, TypeVar
 
-from raftkv.backup.expiry.restorable import Restorable, oldest_index
+from raftkv.backup.expiry.restorable import needed_by
 from raftkv.backup.layout.catalogue import Catalogue
 from raftkv.backup.shipping.worker import CONFLICTS_MAX
 from raftkv.errors import RaftkvError, StoreFenced
@@ -60,9 +60,7 @@ class Job:
         self._run = run
         self._member = member
         self._progress_at: float | None = None  # None while the thread is idle
-        self.term: int | None = (
-            None  # in which the node led when the round began; None if it did not, or has stopped
-        )
+        self.term: int | None = None  # in which the node led when the round began, unless it has stopped
         self.error = ""  # why the last round failed, or ""
         self._conflicts = 0  # the rounds in a row that another writer has ended
 
@@ -120,19 +118,17 @@ class Job:
         return f"a store has not responded for {silent_s:.0f} s" if silent_s > STALL_TIMEOUT_S else self.error
 
 
-async def take_inventory(member: Member, catalogue: Catalogue) -> Inventory:
-    """Sorts the table's objects by whether a store with the backups in `catalogue` must have them.
+async def take_inventory(member: Member, origin: Catalogue, own: Catalogue) -> Inventory:
+    """Sorts the table's objects by whether a store must have them, for its `own` backups or its origin's.
 
     A retired object must exist only if a backup refers to it, since a restore does not copy the others. The
-    journal counts as a backup, because a store that was replaced is about to get all of it.
+    journal counts as a backup of the origin, because a store that was replaced is about to get all of it.
     """
-    restorable, oldest = Restorable.of(catalogue), min(oldest_index(catalogue), member.first_index())
+    in_origin, in_own = needed_by(origin, member.first_index()), needed_by(own)
     inventory = Inventory(sizes={}, optional=set(), next_number=member.machine.objects.next_number)
     async for found in scan_objects(lambda: member.machine):
         for each in found:
-            first, end = each.first_index, each.retired_index
-            is_backed_up = each.state == "retired" and end > oldest and restorable.needs(first, end)
-            if each.state == "live" or is_backed_up:
+            if each.state != "condemned" and (in_origin(each) or in_own(each)):
                 inventory.sizes[each.number] = each.size
             else:
                 inventory.optional.add(each.number)

@@ -24,7 +24,6 @@ from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity, StoreList
 from raftkv.replicas.jobs import Job, Member
 from raftkv.replicas.replica import Outcome, Pass, Replica
-from raftkv.values.inventory import BackedUp
 from raftkv.values.store import ValueStore
 
 PRUNE_S: Final = 600.0  # between checks of the retention while the store's catalogue does not change
@@ -44,7 +43,6 @@ class _Known:
     term: int | None
     stores: StoreList  # the cluster's store, and the mirror as its copy
     replica: Replica
-    backed_up: BackedUp
     index: int = 0  # The mirror's backups reach at least this far.
     losses: tuple[str, ...] = ()  # What the last round could not repair.
     damaged_in_store: frozenset[int] = frozenset()  # those objects of values whose copies here were read
@@ -134,9 +132,7 @@ class Mirroring:
             return True
 
         done = await self._catch_up(known, compared, [store, *await values.reach_all(listed.leaving)])
-        if (
-            self._state is not _State.CAUGHT_UP
-        ):  # It may be a former store, which a move marked as superseded.
+        if self._state is not _State.CAUGHT_UP:  # It may be a former store, and marked as superseded.
             await job.call(partial(clear_superseded, self._mirror, cluster))
         known.index = max(compared.copy.last_index, known.replica.backups.copied_index)
         known.replica.backups.copied_index = 0
@@ -150,7 +146,7 @@ class Mirroring:
         known, stores = self._known, StoreList(listed.primary, (found,))
         if known is None or (known.term, known.stores) != (self._job.term, stores):
             replica = Replica(self._mirror, cluster, self._member, self._job)
-            known = self._known = _Known(self._job.term, stores, replica, BackedUp(replica.backups.snapshots))
+            known = self._known = _Known(self._job.term, stores, replica)
             self._state = _State.UNCONFIRMED
         return known
 
@@ -198,13 +194,13 @@ class Mirroring:
             return list(filter(replica.inventory.has_forgotten, replica.parts))
 
         if only_pins:
-            replica.remove(known.backed_up.unpinned(forgotten(), compared.copy.catalogue))
+            replica.remove(replica.backed_up.unpinned(forgotten(), compared.copy.catalogue))
         has_changed = known.pruned_for != (origin, forgotten())
         if has_changed or time.monotonic() > known.pruned_at + PRUNE_S:
             left = replica.backups.prune(
                 origin, keep, now_log_ms, has_values=replica.inventory.ever_had_objects
             )
-            replica.remove(known.backed_up.unneeded(forgotten(), left))
+            replica.remove(replica.backed_up.unneeded(forgotten(), left))
             known.pruned_for, known.pruned_at = (origin, forgotten()), time.monotonic()
 
 

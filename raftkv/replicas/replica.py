@@ -4,8 +4,8 @@ The cluster's store, its mirror and the target of a move are all replicas. One t
 back to an older copy or has a bad sector is simply behind. The scrub, the mirror and a move differ only in
 the settings of their passes (`Pass`).
 
-A store *should have* the objects of values that the table and the pinned snapshots need, the backups in its
-own catalogue, and those of its *origin*, if it is a copy. To find out what it *has*, a pass
+A store *should have* the backups in its own catalogue, those of its *origin* if it is a copy, and the objects
+of values that the keys and all those backups need. To find out what it *has*, a pass
 
 - reads what is due, which spreads the whole store over the scrub's interval (`schedule.py`),
 - reads what somebody suspects, and what is in the record of damage once its next attempt is due,
@@ -20,7 +20,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -29,21 +29,23 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.backup.buckets.bucket import is_full
+from raftkv.backup.buckets.bucket import is_full, unless_full
 from raftkv.backup.buckets.timeouts import ObjectUnreadable
 from raftkv.backup.comparison import Comparison, compare
+from raftkv.backup.expiry.restorable import needed_by
 from raftkv.backup.layout.catalogue import Catalogue, with_findings
 from raftkv.backup.layout.damage import NO_END, Damage, Extent
 from raftkv.backup.layout.ranges import sealed_firsts
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.layout.uploads import Pin
 from raftkv.errors import SnapshotMissing, StoreUnavailable, ValueLost
 from raftkv.kv.record import Record
 from raftkv.levels import WITH_STORE_LIST
 from raftkv.replicas.backups import StoredBackups, scheduled_sizes
 from raftkv.replicas.jobs import Job, Member, find_users, take_inventory
 from raftkv.replicas.schedule import DueBatch, next_batch
-from raftkv.values.copying import Digests, supply_part
+from raftkv.values.copying import ReadPart, supply_objects, supply_part
 from raftkv.values.inventory import BackedUp, Inventory
 from raftkv.values.objects import OTHER_BYTES, UNANSWERED, Objects, parts_in
 
@@ -51,6 +53,7 @@ log = logging.getLogger("raftkv.values")
 
 RELIST_S: Final = 3_600.0  # how long a listing is trusted, unless there is a reason to doubt it
 RETRIES_S_MAX: Final = 5.0  # what one pass spends on known damage, so that new damage and copies don't wait
+RECORD_S: Final = 5.0  # after which a long pass records the damage that it has found so far
 SUSPECT_MS: Final = 300_000  # An object of values that gets no response for this long is lost.
 _PART_FAILURES: Final = ("io", "refused", "full")  # A store that fails so at one part may take the others.
 
@@ -93,7 +96,7 @@ class _Work:
     due: DueBatch
     sources: list[Objects]
     backup_sources: Callable[[], Sequence[BackupStore]]
-    values: list[Damage] = field(default_factory=list)  # the objects to supply
+    values: deque[Damage] = field(default_factory=deque)  # the objects that are left to supply
     verified: set[int] = field(default_factory=set)  # those of them to check against their keys' digests
     records: dict[int, list[Record]] = field(default_factory=dict)  # of those keys, by object
     damage: dict[int, Damage] = field(default_factory=dict)  # the record of values, as this pass leaves it
@@ -111,8 +114,9 @@ class Replica:
         self._member = member
         self._job = job
         self.inventory = Inventory({}, set(), next_number=0)  # what it should have, as of the last pass
-        self._pinned: dict[int, Extent] = {}  # of those objects, the pinned states whose keys refer to them
+        self._states: dict[int, Extent] = {}  # whose keys refer to an object, as far as snapshots say
         self._tables = cache(self._tables_of)
+        self.backed_up = self._tables(store)
         self._may_patch = False  # An older member would take a patched log for a broken chain.
 
         self.parts: dict[int, set[int]] = {}  # that it is known to have, by object
@@ -147,20 +151,25 @@ class Replica:
         self._may_patch = membership is not None and membership.level >= WITH_STORE_LIST
         own = await call(self.backups.snapshots.catalogue) if compared is None else compared.copy.catalogue
         # The inventory is taken later than the catalogue, so it has every object that the backups refer to.
-        inventory = await take_inventory(self._member, own if compared is None else compared.origin.catalogue)
+        origin = own if compared is None else compared.origin.catalogue
+        inventory = await take_inventory(self._member, origin, own)
         work = await call(partial(self._plan, settings, own, inventory))
         if work.verified:
             async for number, _, record in find_users(self._member, work.verified):
                 work.records.setdefault(number, []).append(record)
-        if work.values:
-            await call(partial(self._supply, work, work.values))
-        deleted = self._apply_table(work)
-        await call(partial(self._complete, work, deleted))
+        # Each object that blocks takes two timeouts, so what was found is recorded along the way.
+        while True:
+            if work.values:
+                await call(partial(self._supply, work, self._next_values(work)))
+            await call(partial(self._record_values, work, self._apply_table(work)))
+            if not work.values:
+                break
+        await call(partial(self._complete, work))
         return work.outcome
 
     def _plan(self, settings: Pass, own: Catalogue, inventory: Inventory) -> _Work:
         """Chooses the objects of values to read or to ask for."""
-        self._add_pinned(inventory, own, settings.compared)
+        self._add_forgotten(inventory, own, settings.compared)
         # A store seldom loses only one object, so new damage is a reason to list it again.
         if time.monotonic() >= self._relist_at or own.damaged_ms != self._listed_for_ms:
             self._list(own)
@@ -178,9 +187,7 @@ class Replica:
         sources = [source_type(each.guarded, self._cluster) for each in settings.sources]
         work = _Work(settings, Outcome(own), due, sources, cache(settings.backup_sources), damage=damage)
 
-        work.verified = {*settings.suspects, *due.numbers, *self._damaged}.intersection(sizes).difference(
-            damage
-        )
+        work.verified = ({*settings.suspects, *due.numbers, *self._damaged} & sizes.keys()) - damage.keys()
         for number, size in sizes.items():
             is_unread = settings.reads_all and number not in self._read
             is_unlisted = len(self.parts.get(number, ())) < parts_in(size)
@@ -194,18 +201,29 @@ class Replica:
                 damage[each.number] = self._failed(work, each)
         return work
 
-    def _add_pinned(self, inventory: Inventory, own: Catalogue, compared: Comparison | None) -> None:
-        """A pin may need an object that the table has forgotten, if it was made in a mirror."""
-        self.inventory, self._pinned = inventory, {}
+    def _add_forgotten(self, inventory: Inventory, own: Catalogue, compared: Comparison | None) -> None:
+        """Adds the objects that backups need although the table has forgotten them. A pin may have been made
+        in a mirror, and a copy may keep moments that its origin has given up."""
+        self.inventory, self._states = inventory, {}
         if not inventory.ever_had_objects:
             return
-        pinned = list(self._tables(self.store).pinned(own))
+        pins = [(self.backed_up, own)]
         if compared is not None:
-            pinned += self._tables(compared.origin.store).pinned(compared.origin.catalogue)
-        for index, each in pinned:
-            inventory.sizes[each.number] = each.size
-            _, last = self._pinned.get(each.number, (0, 0))
-            self._pinned[each.number] = Extent(each.first_index, max(last, index if each.live else 0))
+            pins.append((self._tables(compared.origin.store), compared.origin.catalogue))
+            floor, is_needed = compared.origin.catalogue.values_floor, needed_by(own)
+            for index, each in self.backed_up.objects(own, lambda upload: upload.index <= floor):
+                if is_needed(each) and (each.number in self._states or each.number not in inventory.sizes):
+                    unused_from = NO_END if each.live else each.retired_index or index
+                    _, last = self._states.get(each.number, (0, NO_END))
+                    self._states[each.number] = Extent(each.first_index, min(last, unused_from - 1))
+                    inventory.sizes[each.number] = each.size
+            inventory.remembered.update(self._states.keys() - inventory.optional)
+        for tables, catalogue in pins:
+            for index, each in tables.objects(catalogue, lambda upload: upload.pinned):
+                if each.state == "live":
+                    _, last = self._states.get(each.number, (0, 0))
+                    self._states[each.number] = Extent(each.first_index, max(last, index if each.live else 0))
+                    inventory.sizes[each.number] = each.size
 
     def _tables_of(self, store: BackupStore) -> BackedUp:
         return BackedUp(PublishedSnapshots(store.with_object_errors(), self._cluster))
@@ -220,7 +238,7 @@ class Replica:
         """Notes which parts the store lists, and looks for the backups that it omits. Only their heads say
         which ranges there are, so those are read only after a sign of a loss, and the newest ones at
         first."""
-        listed = set(self.store.bucket.names(""))
+        listed = set(self.store.guarded.listing(""))
         ranges, begins = set(sealed_firsts(self._cluster, listed)), own.log[0].first if own.log else NO_END
         has_vanished = any(first >= begins for first in (self._ranges or set()) - ranges)
         has_new_damage = self._listed_for_ms not in (None, own.damaged_ms)
@@ -241,6 +259,11 @@ class Replica:
                 return
             self._job.step()
             yield each
+
+    def _next_values(self, work: _Work) -> Iterator[Damage]:
+        until = time.monotonic() + RECORD_S
+        while work.values and time.monotonic() <= until:
+            yield work.values.popleft()
 
     def _may_have_changed(self, work: _Work, damage: Damage) -> bool:
         """Reads only the part that no store had, so that a large object is not read again in vain."""
@@ -292,31 +315,28 @@ class Replica:
             work.outcome.unavailable.append(number)
 
     def _supply_parts(self, work: _Work, number: int) -> ValueLost | None:
-        """Returns why the object is still unreadable, if it is. One such part doesn't hold up the others."""
-        settings, size = work.settings, self.inventory.sizes[number]
-        present = self.parts.setdefault(number, set())
+        """Returns why the object is still unreadable, if it is."""
+        settings, present, defects = work.settings, self.parts.setdefault(number, set()), set[str]()
         reads = settings.reads_all or number in work.verified
-        digests, errors, defects = Digests(work.records.get(number, ())), [], set[str]()
-        for part in range(parts_in(size)):
+
+        def supply(number: int, part: int, size: int) -> bytes:
             self._job.step()
+            data = b""  # Only an object that is read has digests to check.
             try:
                 if reads or not (part in present or self.objects.has_part(number, part)):
                     data, defect = supply_part(self.objects, work.sources, number, part, size)
-                    digests.update(data)
                     work.outcome.bytes += len(data)
-                    defects.update(() if defect is None else (defect.reason,))
-                present.add(part)
-            except ValueLost as error:
-                errors.append(error)
+                    defects.update((defect,) if defect else ())
             except StoreUnavailable as error:
                 if not (settings.is_primary and work.sources and error.reason in _PART_FAILURES):
                     raise
-                errors.append(self.objects.lost(number, part, "damaged", f"can't be repaired ({error})"))
-        if errors:
-            return errors[0]
-        if not digests.match:
-            if not self._replace_wrong_bytes(work, number):
-                return self.objects.mismatch(number)
+                raise self.objects.lost(number, part, "damaged", f"can't be repaired ({error})") from error
+            present.add(part)
+            return data
+
+        if (error := self._read_with(supply, work, number)) is not None:
+            if error.problem != OTHER_BYTES or not self._replace_wrong_bytes(work, number):
+                return error
             defects.add("damaged")
         if settings.reads_all:
             self._read.add(number)
@@ -324,21 +344,23 @@ class Replica:
             work.outcome.repaired.append(number)
         return None
 
+    def _read_with(self, supply: ReadPart, work: _Work, number: int) -> ValueLost | None:
+        sizes = {number: self.inventory.sizes[number]}
+        errors = supply_objects(
+            self.objects, sizes, work.records, supply, progress=lambda *_: self._job.step()
+        )
+        return errors.get(number)
+
     def _replace_wrong_bytes(self, work: _Work, number: int) -> bool:
         """Overwrites an object that contradicts its keys' digests, if a source has one that matches them."""
-        size = self.inventory.sizes[number]
-        for source in work.sources:
-            with suppress(ValueLost):
-                digests = Digests(work.records[number])
-                for part in range(parts_in(size)):
-                    self._job.step()
-                    digests.update(source.read_part(number, part, size))
-                if digests.match:
-                    for part in range(parts_in(size)):
-                        self._job.step()
-                        self.objects.replace_part(number, part, source.read_part(number, part, size))
-                    return True
-        return False
+
+        def copy(source: Objects, number: int, part: int, size: int) -> bytes:
+            data = source.read_part(number, part, size)
+            self.objects.replace_part(number, part, data)
+            return data
+
+        matching = (each for each in work.sources if not self._read_with(each.read_part, work, number))
+        return any(not self._read_with(partial(copy, each), work, number) for each in matching)
 
     def _apply_table(self, work: _Work) -> list[int]:
         """Notes which states need each damaged object. This runs on the event loop, since the inventory may
@@ -347,13 +369,13 @@ class Replica:
 
         def is_deleted(number: int) -> bool:
             stored = machine.objects.get(number)
-            is_garbage = (stored is None or stored.state == "condemned") and number not in self._pinned
+            is_garbage = (stored is None or stored.state == "condemned") and number not in self._states
             return is_garbage and work.settings.is_primary  # A copy may keep it for longer.
 
         for number, each in list(work.damage.items()):
             is_new = not each.first
             if (stored := machine.objects.get(number)) is None:
-                first, last = self._pinned.get(number, (NO_END, 0)) if is_new else each.extent
+                first, last = self._states.get(number, (NO_END, 0)) if is_new else each.extent
                 last = min(last, machine.applied_index - 1)
             elif stored.live:
                 first, last = stored.first_index, NO_END
@@ -369,16 +391,17 @@ class Replica:
         work.outcome.repaired = [number for number in work.outcome.repaired if number not in deleted]
         return deleted
 
-    def _complete(self, work: _Work, deleted: Iterable[int]) -> None:
-        """Records the damaged values, and goes on with the backups."""
+    def _complete(self, work: _Work) -> None:
+        """Goes on with the backups, once the values are done."""
         outcome, due = work.outcome, work.due
-        self.remove(deleted)  # The repair may have recreated a part after its deletion.
-        self._record_values(work)
         if due.numbers:
             self.backups.verify_due(set(due.numbers))
             outcome.catalogue = self.backups.snapshots.catalogue()
         if work.settings.compared is not None:
             self._copy_backups(work, work.settings.compared)
+        if outcome.catalogue.is_behind:
+            with unless_full():
+                self._refill(work)
         self._repair_backups(work)
         if due.until_ms != outcome.catalogue.scrubbed_ms and work.settings.interval_ms:
             self.store.record_finding(
@@ -391,7 +414,8 @@ class Replica:
         outcome.has_read_due = bool(due.numbers)
         outcome.has_more |= due.has_more
 
-    def _record_values(self, work: _Work) -> None:
+    def _record_values(self, work: _Work, deleted: Iterable[int]) -> None:
+        self.remove(deleted)  # The repair may have recreated a part after its deletion.
         own, compared = work.outcome.catalogue, work.settings.compared
         before = {each.number: each for each in own.damaged_values}
         catalogue = own if compared is None else compared.origin.catalogue
@@ -435,12 +459,26 @@ class Replica:
             if upload.snapshot in intact:
                 self.backups.copy_pin(upload, intact[upload.snapshot])
             elif upload.snapshot not in present and not upload.damage:
-                with suppress(
-                    SnapshotMissing
-                ):  # This records the damage, for the origin's own pass to repair.
+                with suppress(SnapshotMissing):  # This records the damage, for the origin's pass.
                     PublishedSnapshots(origin.store, self._cluster).verify(upload.snapshot)
             elif upload.snapshot not in present:
                 self._uncopied.add(upload.snapshot)
+
+    def _refill(self, work: _Work) -> None:
+        """A rebuilt catalogue knows nothing of the backups that were lost with it, but another store does."""
+        snapshots, sources = self.backups.snapshots, work.backup_sources()
+        is_uploading = any(each.state == "uploading" for each in snapshots.catalogue().uploads)
+        if is_uploading or (work.sources and not sources):  # A copy would abort that upload.
+            return
+        for source in sources:
+            forgotten = self.backups.note_forgotten(source.catalogue(self._cluster))
+            uploads = {each.snapshot: each for each in forgotten}
+            lacking = uploads.keys() - {each.snapshot for each in snapshots.catalogue().snapshots}
+            self._supply(work, (Damage("snapshot", name) for name in sorted(lacking)))
+            for own in snapshots.catalogue().snapshots:
+                if own.pin is Pin.NEVER and (other := uploads.get(own.snapshot)) and other.pin is Pin.COPIED:
+                    snapshots.pin(own.snapshot, other.pinned)
+        work.outcome.catalogue = snapshots.change(lambda known: replace(known, is_behind=False))
 
     def _repair_backups(self, work: _Work) -> None:
         before = work.outcome.catalogue

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from functools import partial
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftkv.backup.buckets.timeouts import ObjectErrors
 from raftkv.backup.layout.catalogue import Catalogue, with_findings
@@ -45,23 +46,60 @@ def live_objects(machine: Machine) -> dict[int, int]:
     return {each.number: each.size for each in machine.objects.scan() if each.state == "live"}
 
 
-class Supplied(NamedTuple):
-    data: bytes
-    defect: ValueLost | None  # why the part had to be copied; None if the target had it intact
-
-
-def supply_part(target: Objects, sources: Sequence[Objects], number: int, part: int, size: int) -> Supplied:
+def supply_part(
+    target: Objects, sources: Sequence[Objects], number: int, part: int, size: int
+) -> tuple[bytes, str]:
     """Reads a part of an object of `size` bytes in `target`, or else copies it there from the first source
-    that has it intact. Mirrors, moves, repairs and restores all copy with this. Raises ValueLost."""
+    that has it intact. Returns it, and the reason why it had to be copied, or "". Raises ValueLost."""
     try:
-        return Supplied(target.read_part(number, part, size), None)
+        return target.read_part(number, part, size), ""
     except ValueLost as defect:
         for source in sources:
             with suppress(ValueLost):
                 data = source.read_part(number, part, size)
                 target.replace_part(number, part, data)
-                return Supplied(data, defect)
+                return data, defect.reason
         raise
+
+
+def supply_objects(
+    objects: Objects,
+    sizes: Mapping[int, int],
+    records: Mapping[int, Iterable[Record]],
+    supply: ReadPart,
+    threads: int = 1,
+    progress: Callable[[int, int], None] = lambda *_: None,
+) -> dict[int, ValueLost]:
+    """The loop that copies, repairs and verifies values, for a pass and for a restore alike. It calls
+    `supply` for each part of the objects in `sizes`, and checks the bytes against the digests in `records`.
+
+    Returns the first error of each object. A part that is lost doesn't hold up the others."""
+
+    def attempt(place: tuple[int, int]) -> bytes | ValueLost:
+        try:
+            return supply(*place, sizes[place[0]])
+        except ValueLost as error:
+            return error
+
+    places = ((number, part) for number, size in sizes.items() for part in range(parts_in(size)))
+    errors: dict[int, ValueLost] = {}
+    done, total = 0, sum(sizes.values())
+    digests = Digests(())  # of the current object, since the parts arrive in order
+    with ThreadPoolExecutor(threads) as pool:
+        while batch := list(islice(places, threads * PARTS_PER_THREAD)):
+            results = pool.map(attempt, batch) if threads > 1 else map(attempt, batch)
+            for (number, part), data in zip(batch, results, strict=True):
+                if part == 0:
+                    digests = Digests(records.get(number, ()))
+                if isinstance(data, ValueLost):
+                    errors.setdefault(number, data)
+                else:
+                    digests.update(data)
+                if part == parts_in(sizes[number]) - 1 and not digests.match:
+                    errors.setdefault(number, objects.mismatch(number))
+                done += min(PART_BYTES, sizes[number] - part * PART_BYTES)
+            progress(done, total)
+    return errors
 
 
 def copy_values(machine: Machine, source: Objects, target: Objects, progress: Progress) -> Lost:
@@ -71,68 +109,32 @@ def copy_values(machine: Machine, source: Objects, target: Objects, progress: Pr
     def copy(number: int, part: int, size: int) -> bytes:
         name = target.part_name(number, part)
         try:
-            return supply_part(target, [source], number, part, size).data
+            data, _ = supply_part(target, [source], number, part, size)
+            return data
         except ValueLost:
             with suppress(SnapshotMissing, SnapshotDamaged):
                 damaged = ObjectErrors.of(source.bucket).read(source.part_name(number, part))
                 target.bucket.write([(name, damaged)])
         return source.read_part(number, part, size)  # This raises the source's error, not the target's.
 
-    return _check_each_part(
-        machine, source, read=copy, step="copying the values", progress=progress, threads=THREADS
-    )
+    return _supply_state(machine, source, copy, partial(progress, "copying the values"), THREADS)
 
 
 def verify_values(
     machine: Machine, source: Objects, progress: Progress = lambda *_: None, threads: int = THREADS
 ) -> Lost:
     """Reads every object of the state. Raises StoreUnavailable."""
-    return _check_each_part(
-        machine, source, read=source.read_part, step="reading the values", progress=progress, threads=threads
-    )
+    return _supply_state(machine, source, source.read_part, partial(progress, "reading the values"), threads)
 
 
-def _check_each_part(
-    machine: Machine,
-    source: Objects,
-    *,
-    read: ReadPart,
-    step: str,
-    progress: Progress,
-    threads: int,
+def _supply_state(
+    machine: Machine, source: Objects, supply: ReadPart, progress: Callable[[int, int], None], threads: int
 ) -> Lost:
-    """Calls `read` for the parts of all live objects, and checks the results against the keys' digests.
-
-    A digest needs the parts in order. So threads read a batch of parts, and the calling thread hashes them.
-    """
-    sizes = live_objects(machine)
-    records: dict[int, list[Record]] = {}
+    sizes, records = live_objects(machine), dict[int, list[Record]]()
     for number, _, found in chain.from_iterable(referring(machine, sizes)):
         records.setdefault(number, []).append(found)
-    lost: Lost = {}
-
-    def attempt(place: tuple[int, int]) -> bytes:
-        number, part = place
-        try:
-            return read(number, part, sizes[number])
-        except ValueLost as error:
-            lost.setdefault(number, str(error))
-            return b""  # The object is lost already, so its digests no longer matter.
-
-    places = ((number, part) for number, size in sizes.items() for part in range(parts_in(size)))
-    done, total = 0, sum(sizes.values())
-    digests = Digests(())  # of the current object: `pool.map` returns the parts in order
-    with ThreadPoolExecutor(threads) as pool:
-        while batch := list(islice(places, threads * PARTS_PER_THREAD)):
-            for (number, part), data in zip(batch, pool.map(attempt, batch), strict=True):
-                if part == 0:
-                    digests = Digests(records.get(number, ()))
-                digests.update(data)
-                if not digests.match:
-                    lost.setdefault(number, str(source.mismatch(number)))
-                done += min(PART_BYTES, sizes[number] - part * PART_BYTES)
-            progress(step, done, total)
-    return lost
+    errors = supply_objects(source, sizes, records, supply, threads, progress)
+    return {number: str(error) for number, error in errors.items()}
 
 
 def lost_keys(machine: Machine, source: Objects, lost: Lost) -> Iterator[Key]:

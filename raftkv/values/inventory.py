@@ -1,7 +1,7 @@
 """Which objects of values a store must have.
 
 The replicated table (`kv/objects.py`) lists every object from its reservation until it has been deleted, and
-then *forgets* it. A job's thread can't read that table, so it gets an inventory (`jobs.take_inventory`).
+then *forgets* it. A job's thread can't read that table, so it gets an inventory (`replicas/jobs.py`).
 
 The table forgets an object once the cluster's store no longer needs it. A mirror may need it for longer: for
 a pin of its own, or for moments that the store has lost. The table's record of the object is gone by then,
@@ -20,8 +20,8 @@ unreadable, any object may be one of them.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.backup.layout.catalogue import Catalogue
@@ -41,26 +41,30 @@ class Inventory:
     sizes: dict[int, int]  # of the objects that must exist, by number
     optional: set[int]  # the other objects in the table: those being written, and garbage
     next_number: int  # No object from this one on had been reserved.
+    remembered: set[int] = field(default_factory=set)  # those of `sizes` that only a snapshot's table has
 
     @property
     def ever_had_objects(self) -> bool:
         return self.next_number > FIRST_NUMBER
 
     def has_forgotten(self, number: int) -> bool:
-        return number < self.next_number and number not in self.sizes and number not in self.optional
+        is_listed = number in self.optional or (number in self.sizes and number not in self.remembered)
+        return number < self.next_number and not is_listed
 
 
 @dataclass(frozen=True, slots=True)
 class _Table:
     """What matters here of one snapshot's table of objects."""
 
-    in_use: frozenset[int]  # the numbers of the reserved and the live objects
-    live: dict[int, StoredObject]  # by number
+    objects: dict[int, StoredObject]  # by number
     next_number: int
+
+    def uses(self, number: int) -> bool:
+        return number in self.objects and self.objects[number].state in ("reserved", "live")
 
 
 class BackedUp:
-    """Answers for one store, and keeps the tables of its last answer, since snapshots never change.
+    """Answers for one store, and keeps each table while its snapshot is listed, since those never change.
 
     Its methods block, and raise StoreUnavailable.
     """
@@ -73,23 +77,22 @@ class BackedUp:
         """Returns those of the forgotten objects that no restorable state refers to."""
         if not numbers:
             return []
-        tables = self._read(each for each in catalogue.snapshots if each.index <= catalogue.values_floor)
-        if not tables:  # Every moment since the start is kept.
-            return []
-        base = tables[-1]
-        if base is None:  # It is damaged, and may refer to any object.
+        tables = self._read(catalogue, lambda each: each.index <= catalogue.values_floor)
+        # Without a base, every moment since the start is kept. A damaged one may refer to any object.
+        if not tables or (base := tables[-1][1]) is None:
             return []
         return _unused((number for number in numbers if number < base.next_number), tables)
 
     def unpinned(self, numbers: Collection[int], catalogue: Catalogue) -> list[int]:
         """Returns those of the forgotten objects that no pinned snapshot refers to."""
-        return _unused(numbers, self._read(each for each in catalogue.snapshots if each.pinned))
+        return _unused(numbers, self._read(catalogue, lambda each: each.pinned))
 
-    def pinned(self, catalogue: Catalogue) -> Iterator[tuple[int, StoredObject]]:
-        """Yields the live objects of each pinned snapshot, with that snapshot's log index."""
-        uploads = [each for each in catalogue.snapshots if each.pinned]
-        for upload, table in zip(uploads, self._read(uploads), strict=True):
-            yield from ((upload.index, each) for each in (() if table is None else table.live.values()))
+    def objects(
+        self, catalogue: Catalogue, of: Callable[[Upload], object]
+    ) -> Iterator[tuple[int, StoredObject]]:
+        """Yields the objects in the tables of some snapshots, oldest first, with the snapshot's log index."""
+        for index, table in self._read(catalogue, of):
+            yield from ((index, each) for each in (() if table is None else table.objects.values()))
 
     def last_use(self, number: int, states: Extent, catalogue: Catalogue) -> int:
         """Narrows down the last of these `states` in which a key refers to the object. No key ever starts to
@@ -97,16 +100,17 @@ class BackedUp:
 
         def is_unused(upload: Upload) -> bool:
             table = self._known(upload)
-            return table is not None and not (number in table.live and table.live[number].live)
+            return table is not None and not (number in table.objects and table.objects[number].live)
 
         uploads = [each for each in catalogue.intact if states.overlaps(each.index, each.index)]
         first_unused = bisect_left(uploads, True, key=is_unused)
         return uploads[first_unused].index - 1 if first_unused < len(uploads) else states.last
 
-    def _read(self, uploads: Iterable[Upload]) -> list[_Table | None]:
-        """Returns the uploads' tables, and drops all others from the cache."""
-        self._tables = {(each.name, each.damage): self._known(each) for each in uploads}
-        return list(self._tables.values())
+    def _read(self, catalogue: Catalogue, of: Callable[[Upload], object]) -> list[tuple[int, _Table | None]]:
+        """Returns the log index and the table of some snapshots."""
+        listed = {(each.name, each.damage) for each in catalogue.snapshots}
+        self._tables = {key: table for key, table in self._tables.items() if key in listed}
+        return [(each.index, self._known(each)) for each in filter(of, catalogue.snapshots)]
 
     def _known(self, upload: Upload) -> _Table | None:
         key = upload.name, upload.damage  # An unreadable table gets another try once it has been repaired.
@@ -123,11 +127,9 @@ class BackedUp:
             if not (upload.damage or self._snapshots.verify(upload.snapshot)):
                 raise
             return None
-        in_use = frozenset(each.number for each in objects.scan() if each.state in ("reserved", "live"))
-        live = {each.number: each for each in objects.scan() if each.state == "live"}
-        return _Table(in_use, live, objects.next_number)
+        return _Table({each.number: each for each in objects.scan()}, objects.next_number)
 
 
-def _unused(numbers: Iterable[int], tables: list[_Table | None]) -> list[int]:
+def _unused(numbers: Iterable[int], tables: list[tuple[int, _Table | None]]) -> list[int]:
     """Returns the objects that are in none of the tables. An unreadable table counts as having them all."""
-    return [number for number in numbers if all(table and number not in table.in_use for table in tables)]
+    return [number for number in numbers if all(table and not table.uses(number) for _, table in tables)]

@@ -114,7 +114,7 @@ class Objects:
 
     def list_parts(self) -> dict[int, set[int]]:
         """Returns the part numbers of each object in the store. The listing may be incomplete."""
-        return self.parts_among(self.bucket.names(self.prefix))
+        return self.parts_among(self._reader.listing(self.prefix))
 
     def parts_among(self, names: Iterable[str]) -> dict[int, set[int]]:
         parts: dict[int, set[int]] = {}

@@ -115,6 +115,16 @@ class ObjectErrors(WrappedBucket):
             return bool(self.read(name, 0, 1))
         return False
 
+    def listing(self, prefix: str) -> list[str]:
+        """Like `names`, for a caller that can do with any part of them. Ceph lists one placement group after
+        another, so a single one that is inactive blocks every listing."""
+        try:
+            return self._bucket.names(prefix)
+        except StoreUnavailable as error:
+            if not self._concerns_object(error):
+                raise
+        return []
+
     def rewrite(self, name: str, data: bytes) -> None:
         """Replaces a damaged object. Raises ObjectUnreadable if it blocks writes too, as in Ceph."""
         self.overdue = name if name in self._blocked_at else ""

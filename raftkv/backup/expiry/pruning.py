@@ -113,7 +113,7 @@ def prune_log(store: BackupStore, cluster: str, index: int) -> None:
     is_end_dated = bool(heads) and heads[-1].last == end
     pruned_ms = max(head.bounds_ms.latest_ms for head in heads) if is_end_dated else 0
     rest = _rest_of_section(LogReader(store, cluster), catalogue, end + 1)
-    store.change(cluster, lambda known: drop_log(known, end + 1, pruned_ms, rest))
+    store.record_finding(cluster, "pruned", lambda known: drop_log(known, end + 1, pruned_ms, rest))
 
 
 def expired_ranges(store: BackupStore, cluster: str, index: int) -> Iterator[Scanned]:

@@ -18,6 +18,7 @@ expires by its age: once it was retired before the backup window began, only a p
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -69,7 +70,12 @@ def raise_floor(catalogue: Catalogue, index: int) -> Catalogue:
     return replace(catalogue, values_floor=max(catalogue.values_floor, index))
 
 
-def oldest_index(catalogue: Catalogue) -> int:
-    """Returns the log index before which the store has no state. Without any state, it is `NO_END`."""
-    starts = [chain.first - 1 for chain in catalogue.log]
-    return min([*starts, *(snapshot.index for snapshot in catalogue.snapshots)], default=NO_END)
+def needed_by(catalogue: Catalogue, first_index: int = NO_END) -> Callable[[StoredObject], bool]:
+    """Returns a test for the objects that are live, or that a backup in the catalogue refers to. The states
+    from `first_index` on count even if the store has yet to get them."""
+    starts = [*(chain.first - 1 for chain in catalogue.log), *(each.index for each in catalogue.snapshots)]
+    restorable, oldest = Restorable.of(catalogue), min([first_index, *starts])
+    return lambda each: (
+        each.state == "live"
+        or (each.retired_index > oldest and restorable.needs(each.first_index, each.retired_index))
+    )

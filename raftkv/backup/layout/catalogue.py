@@ -35,6 +35,7 @@ from raftkv.backup.layout.uploads import ChunkLocation, Upload
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.codec import is_snapshot_id, time_of
 
+LOST_VALUES: Final = "some of its values can't be read; `raftkv backup verify` lists their keys"
 # How earlier releases describe a snapshot whose format they don't know. See `_without_false_damage`.
 _TOO_NEW: Final = re.compile(r"the manifest (has|is of) format 6, this release reads")
 
@@ -94,9 +95,8 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, d
     log: tuple[Chain, ...] = ()
     written_by_format: int = 2  # the store format of the log; format 1 did not record where it ends
     rebuilt: bool = False  # it was rebuilt from the remaining objects, and nothing was published since
-    values_floor: int = (
-        0  # before this log index, only snapshots still have their values (`backup/expiry/restorable.py`)
-    )
+    is_behind: bool = False  # it was rebuilt, and no pass has compared it with another store's yet
+    values_floor: int = 0  # before this index, only snapshots still have their values (`restorable.py`)
     lost: tuple[Extent, ...] = ()  # the entries that are known to be unreadable or missing; sorted, disjoint
     # What `damage` needs beyond `lost` and each upload's own field. An older release drops this, and the next
     # pass finds it again.
@@ -154,7 +154,7 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, d
         """Says why the snapshot can't be restored, or returns ""."""
         if snapshot.damage or not _has_index(self.without_values, snapshot.index):
             return snapshot.damage
-        return "some of its values can't be read; `raftkv backup verify` lists their keys"
+        return LOST_VALUES
 
     @cached_property
     def lost_snapshots(self) -> list[Upload]:

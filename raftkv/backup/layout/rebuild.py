@@ -43,6 +43,7 @@ def rebuild_catalogue(bucket: Bucket, cluster: str, now_ms: int) -> Catalogue:
         log=log,
         lost=tuple(Extent(before.last + 1, after.first - 1) for before, after in pairwise(log)),
         rebuilt=True,
+        is_behind=bool(uploads or log),  # An empty store is a fresh start.
     ).with_uploads(*uploads)
 
 

@@ -270,26 +270,13 @@ class PublishedSnapshots(SnapshotReader):
         upload = with_locations(self._new_upload(manifest, manifest.term, publisher=""), manifest, shared)
         return publishing.is_worth_sending(self.catalogue(), upload, log_index)
 
-    def copy(
-        self,
-        source: Reader,
-        snapshot: str,
-        step: Step = lambda: None,
-        sent_log_ms: int = 0,
-    ) -> Upload:
+    def copy(self, source: Reader, snapshot: str, step: Step = lambda: None, sent_log_ms: int = 0) -> Upload:
         """Publishes a snapshot from another store, without being the leader. It uses the last publisher's
         term if that is later than the snapshot's. This may abort an upload by the leader, which retries it.
         """
         self.store.identify(self.cluster, recorded=None)  # This creates the store if there is none.
         term = max(source.manifest(snapshot).term, self.catalogue().term)
-        return self.publish(
-            source,
-            snapshot,
-            term=term,
-            publisher="copy",
-            sent_log_ms=sent_log_ms,
-            step=step,
-        )
+        return self.publish(source, snapshot, term=term, publisher="copy", sent_log_ms=sent_log_ms, step=step)
 
     def _claim(self, manifest: Manifest, upload: Upload, step: Step) -> Upload:
         """Registers the upload in the catalogue, and returns it with the chunks that it shares."""

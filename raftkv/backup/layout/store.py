@@ -24,6 +24,7 @@ import secrets
 import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable
+from functools import partial
 from typing import Final, TypeVar
 
 import msgspec
@@ -101,12 +102,15 @@ class BackupStore:
         return BackupStore(BlockedRegisters(self.bucket, self._clock), self._clock, self._unrecorded)
 
     def load(self, name: str, kind: type[T]) -> Loaded[T | None]:
-        """Returns a register's document and its version. The document is None if it is missing or damaged."""
+        return self.load_as(name, partial(checked, kind=kind))
+
+    def load_as(self, name: str, decode: Callable[[bytes], T]) -> Loaded[T | None]:
+        """Returns a register's content and its version. The content is None if it is missing or damaged."""
         register = self.bucket.load(name)
         if register is None:
             return Loaded(None, None)
         try:
-            return Loaded(checked(register.data, kind), register.version)
+            return Loaded(decode(register.data), register.version)
         except SnapshotDamaged:
             return Loaded(None, register.version)
 
@@ -239,17 +243,10 @@ class BackupStore:
 
     def _load_catalogue(self, cluster: str) -> Loaded[Catalogue]:
         """Reads the register, or else the index of format 1. If neither has a catalogue, it is rebuilt."""
-        register = self.bucket.load(f"{cluster}.catalogue")
-        if register is None:
-            old = {} if self.bucket.load(RECORD) else format_1.read_catalogues(self.bucket)
-            return Loaded(old.get(cluster) or self.rebuilt(cluster), None)
-        try:
-            return Loaded(decode(register.data), register.version)
-        except SnapshotDamaged:
-            return Loaded(self.rebuilt(cluster), register.version)
-
-    def rebuilt(self, cluster: str) -> Catalogue:
-        return rebuild_catalogue(self.bucket, cluster, self.now_ms())
+        catalogue, version = self.load_as(f"{cluster}.catalogue", decode)
+        if version is None and not self.bucket.load(RECORD):
+            catalogue = format_1.read_catalogues(self.bucket).get(cluster)
+        return Loaded(catalogue or rebuild_catalogue(self.bucket, cluster, self.now_ms()), version)
 
     def change(self, cluster: str, decide: Decision, *, flushes: bool = False) -> Catalogue:
         """Applies `decide` to the catalogue, and returns the result once it is stored. If another writer

@@ -36,6 +36,7 @@ from msgspec.structs import replace
 from raftkv.backup.layout import ranges
 from raftkv.backup.layout.catalogue import Catalogue, Chain, Section, add_section, begin_chain, summarized
 from raftkv.backup.layout.damage import NO_END, Extent
+from raftkv.backup.layout.documents import Loaded
 from raftkv.backup.layout.ranges import (
     Clock,
     Entry,
@@ -104,11 +105,6 @@ class Scanned(NamedTuple):
     head: Head | None
 
 
-class _Register(NamedTuple):
-    range: Range | None  # None if the register is missing or damaged
-    version: str | None  # None only if it is missing
-
-
 class LogReader:
     """Finds and reads ranges. Its methods block, so call them on executor threads.
 
@@ -140,13 +136,8 @@ class LogReader:
         head = replace(head_after(last, last.head), clocks=())
         return NewestRange(Range(head, entries=(), sha256=last.sha256, bytes=0), version, stated=False)
 
-    def _load_register(self) -> _Register:
-        if (stored := self._bucket.load(self._register)) is None:
-            return _Register(range=None, version=None)
-        try:
-            return _Register(decode_range(stored.data), stored.version)
-        except SnapshotDamaged:
-            return _Register(range=None, version=stored.version)
+    def _load_register(self) -> Loaded[Range | None]:
+        return self._store.load_as(self._register, decode_range)
 
     def contiguous_from(self) -> int:
         """Returns the first index of the log's last contiguous chain, or 0 if there never was a log."""
@@ -285,7 +276,7 @@ class LogReader:
     def _end_of_gap(self, first: int) -> int:
         """Returns the last index before the next sealed range that a listing shows, or else NO_END."""
         own = object_name(self.cluster, first)
-        later = (name for name in self._bucket.names(f"{self.cluster}.") if name > own)
+        later = (name for name in self._reader.listing(f"{self.cluster}.") if name > own)
         return next(ranges.sealed_firsts(self.cluster, later), NO_END + 1) - 1
 
     def read(self, first: int) -> Range | None:
@@ -335,9 +326,7 @@ class StoredLog(LogReader):
     Only one thread may write at a time.
     """
 
-    _too_few: Extent | None = (
-        None  # the sealed entries that were last found to have too few ranges for a section
-    )
+    _too_few: Extent | None = None  # the sealed entries that last had too few ranges for a section
 
     def begin(self, newest: NewestRange | None, index: int, term: int, log_time_ms: int = 0) -> NewestRange:
         """Starts the log after (index, term), for the first time or after a gap. Seals the newest range

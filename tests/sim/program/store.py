@@ -22,6 +22,7 @@ class Store:
         self.damaged: set[str] = set()  # These have a wrong byte in every read until then.
         self.blocked: set[str] = set()  # Requests for these time out, while all others are served.
         self.unlisted: set[str] = set()  # Listings omit these.
+        self.blocks_listings = False  # as while a placement group of Ceph is inactive
         self.reads: list[tuple[str, int]] | None = None  # If set, it gets each read's name and size.
         self.before_write: Callable[[str], None] = lambda name: None
         self.before_removal: Callable[[str], None] = lambda name: None
@@ -54,6 +55,7 @@ class Store:
     def names(self, prefix: str) -> list[str]:
         if self.reads is not None:
             self.reads.append(("the listing", 0))
+        self._fail_unless(not self.blocks_listings)
         return [name for name in self._call(self.intact.names, prefix) if name not in self.unlisted]
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftkv.backup.layout.catalogue import Catalogue
+from raftkv.backup.layout.catalogue import Catalogue, Chain
 from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.replicas import jobs
 from raftkv.replicas.jobs import CONFLICTS_MAX, STALL_TIMEOUT_S, Job, take_inventory
@@ -89,10 +89,9 @@ async def test_a_store_must_have_what_a_key_or_a_backup_refers_to(
         yield [Mock(number=1, size=5, state=state, first_index=2, retired_index=retired_index)]
 
     monkeypatch.setattr(jobs, "scan_objects", scan)
-    monkeypatch.setattr(jobs, "Restorable", Mock(**{"of.return_value.needs.return_value": is_restorable}))
-    monkeypatch.setattr(jobs, "oldest_index", lambda _: 20)
+    catalogue = Catalogue(cluster="c", log=(Chain(21),), values_floor=0 if is_restorable else 30)
     member.first_index.return_value = 10
 
-    inventory = await take_inventory(member, Catalogue(cluster="c"))
+    inventory = await take_inventory(member, catalogue, catalogue)
 
     assert (inventory.sizes, inventory.optional) == (({1: 5}, set()) if is_needed else ({}, {1}))

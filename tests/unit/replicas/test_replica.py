@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
+from raftkv.backup.expiry.restorable import raise_floor
 from raftkv.backup.layout import stored_log
 from raftkv.backup.layout.catalogue import with_findings
 from raftkv.backup.layout.damage import NO_END, Damage
@@ -18,6 +20,7 @@ from raftkv.backup.restore.recovery import History, Target
 from raftkv.backup.shipping.snapshot_shipper import HOUSEKEEPING_S
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.operations import Delete, Put
+from raftkv.kv.operations.values import CondemnObjects, ForgetObjects
 from raftkv.replicas import replica, scrub
 from raftkv.replicas.replica import RELIST_S, SUSPECT_MS
 from raftkv.values.copying import record_lost, verify_values
@@ -707,6 +710,109 @@ async def test_the_catalogue_a_range_and_a_pinned_manifest_are_lost_at_once_and_
     assert (recorded(leader), offered(leader.store(OLD)) >= states.keys()) == ((), True)
     assert snapshots_in(leader).catalogue().snapshot(pinned.snapshot).pinned == "audit"
     assert snapshots_in(leader).verify(pinned.snapshot) == ""
+
+
+@pytest.mark.parametrize("url", [OLD, MIRROR])
+async def test_what_is_lost_together_with_the_catalogue_comes_back_from_the_other_store(start, url) -> None:
+    leader = start(mirror=MIRROR)
+    states = await write_history(leader)
+    pinned, *_ = before = snapshots_in(leader).catalogue().snapshots
+    snapshots_in(leader).pin(pinned.snapshot, "audit")
+    await run_jobs(leader)
+    bucket = leader.buckets[url].intact
+    first_range = min(name for name in bucket.objects if name.endswith(".range"))
+    bucket.remove([name for name in bucket.objects if name.endswith((".catalogue", ".manifest", ".pin"))])
+    bucket.remove([first_range])
+
+    for _ in range(2):
+        await run_jobs(leader)
+
+    after = snapshots_in(leader, url).catalogue()
+    assert (after.damage, after.is_behind, offered(leader.store(url)) >= states.keys()) == ((), False, True)
+    assert [(each.snapshot, each.pinned) for each in after.intact] == [
+        (each.snapshot, "audit" if each is pinned else "") for each in before
+    ]
+
+
+async def test_a_rebuilt_catalogue_waits_for_the_mirror_and_is_refilled_only_once(start) -> None:
+    leader = start(mirror=MIRROR)
+    await write_history(leader)
+    await run_jobs(leader)
+    oldest = snapshots_in(leader).catalogue().snapshots[0]
+    leader.buckets[OLD].intact.remove([f"{CLUSTER}.catalogue", oldest.manifest_object])
+
+    async def has_it_after_a_pass() -> bool:
+        await leader.run("scrub")
+        return oldest.snapshot in [each.snapshot for each in snapshots_in(leader).catalogue().snapshots]
+
+    leader.buckets[MIRROR].reachable = False
+    assert not await has_it_after_a_pass()
+    leader.buckets[MIRROR].heal()
+    assert await has_it_after_a_pass()
+    snapshots_in(leader).delete(oldest.snapshot)
+    assert not await has_it_after_a_pass()
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_values_that_only_the_mirrors_moments_need_are_scrubbed(start, is_forgotten, is_lost) -> None:
+    leader = start(mirror=MIRROR)
+    leader.take_snapshot()
+    number, written = leader.upload(b"a"), leader.machine.applied_index
+    leader.delete(b"a")
+    leader.take_snapshot()
+    await run_jobs(leader)
+    leader.store(OLD).change(CLUSTER, partial(raise_floor, index=leader.machine.applied_index))
+    leader.objects(OLD).remove(number, 5)
+    if is_forgotten:
+        leader.apply(CondemnObjects((number,), 0))
+        assert leader.apply(ForgetObjects(((number, leader.machine.objects.get(number).time_ms),))).count
+    if is_lost:
+        leader.objects(MIRROR).remove(number, 5)
+    leader.restart(OLD, MIRROR)
+
+    for _ in range(2):
+        await run_jobs(leader)
+
+    assert (written in offered(leader.store(MIRROR)), recorded(leader)) == (not is_lost, ())
+    assert restores_what_it_offers(leader, MIRROR)
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+async def test_a_listing_that_blocks_stops_the_scrub_only_in_an_outage(start, is_down: bool) -> None:
+    leader = start()
+    await write_history(leader)
+    blocked, missing, _ = (leader.upload(key) for key in (b"a", b"b", b"c"))
+    leader.back_up()
+    leader.objects(OLD).remove(missing, 5)
+    bucket = leader.buckets[OLD]
+    bucket.blocked.add(part(leader, blocked))
+    bucket.blocks_listings, bucket.reachable = True, not is_down
+
+    await leader.jobs["scrub"]()
+
+    bucket.reachable = True
+    found = [(each.number, each.is_lost) for each in recorded(leader)]
+    assert found == ([] if is_down else [(blocked, False), (missing, True)])
+    assert (leader.machine.applied_index in offered(leader.store(OLD))) == is_down
+
+
+async def test_a_long_pass_records_what_it_has_found_so_far(start, monkeypatch) -> None:
+    leader = start()
+    bucket = leader.buckets[OLD]
+    bucket.blocked = {part(leader, leader.upload(key)) for key in (b"a", b"b", b"c")}
+    read, counts = bucket.read, {}
+
+    def read_slowly(name: str, *span: int) -> bytes:
+        if name in bucket.blocked:
+            counts.setdefault(name, len(recorded(leader)))
+            leader.now_s += int(replica.RECORD_S)
+        return read(name, *span)
+
+    monkeypatch.setattr(bucket, "read", read_slowly)
+    await leader.jobs["scrub"]()
+
+    assert list(counts.values()) == [0, 1, 2]
 
 
 @pytest.mark.parametrize(("level", "left"), [(6, 1), (7, 0)])

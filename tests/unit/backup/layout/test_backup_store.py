@@ -11,12 +11,13 @@ from msgspec.structs import replace
 
 from raftkv.backup.expiry import retention
 from raftkv.backup.expiry.pruning import prune
-from raftkv.backup.expiry.restorable import oldest_index
+from raftkv.backup.expiry.restorable import needed_by
 from raftkv.backup.expiry.retention import Newest
 from raftkv.backup.layout import catalogue, documents, publishing, store, stored_log
 from raftkv.backup.layout.catalogue import Catalogue, Chain
 from raftkv.backup.layout.publishing import ABANDONED_MS, GRACE_MS
 from raftkv.backup.layout.ranges import Clock
+from raftkv.backup.layout.rebuild import rebuild_catalogue
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.stored_log import Addition
 from raftkv.backup.layout.uploads import SharedRun
@@ -26,6 +27,7 @@ from raftkv.backup.restore.moments import Block, Moment, NotRestorable, Span, te
 from raftkv.backup.restore.recovery import READS_MAX, History, Target, choose_cluster, read_history, recover
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.objects import StoredObject
 from raftkv.kv.operations import CreateToken, Delete, Put, Transaction
 from raftkv.kv.operations.leases import EndLease, GrantLease
 from raftkv.kv.operations.put import LeasedPut
@@ -237,7 +239,7 @@ def test_a_rebuilt_catalogue_has_each_upload_in_its_state_and_each_chain(source:
     source.bucket.write([(damaged.manifest_object, b"damaged")])
     source.bucket.remove([unfinished.manifest_object])
 
-    rebuilt = source.store.rebuilt(CLUSTER)
+    rebuilt = rebuild_catalogue(source.store.bucket, CLUSTER, source.store.now_ms())
 
     assert (rebuilt.term, rebuilt.rebuilt, rebuilt.log) == (TERM, True, (Chain(2, last=7), Chain(21)))
     assert rebuilt.uploads[::3] == (replace(pinned, publisher=""), replace(last, publisher=""))
@@ -248,7 +250,10 @@ def test_a_rebuilt_catalogue_has_each_upload_in_its_state_and_each_chain(source:
     source.bucket.objects = {
         name.removeprefix(f"{CLUSTER}."): data for name, data in source.bucket.objects.items()
     }
-    assert [each.snapshot for each in source.store.rebuilt(other_cluster).snapshots] == [damaged.snapshot]
+    assert [
+        each.snapshot
+        for each in rebuild_catalogue(source.store.bucket, other_cluster, source.store.now_ms()).snapshots
+    ] == [damaged.snapshot]
 
 
 @pytest.mark.parametrize("register", ["store", f"{CLUSTER}.catalogue"])
@@ -329,8 +334,13 @@ def test_retention_by_count_also_drops_old_snapshots_but_never_the_newest(age_s:
 
 
 def test_the_oldest_state_is_a_snapshot_or_the_start_of_the_log() -> None:
-    assert [oldest_index(make_catalogue(1, log=(Chain(first),))) for first in (5, 50)] == [4, 11]
-    assert oldest_index(make_catalogue(log=())) > 1 << 60
+    def is_needed(catalogue, retired_index: int) -> bool:
+        return needed_by(catalogue)(StoredObject(1, "retired", 5, first_index=2, retired_index=retired_index))
+
+    for first, oldest in ((5, 4), (50, 11)):
+        catalogue = make_catalogue(1, log=(Chain(first),))
+        assert [is_needed(catalogue, index) for index in (oldest, oldest + 1)] == [False, True]
+    assert not is_needed(make_catalogue(log=()), 1 << 60)
 
 
 def test_a_revision_that_only_a_snapshot_has_is_restored_from_it(source: Source) -> None:
@@ -379,7 +389,7 @@ def test_a_rebuilt_catalogue_knows_every_object_of_an_unreadable_upload(source: 
     source.bucket.write([(upload.pin_object, b"audit")])
     monkeypatch.setattr(source.bucket, "read", altered)
 
-    (rebuilt,) = source.store.rebuilt(CLUSTER).snapshots
+    (rebuilt,) = rebuild_catalogue(source.store.bucket, CLUSTER, source.store.now_ms()).snapshots
 
     assert sorted(rebuilt.objects()) == source.bucket.names(upload.name)
     assert (rebuilt.damage, rebuilt.pinned) == (

@@ -22,6 +22,7 @@ from raftkv.backup.layout.catalogue import (
 )
 from raftkv.backup.layout.damage import NO_END, Damage, Extent, merged
 from raftkv.backup.layout.publishing import ABANDONED_MS, GRACE_MS, OLD_MS, SMALL_BYTES
+from raftkv.backup.layout.rebuild import rebuild_catalogue
 from raftkv.backup.layout.uploads import Pin, SharedRun, Stage, Upload
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.snapshot import store as snapshot_store
@@ -299,7 +300,7 @@ def test_a_rebuilt_catalogue_has_no_upload_of_another_cluster(source: Source) ->
     for name in (f"{other_prefix}.00000000", f"{'f' * 32}.{upload_at(8).snapshot}.00000000"):
         source.memory.objects[f"{name}.00000.0"] = b"chunk"
 
-    assert source.store.rebuilt(CLUSTER).uploads == ()
+    assert rebuild_catalogue(source.store.bucket, CLUSTER, source.store.now_ms()).uploads == ()
 
 
 def test_a_snapshot_that_is_damaged_already_keeps_its_own_problem() -> None:
@@ -386,10 +387,15 @@ def test_a_claim_fails_if_a_sweep_has_begun_to_delete_what_it_shares(
 def test_a_removed_pin_does_not_come_back_with_a_rebuilt_catalogue(source: Source) -> None:
     snapshot = source.publish(8).id
     source.snapshots.pin(snapshot, "audit")
-    assert source.store.rebuilt(CLUSTER).snapshot(snapshot).pinned == "audit"
+    assert (
+        rebuild_catalogue(source.store.bucket, CLUSTER, source.store.now_ms()).snapshot(snapshot).pinned
+        == "audit"
+    )
 
     source.snapshots.unpin(snapshot)
-    assert source.store.rebuilt(CLUSTER).snapshot(snapshot).pinned == ""
+    assert (
+        rebuild_catalogue(source.store.bucket, CLUSTER, source.store.now_ms()).snapshot(snapshot).pinned == ""
+    )
 
 
 def test_an_aborted_upload_is_swept_at_once_and_an_abandoned_one_by_the_leader(source: Source) -> None:
