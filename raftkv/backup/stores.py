@@ -53,6 +53,9 @@ class Stores:
         self.own = own
         self.own_id = ""  # The node announces this id, last found at `own`. It is empty if none was.
         self.mirror = mirror
+        self._from_flags: dict[str, list[BackupStore]] = {}  # those two routes, by URL
+        for store in filter(None, (own, mirror)):
+            self._from_flags.setdefault(store.url, []).append(store)
         self._open_bucket = open_bucket or _cannot_open
         # The routes that no flag names, by URL and by whether they use the node's backup keys.
         self._opened: dict[tuple[str, bool], list[BackupStore]] = {}
@@ -63,11 +66,7 @@ class Stores:
     def of(self, recorded: StoreIdentity | None) -> BackupStore:
         """Returns the best known route to a store, or this node's own store if none is recorded yet. It does
         no I/O, so check the identity before writing there."""
-        if recorded is None:
-            return self.own
-        if self.own.url == recorded.url and self._ids.get(self.own) == recorded.id:
-            return self.own
-        return self._routes(recorded)[0]
+        return self.own if recorded is None else self._routes(recorded)[0]
 
     def has_found(self, identity: StoreIdentity) -> bool:
         """Whether the route that `of` returns has led to this store before."""
@@ -75,7 +74,7 @@ class Stores:
 
     def describe(self, identity: StoreIdentity) -> str:
         """Returns the store's URL, with its id if this node's own store is another one with that URL."""
-        if identity.url == self.own.url and self.of(identity) is not self.own:
+        if self.own in self._routes(identity)[1:]:
             return f"{identity.url} (the one with the id {identity.id})"
         return identity.url
 
@@ -88,10 +87,9 @@ class Stores:
 
     def _routes(self, identity: StoreIdentity) -> list[BackupStore]:
         """First come those that have led to the store, and last those that have led to another one."""
-        from_flags = [
-            store for store in (self.own, self.mirror) if store is not None and store.url == identity.url
-        ]
-        routes = [*from_flags, *self._routes_without_flag(identity.url, encrypted=True)]
+        routes = self._from_flags.get(identity.url, []) + self._routes_without_flag(
+            identity.url, encrypted=True
+        )
         return sorted(routes, key=lambda route: (self._ids.get(route) != identity.id, route in self._ids))
 
     def mirror_of(self, recorded: StoreIdentity | None) -> BackupStore | None:

@@ -23,19 +23,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence, Sized
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older import markers
 from raftkv.backup.older.markers import Loss, MoveRecord, successor_of
+from raftkv.backup.older.votes import Votes
 from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.status import MoveStatus
 from raftkv.errors import StoreUnavailable
-from raftkv.kv.objects import ObjectTable
 from raftkv.kv.operations.values import NominateStore
 from raftkv.model import Membership, StoreIdentity, StoreList
 from raftkv.replicas.jobs import Job, Member, find_users, used_by_keys
@@ -380,60 +379,6 @@ class Migration:
         others = {each for old in reached for each in (*old.clusters(), *clusters_with_values(old.bucket))}
         superseded = [old for old in reached if old is not self._stores.mirror]
         markers.record_finish(store, cluster, superseded, others - {cluster})
-
-
-@dataclass(frozen=True, slots=True)
-class Votes:
-    """The votes as the node `name` sees them. Its own flags count, even if the log doesn't have them yet.
-
-    A member whose `--snapshots` is not the cluster's store says so through the log (`NominateStore`), with
-    the id of the store that it has found there. A member that has said nothing wants the recorded store. The
-    votes name URLs, because a store gets its id only once they have decided to create it.
-    """
-
-    name: str
-    own_url: str
-    recorded: StoreIdentity
-    voters: tuple[str, ...]
-    table: ObjectTable
-
-    @property
-    def are_ambiguous(self) -> bool:
-        """Whether this node's store has the same URL as the recorded one, as in a second Ceph."""
-        return self.own_url == self.recorded.url
-
-    def agree_on_own_store(self) -> bool:
-        return self._is_majority([voter for voter in self.voters if self._may_want_own_store(voter)])
-
-    def other_agreed_url(self) -> str:
-        """Returns the URL that a majority names, if this node names another, or else ""."""
-        for url in map(self._url_of, self.voters):
-            supporters = [voter for voter in self.voters if self._url_of(voter) == url]
-            if url != self.own_url and self._is_majority(supporters):
-                return url
-        return ""
-
-    def majority_has_found(self, store: StoreIdentity) -> bool:
-        return self._is_majority(set(self.voters) - set(self.still_looking_for(store)))
-
-    def still_looking_for(self, store: StoreIdentity) -> list[str]:
-        """Returns the voters that have not found the store which this node has found."""
-        others = (voter for voter in self.voters if voter != self.name)
-        return [voter for voter in others if self.table.found_store(voter) != store.id]
-
-    def _url_of(self, voter: str) -> str:
-        if voter == self.name:
-            return self.own_url
-        return self.table.nominee(voter) or self.recorded.url
-
-    def _may_want_own_store(self, voter: str) -> bool:
-        """Two stores can have one URL, and a voter can't report the new one's id before that exists. So it
-        counts as in favour unless it has found the recorded store there."""
-        named = StoreIdentity(self._url_of(voter), self.table.found_store(voter))
-        return voter == self.name or (named.url == self.own_url and named != self.recorded)
-
-    def _is_majority(self, voters: Sized) -> bool:
-        return len(voters) > len(self.voters) // 2
 
 
 async def _poll(condition: Callable[[], bool], polls_max: int) -> bool:

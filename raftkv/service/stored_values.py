@@ -15,12 +15,13 @@ from functools import partial
 from typing import Final
 
 from raftkv.backup.expiry.restorable import Restorable
+from raftkv.backup.older.votes import Votes
 from raftkv.errors import BadRequest, MemoryLow, NotReady, QuotaExceeded, RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.values import NameMirror, NameRetention, NominateStore, SetMarks, SetValueMode
 from raftkv.levels import WITH_STORED_VALUES
-from raftkv.model import Applied, Result, StoreIdentity
+from raftkv.model import Applied, Result
 from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
 from raftkv.service.writes.dispatch import Writes
@@ -228,8 +229,10 @@ class _Announcements:
         can_announce = store.level >= NominateStore.since and machine.level >= WITH_STORED_VALUES
         if store.recorded is None or not can_announce:
             return ANNOUNCE_S
-        if not self._is_store_announced(store.recorded):
-            await self._announce(NominateStore(self._name, store.stores.own.url, store.stores.own_id))
+        stores = store.stores
+        votes = Votes(self._name, stores.own.url, store.recorded, store.members, machine.objects)
+        if not votes.is_announced(stores.own_id, uses_own_store=stores.of(store.recorded) is stores.own):
+            await self._announce(NominateStore(self._name, stores.own.url, stores.own_id))
         mirror = "" if store.stores.mirror is None else store.stores.mirror.url
         if machine.objects.mirror(self._name) != mirror:
             await self._announce(NameMirror(self._name, mirror))
@@ -244,18 +247,6 @@ class _Announcements:
         objects = self._machine().objects
         if objects.mode == "on" and objects.marks(self._name) != (marks.move, marks.stall):
             await self._announce(SetMarks(self._name, marks.move, marks.stall))
-
-    def _is_store_announced(self, recorded: StoreIdentity) -> bool:
-        """Whether the cluster knows this member's `--snapshots`, and the id of the store at that URL. A
-        member that has announced nothing counts as using the store that the cluster has `recorded`."""
-        objects, stores = self._machine().objects, self._store.stores
-        announced_url = objects.nominee(self._name) or recorded.url
-        announced_id = objects.found_store(self._name)
-        if announced_url != stores.own.url:
-            return False
-        if announced_id == stores.own_id:
-            return True
-        return not announced_id and stores.of(recorded) is stores.own
 
     async def _announce(self, command: Command) -> None:
         with suppress(RaftkvError):

@@ -1,6 +1,7 @@
-"""What a store holds for the sake of older releases.
+"""What a store and the log hold for the sake of older releases.
 
 format_1.py       the first release's index, which takes the place of the catalogues at protocol level 1
 format_1_log.py   its log, which has no register for the newest range
 markers.py        the registers that describe mirrors and moves
+votes.py          the votes for a move, which name URLs where everything else has ids
 """

@@ -19,6 +19,7 @@ from raftkv.backup.layout.catalogue import Catalogue
 from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import load_move, mark_superseded, rewrite_move, successor_of
+from raftkv.backup.older.votes import Votes
 from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.shipping.snapshot_shipper import SnapshotShipper
 from raftkv.backup.status import MoveStatus
@@ -31,7 +32,6 @@ from raftkv.replicas import migration, mirroring
 from raftkv.replicas.backups import StoredBackups
 from raftkv.replicas.jobs import CONFLICTS_MAX, find_users, used_by_keys
 from raftkv.replicas.maintenance import POLL_S
-from raftkv.replicas.migration import Votes
 from raftkv.replicas.replica import SUSPECT_MS, Outcome, Replica
 from raftkv.replicas.schedule import next_batch
 from raftkv.values.garbage import Collector
@@ -323,7 +323,7 @@ async def test_a_pass_with_nothing_due_reads_no_value_and_writes_nothing(leader:
 
 
 async def test_a_cluster_without_values_reads_no_table_of_a_pin(leader: Leader, spy) -> None:
-    tables = spy(BackedUp, "pinned")
+    tables = spy(BackedUp, "objects")
     await leader.run("scrub")
     assert not tables.called
     leader.upload(b"a")
