@@ -84,7 +84,10 @@ def create(directory: Path | None, url: str | None, store_id: str | None, client
             f"{node['name']} has no backup store: give a DIRECTORY, or start the nodes with --snapshots URL"
         )
     with showing_progress("taking the backup") as on_progress:
-        name = client.create_snapshot(on_progress=on_progress)["id"]
+        created = client.create_snapshot(on_progress=on_progress)
+    name = created["id"]
+    if "damage" in created:
+        click.echo(f"raftkv: warning: {name} is incomplete: {created['damage']}", err=True)
     if directory is None:
         click.echo(f"{name}: now in {node['archive']['store']}")
         return

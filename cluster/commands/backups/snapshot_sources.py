@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial, wraps
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import click
 
@@ -17,6 +17,7 @@ from cluster.commands.backups.store_options import backup_key_option, cluster_op
 from cluster.commands.connection import with_client
 from cluster.commands.output import escaped
 from cluster.commands.progress import showing_progress
+from raftkv.backup.buckets.bucket import is_full, unless_full
 from raftkv.backup.expiry.pruning import prune
 from raftkv.backup.expiry.retention import Newest
 from raftkv.backup.layout.snapshots import PublishedSnapshots
@@ -32,6 +33,8 @@ from raftkv.snapshot.loader import verify as verify_everything
 from raftkv.snapshot.store import Reader
 from raftkv.values.copying import describe_lost, lost_keys, record_lost, verify_values
 from raftkv.values.objects import Objects
+
+ROOM_WAIT_S: Final = 60  # Ceph lifts the block on a full pool only after its OSDs have reported their usage.
 
 
 class Pruned(NamedTuple):
@@ -209,8 +212,30 @@ class _StoreSnapshots:
         return self._snapshots, self._find(name)
 
     def prune(self, keep: int) -> Pruned:
-        pruned = prune(self._snapshots, Newest(keep))
+        before = self._snapshots.catalogue().snapshots
+        try:
+            pruned = prune(self._snapshots, Newest(keep))
+        except StoreUnavailable as error:
+            if not (is_full(error) and self._store.has_unrecorded(self._snapshots.cluster)):
+                raise
+            self._record_once_there_is_room()
+            left = {each.snapshot for each in self._snapshots.catalogue().snapshots}
+            return Pruned([each.snapshot for each in before if each.snapshot not in left], unfinished=0)
         return Pruned(list(pruned.snapshots), len(pruned.unfinished))
+
+    def _record_once_there_is_room(self) -> None:
+        """The objects are deleted, but the catalogue still lists them. Raises if the store stays full."""
+        click.echo(f"waiting for {self._store.url} to notice the free space", err=True)
+        for _ in range(ROOM_WAIT_S):
+            time.sleep(1)
+            with unless_full():
+                self._store.flush(self._snapshots.cluster)
+                return
+        raise StoreUnavailable(
+            f"the old backups are deleted, but {self._store.url} is still too full to record that: make more "
+            "room, and run this again",
+            reason="full",
+        )
 
     def _find(self, name: str) -> Manifest:
         """Raises SnapshotMissing or SnapshotDamaged."""

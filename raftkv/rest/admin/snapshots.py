@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from raftkv.api.request import Request, Streamed, no_body, path_parameter
+from raftkv.backup.layout.catalogue import LOST_VALUES
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.rest.schemas import snapshots as schemas
@@ -99,7 +100,9 @@ class Operations:
             base_url = service.leadership.leader_url or ""
 
         async def create() -> schemas.Snapshot:
-            return describe_snapshot(await service.consensus.snapshots.create())
+            manifest = await service.consensus.snapshots.create()
+            scrub = service.consensus.status().scrub
+            return describe_snapshot(manifest, LOST_VALUES if scrub is not None and scrub.lost else "")
 
         return self._join_or_start("snapshot", create, base_url)
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from cluster.commands import progress
-from cluster.commands.backups import maintenance
+from cluster.commands.backups import maintenance, snapshot_sources
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.buckets.encrypted import EncryptedBucket
 from raftkv.backup.buckets.urls import open_bucket
@@ -541,6 +542,40 @@ def test_without_a_timeout_a_snapshot_is_awaited_while_it_advances(monkeypatch, 
         result = run("snapshot", "create", "--endpoints", fake.url)
 
     assert (result.exit_code, ("no progress" if code else "s9") in result.output) == (code, True)
+
+
+@pytest.mark.parametrize(("full_s", "code"), [(3, 0), (snapshot_sources.ROOM_WAIT_S + 1, 5)])
+def test_prune_waits_until_a_full_store_has_noticed_the_room(
+    url: str, published: list[Manifest], monkeypatch, full_s: int, code: int
+) -> None:
+    waits_s: list[int] = []
+    swap = DirectoryBucket.swap
+
+    def swap_unless_full(*arguments):
+        if sum(waits_s) < full_s:
+            raise StoreUnavailable("it is full", reason="full")
+        return swap(*arguments)
+
+    monkeypatch.setattr(DirectoryBucket, "swap", swap_unless_full)
+    monkeypatch.setattr(snapshot_sources, "time", SimpleNamespace(sleep=waits_s.append))
+
+    result = run("snapshot", "prune", "--keep", "1", "--from", url)
+
+    listed = [each.snapshot for each in open_snapshots(open_bucket(url, {})).catalogue().snapshots]
+    assert (result.exit_code, "still too full" in result.stderr) == (code, bool(code))
+    if not code:
+        assert [*result.stdout.split(), *listed] == [each.id for each in published]
+
+
+@pytest.mark.parametrize("damage", [{}, {"damage": "some of its values can't be read"}])
+def test_a_new_backup_warns_if_it_lacks_values(damage: dict[str, str]) -> None:
+    status = {"name": "n1", "archive": {"store": "file:///store"}}
+    done = {"state": "done", "result": {"id": "s9", **damage}}
+    with node(Reply(200, json.dumps(status).encode()), Reply(202, json.dumps(done).encode())) as fake:
+        result = run_against(fake, "backup", "create")
+
+    assert (result.exit_code, result.stdout) == (0, "s9: now in file:///store\n")
+    assert ("warning: s9 is incomplete: some of its values" in result.stderr) == bool(damage)
 
 
 def test_a_store_that_this_machine_lacks_is_not_called_empty(tmp_path: Path) -> None:
