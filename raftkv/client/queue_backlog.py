@@ -80,7 +80,8 @@ class Backlog:
 
     async def refresh(self, client: Backlogs) -> list[str]:
         """Returns the oldest free jobs, as of a moment after the call began."""
-        if not self.is_long:
+        is_known_to_be_long = self.is_long
+        if not is_known_to_be_long:
             await self._list_claims(client, limit=LONG_CLAIMS_MIN)
             if self.is_long and (free := await self._search(client)) is not None:
                 return free
