@@ -134,7 +134,7 @@ def test_a_mirror_is_added_and_repairs_the_store(tmp_path: Path, stores: str) ->
                 bucket.remove([first])
                 bucket.write([(second, b"damaged")])
             wait_until(lambda: site.status("n1")["scrub"]["repaired"] >= 2, "the scrub repairs nothing")
-            site.manual("raftkv backup create")
+            assert "incomplete" not in site.manual("raftkv backup create")
             assert "sound" in site.manual("raftkv backup verify --from rados://raftkv/prod")
         site.is_well()
 

@@ -1,4 +1,4 @@
-"""A move to another store that a release has begun is finished by today's code, and loses nothing."""
+"""Today's code copies every release's store whole, and finishes a move that a release has begun."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from tests.releases.history import RELEASES, TODAY, MixedCluster, Release, checkout
 from tests.releases.stored_values import settings, start_and_write_values
-from tests.releases.test_stored_data import raftkv
+from tests.releases.test_stored_data import extract, raftkv
 from tests.releases.test_stored_values import assert_has_every_value, wait_mirrored
 from tests.waiting import wait_until
 
@@ -48,6 +48,30 @@ def test_a_move_that_a_release_began_is_finished(release: Release, stage: str, t
         assert span["from"] == before["restorable"][0]["from"]
         for snapshot in (*before["bytes_of"], "latest"):
             raftkv("snapshot", "verify", snapshot, "--from", store.as_uri())
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_the_store_of_a_release_is_mirrored_whole(
+    release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, mirror = (
+        extract(release.golden / "plain.tar.xz", tmp_path, monkeypatch) / "store",
+        tmp_path / "mirror",
+    )
+    before = status_of(store)
+    arguments = ["--snapshots", store.as_uri(), "--mirror", mirror.as_uri()]
+    with MixedCluster(tmp_path, TODAY, nodes=1, auth=True, extra_args=arguments) as cluster:
+        cluster.start_all()
+        cluster.wait_ready()
+        wait_until(lambda: cluster.status("n1")["mirror"]["lag_s"] is not None, "the mirror")
+
+    for copy in (store, mirror):
+        after = status_of(copy)
+        assert after["restorable"][0]["from"] == before["restorable"][0]["from"]
+        assert (len(after["restorable"]), after["damaged"]) == (len(before["restorable"]), {})
+    for snapshot in status_of(store)["bytes_of"].keys() & before["bytes_of"].keys():
+        raftkv("snapshot", "verify", snapshot, "--from", mirror.as_uri())
 
 
 def stop_while_copying(cluster: MixedCluster) -> None:
