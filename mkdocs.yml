@@ -64,19 +64,18 @@ nav:
       - production.md
       - running.md
       - configuration.md
+      - limits.md
       - containers.md
       - kubernetes.md
       - security.md
       - teams.md
       - sizing.md
   - Operate it:
+      - monitoring.md
       - operations.md
       - troubleshooting.md
-      - reading-a-node.md
-      - status.md
-      - metrics.md
+      - monitoring-reference.md
       - failover.md
-      - slow-networks.md
       - membership.md
       - upgrading.md
       - releases.md
@@ -93,5 +92,3 @@ nav:
       - glossary.md
       - architecture.md
       - pysyncobj.md
-      - journal-format.md
-      - profile.md

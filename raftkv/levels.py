@@ -5,6 +5,9 @@ for older members. A command names its level as `since`. The values are stored, 
 
 Two places have a level. The membership's says what may be sent and logged now. `Machine.level` says under
 which rules an entry is applied, so that replaying an old log gives the old results.
+
+Formats on disk follow the level too: journal frame 2, store 2 and log range 2 from level 2, and store 3 from
+level 4. Snapshots have format 1 (2 with tokens), and from levels 2, 4, 5, 7 and 8 the formats 3 to 7.
 """
 
 from typing import Final

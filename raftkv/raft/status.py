@@ -192,7 +192,6 @@ class NodeStatus:
     drill: DrillStatus | None = None
     """None without `--drill-interval`."""
     scrub: ScrubStatus | None = None
-    """None without values in the store."""
     mirror: MirrorStatus | None = None
     """None if no member has `--mirror`."""
     store_move: MoveStatus | None = None

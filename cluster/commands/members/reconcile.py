@@ -153,9 +153,9 @@ the same --member list and an empty data directory. It can be run again at any t
 @click.option(
     "--best-effort",
     is_flag=True,
-    help="For a job that runs before nodes are replaced. Succeed if no node runs (--running), or if the "
-    "cluster doesn't respond and every running node is listed: then no vote is lost. If it rejects this "
-    "client, succeed only if the running nodes are exactly the listed ones.",
+    help="For a deployment job, such as the Helm chart's. Succeed without a change if the deployment can't "
+    "stop a running voter: no node is --running, or the cluster doesn't respond and each --running node is "
+    "also a --member. If the cluster rejects the job's credentials, both lists must be equal.",
 )
 @click.option(
     "--running",

@@ -20,7 +20,7 @@ PACKAGES = [path.parent.name for path in (ROOT / "raftkv").glob("*/__init__.py")
 TROUBLESHOOTING = (ROOT / "docs" / "troubleshooting.md").read_text()
 GUARANTEES = ROOT / "docs" / "guarantees.md"
 TESTS_OF_GUARANTEES = ROOT / "tests" / "guarantees.md"
-READING_A_NODE = (ROOT / "docs" / "reading-a-node.md").read_text()
+MONITORING = (ROOT / "docs" / "monitoring-reference.md").read_text()
 
 
 def handshake_refusals() -> set[str]:
@@ -90,10 +90,11 @@ def log_events() -> set[str]:
     return events
 
 
-def test_reading_a_node_explains_every_event_in_the_log() -> None:
+def test_the_reference_explains_every_event_in_the_log() -> None:
     events = log_events()
     assert "role_changed" in events
-    assert {event for event in events if f"`{event}`" not in READING_A_NODE} == set()
+    table = MONITORING.partition("\n## Status")[0]
+    assert {event for event in events if f"`{event}`" not in table} == set()
 
 
 @pytest.mark.parametrize("package", PACKAGES)
