@@ -9,6 +9,7 @@ The blocks of a page mean this:
 - Each `python` block runs as a separate program. A comment after a `print` is a line of expected output.
 - A block with `title="NAME"` is saved under that name for the commands that follow.
 - A block below the line `<!-- not run: REASON -->` is left out.
+- Blocks between the lines `<!-- For the test of this page:` and `-->`  run too, to wait as a reader would.
 
 Parsing is pure, and `Shell` does the I/O.
 """
@@ -30,6 +31,7 @@ from pathlib import Path
 from markdown_it import MarkdownIt
 
 _INFO = re.compile(r'(?P<language>\w*)(?: title="(?P<file>[^"]+)")?')
+_HIDDEN = "<!-- For the test of this page:"
 _NOT_RUN = re.compile(r"<!-- not run: (.+) -->")
 _PRINTED = re.compile(r"^\s*print\(.*?\)  # (.*)$", re.MULTILINE)
 
@@ -62,7 +64,7 @@ class Example:
 def blocks(markdown: str) -> Iterator[Block]:
     """Yields the blocks of code in page order, also those within lists."""
     mark = None
-    for token in MarkdownIt().disable("inline").parse(markdown):
+    for token in MarkdownIt().disable("inline").parse(markdown.replace(_HIDDEN, "")):
         if token.map and token.type == "code_block":
             yield Block(token.map[0] + 1, None, None, token.content, None)
         elif token.map and token.type == "fence":

@@ -70,3 +70,8 @@ def test_what_zsh_reads_differently_is_found(wrong: str, right: str) -> None:
 @pytest.mark.parametrize("page", ["Run:\n\n    ls\n", "```bash\nls\n```", "```output\na\n```"])
 def test_a_block_that_would_escape_its_test_is_found(page: str) -> None:
     assert len(list(faults(page))) == 1
+
+
+def test_a_block_that_is_hidden_from_the_reader_is_found() -> None:
+    page = "```sh\nfirst\n```\n\n<!-- For the test of this page:\n```sh\nwait\n```\n-->\n"
+    assert [(block.line, block.text) for block in blocks(page)] == [(2, "first\n"), (7, "wait\n")]
