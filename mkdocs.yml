@@ -49,6 +49,8 @@ nav:
       - coordination.md
       - client.md
       - embedded.md
+      - objects.md
+      - objects-reference.md
       - javascript.md
       - cli.md
       - import-export.md

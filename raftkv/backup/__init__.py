@@ -35,5 +35,5 @@ decide belong to the event loop, and their jobs' results arrive there, so only t
 - Large snapshots are **rare**, because the log after the last one has the same changes and costs less.
 - A snapshot is deleted only after its replacement has been read back completely.
 
-`docs/backup-and-restore.md` describes the objects in a store and the commands.
+`docs/backup-and-restore.md` describes the commands.
 """

@@ -21,6 +21,8 @@ ELSEWHERE = {
     "kubernetes-on-raftkv.md",
     "load-testing.md",
     "moving-from-etcd.md",
+    "objects.md",
+    "objects-reference.md",
     "patroni.md",
     "production.md",
 }

@@ -11,8 +11,6 @@ TESTS = ("test_store_procedures.py", "test_backup_procedures.py", "test_ceph_pro
 WITHOUT_PROCEDURE = {
     "values-in-store.md: Values in the store",
     "backup-and-restore.md: How much you can lose",
-    "backup-and-restore.md: What is in the store",
-    "backup-and-restore.md: Corruption checks",
     "ceph.md: Snapshots in Ceph",
 }
 FENCED = {"ceph.md: Try it"}  # `test_readme.py` runs it.

@@ -1,4 +1,4 @@
-"""The examples of docs/embedded.md, which start their own nodes."""
+"""The examples on embedding and replicated objects, which start their own nodes."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ import pytest
 from cluster.local import find_base_port
 from tests.documentation.walk import PATH, Walk
 
-PAGE = Path(__file__).parents[2] / "docs" / "embedded.md"
+DOCS = Path(__file__).parents[2] / "docs"
 
 
 @pytest.mark.slow
-def test_examples_match_their_documented_output(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["embedded.md", "objects.md", "objects-reference.md"])
+def test_examples_match_their_documented_output(name: str, tmp_path: Path) -> None:
     base_port = find_base_port(3)
-    page = re.sub(r"\b84([0-2]\d)\b", lambda port: str(base_port + int(port[1])), PAGE.read_text())
+    page = re.sub(r"\b84([0-2]\d)\b", lambda port: str(base_port + int(port[1])), (DOCS / name).read_text())
     environment = {"PATH": PATH, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     with Walk(tmp_path, environment=environment, base_port=base_port) as walk:
         assert walk.run_page(page) > 0

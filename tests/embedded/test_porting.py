@@ -1,4 +1,4 @@
-"""Programs of the four kinds that PySyncObj has as examples, ported by the table in docs/embedded.md."""
+"""Programs of the four kinds that PySyncObj has as examples, ported by the table in docs/objects.md."""
 
 from __future__ import annotations
 

@@ -9,4 +9,15 @@ snapshots.py    reads, uploads, pins and removes snapshots
 ranges.py       the format of a part of the log
 stored_log.py   reads and extends the log
 documents.py    the format of the small registers
+
+The names in a store:
+
+    store                                          the store's identity and clusters
+    <cluster>.catalogue                            its snapshots, log ranges and known damage
+    <cluster>.log, <cluster>.<first index>.range   the log's tail, and its ranges
+    <cluster>.<snapshot>.<try>.…                   a snapshot's manifest and new chunks
+    <cluster>.restore, <cluster>.<member>.claim    a restore on several machines
+    <cluster>.move, <cluster>.superseded           a move to this store, and from it
+    <cluster>.mirror, <cluster>.scrub              the mirror's identity, and values reported as damaged
+    values.<cluster>.<object>.<part>               values in the store
 """
