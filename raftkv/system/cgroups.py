@@ -7,13 +7,16 @@ while /proc/self/cgroup still shows the host's path. So every level is read, and
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path
 
 UNLIMITED_BYTES = 1 << 60  # version 1 shows "no limit" as a number above this
 
 # Version 2 throttles a group at memory.high, which stalls a node long before memory.max kills it.
 _MEMORY_LIMIT_FILES = ("memory.max", "memory.high", "memory.limit_in_bytes")
+_READ_BYTES = 1 << 14
 
 
 def memory_limit(root: Path) -> int | None:
@@ -40,18 +43,18 @@ def _reclaimable_bytes(group: Path) -> int:
 
 
 def _memory_limits(root: Path) -> Iterator[tuple[Path, int]]:
-    for group in _memory_groups(root):
-        for name in _MEMORY_LIMIT_FILES:
-            for word in _read_fields(group / name):
-                if word.isdigit() and int(word) < UNLIMITED_BYTES:
-                    yield group, int(word)
+    for group, file in _limit_files(root, read_or_empty(root / "proc/self/cgroup")):
+        for word in _read_fields(file):
+            if word.isdigit() and int(word) < UNLIMITED_BYTES:
+                yield group, int(word)
 
 
-def _memory_groups(root: Path) -> list[Path]:
-    """Returns the directories of the process's memory groups, and those of their ancestors."""
+@lru_cache(maxsize=1)  # Building the paths takes longer than reading the files, and a process seldom moves.
+def _limit_files(root: Path, proc_cgroup: str) -> list[tuple[Path, Path]]:
+    """Returns each of the process's memory groups and their ancestors, with the files that may limit it."""
     top = root / "sys/fs/cgroup"
     groups = [top]
-    for line in read_or_empty(root / "proc/self/cgroup").splitlines():
+    for line in proc_cgroup.splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers:  # version 2 has one hierarchy for all controllers
             mounts = [top]
@@ -61,7 +64,7 @@ def _memory_groups(root: Path) -> list[Path]:
             continue
         parts = [part for part in path.split("/") if part not in ("", "..")]
         groups += [mount.joinpath(*parts[:depth]) for mount in mounts for depth in range(len(parts) + 1)]
-    return list(dict.fromkeys(groups))
+    return [(group, group / name) for group in dict.fromkeys(groups) for name in _MEMORY_LIMIT_FILES]
 
 
 def _read_fields(path: Path) -> list[str]:
@@ -69,8 +72,15 @@ def _read_fields(path: Path) -> list[str]:
 
 
 def read_or_empty(path: Path) -> str:
-    """Returns the text of a file in /proc or /sys, or "" if it can't be read."""
+    """Returns the text of a file in /proc or /sys, or "" if it can't be read.
+
+    A node reads a dozen of them three times a second, and `Path.read_text` makes twice the system calls.
+    """
     try:
-        return path.read_text()
+        file = os.open(path, os.O_RDONLY)
+        try:
+            return b"".join(iter(lambda: os.read(file, _READ_BYTES), b"")).decode()
+        finally:
+            os.close(file)
     except (OSError, UnicodeDecodeError):
         return ""
