@@ -153,7 +153,7 @@ def node_samples(measures: Measures) -> Samples:
     yield Distribution("journal_sync_bytes", "Size of one synced journal write.", measures.sync_bytes)
     yield Distribution(
         "loop_late_seconds",
-        "Delay of a 20 ms timer. A blocked event loop delays every request.",
+        "Delay of the node's periodic timer. A blocked event loop delays every request.",
         measures.late_seconds,
     )
     yield Sample(

@@ -72,8 +72,9 @@ log = logging.getLogger("raftkv.node")
 
 TICK_S = 0.02  # The resolution of the engine's timers, such as those for heartbeats and elections.
 READY_READ_S_MAX = 30.0  # The timeout of the first read doubles up to this, in case reads are merely slow.
-MEMBERS_TICKS = 10  # five times a second
-VERIFY_DISK_TICKS = 50  # once a second
+TIMER_SLACK_S = 0.002  # The loop rounds its timers to milliseconds, and an early tick would need another.
+MAINTAIN_MEMBERS_S = 0.2
+VERIFY_DISK_S = 1.0
 CLOCK_STEP_S = 1.0  # A smaller difference between the two clocks may be drift or scheduling.
 LEADER_POLL_S = 0.02
 _ABANDONED_MAX = 1_000  # waiters tolerated between sweeps, in addition to one per live waiter
@@ -149,7 +150,7 @@ class RaftNode:
         self._files = ExitStack()
 
         self._next_tick: asyncio.TimerHandle | None = None
-        self._ticks = 0  # of the engine
+        self._members_maintained_at = self._disk_verified_at = time.monotonic()
         self._verifying_disk = False  # Only one check runs at a time, so that none queue up on a hung disk.
         self._wall_clock_offset_s = 0.0  # It changes when the system clock is set.
         self._was_ready = False  # It has been ready at some time, which the status calls "started".
@@ -262,6 +263,7 @@ class RaftNode:
             hooks=Hooks(
                 on_applied=self._entries_applied,
                 on_role=self._note_leadership,
+                on_wake=lambda: self._schedule_tick(TICK_S),
                 on_forwarded=lambda writes: self._accept_forwarded(writes),
                 on_records=self._on_records,
                 on_sync=self.measures.synced,
@@ -281,24 +283,34 @@ class RaftNode:
         because the engine reads the clock instead of counting them."""
         now = time.monotonic()
         self.measures.late_seconds.add(max(0.0, now - due))
-        # The next tick is scheduled first, so that this one can halt the node, and an exception can't.
-        self._next_tick = self._loop.call_later(TICK_S, self._tick, now + TICK_S)
-        self._links.tick()
-        if self.engine is not None:
-            self._tick_engine(self.engine)
+        rest_s = 0.0
+        try:
+            self._links.tick()
+            if self.engine is not None:
+                self._tick_engine(self.engine, now)
+                rest_s = self.engine.rest() + TIMER_SLACK_S
+        finally:  # An exception must not end the ticks.
+            self._schedule_tick(max(rest_s, now + TICK_S - time.monotonic(), 0.0))
 
-    def _tick_engine(self, engine: Engine) -> None:
+    def _schedule_tick(self, delay_s: float) -> None:
+        if self._next_tick is not None:
+            self._next_tick.cancel()
+        if self._phase < _Phase.HALTED:
+            self._next_tick = self._loop.call_later(delay_s, self._tick, time.monotonic() + delay_s)
+
+    def _tick_engine(self, engine: Engine, now: float) -> None:
         self._check_wall_clock(engine)
         engine.wal.allow_spaced_frames(engine.core.committed_membership.level >= WITH_SPACED_FRAMES)
         engine.tick()
         if self._staleness is not None:
             self._staleness.tick()
-        self._ticks += 1
-        if self._ticks % VERIFY_DISK_TICKS == 0:
+        if now >= self._disk_verified_at + VERIFY_DISK_S:
+            self._disk_verified_at = now
             self._verify_disk(engine)
         if self._stores is not None:
             self._stores.advance(engine, self._disk.opened.store)
-        if self._ticks % MEMBERS_TICKS == 0:
+        if engine.core.is_leader and now >= self._members_maintained_at + MAINTAIN_MEMBERS_S:
+            self._members_maintained_at = now
             self._maintain_members(engine)
 
     def _maintain_members(self, engine: Engine) -> None:

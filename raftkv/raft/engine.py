@@ -83,6 +83,9 @@ log = logging.getLogger("raftkv.raft")
 # Most messages are of these types. `_dispatch` looks for them first, since each `case` costs a type check.
 _REPLICATION = frozenset((AppendEntries, AppendReply, Commit, Echo, Heartbeat))
 
+# The longest pause between two ticks. The lease timers would take a longer one for a pause of the process.
+REST_S_MAX = 0.2
+
 
 class Engine:
     """The member `name` on the disk `instance`.
@@ -121,6 +124,7 @@ class Engine:
         self._hooks = hooks = hooks or Hooks()
         self._ports = ports
         self._advance_is_due = False  # A call of `_advance_now` is scheduled.
+        self._rests = False  # The node has put off the next tick; see `rest`.
         self._led_term = 0  # The latest term in which this member began to lead, or 0 if it has not led yet.
         self._auth_switches = 0  # How often authentication had been turned on or off at the last role change.
 
@@ -196,8 +200,37 @@ class Engine:
             self._advance()
 
     def tick(self) -> None:
-        """Runs the timers for elections, heartbeats and retries. Call it about every 20 ms."""
+        """Runs the timers for elections, heartbeats and retries. Call it about every 20 ms, or see `rest`."""
+        self._rests = False
         self.handle(self._on_tick)
+
+    def rest(self) -> float:
+        """Returns how long the next tick can wait: until a timer is due, or 0 while any work is under way.
+
+        A request or a change of role ends the rest with `Hooks.on_wake`, because either sets a timer that
+        may be due earlier. Other work, such as a snapshot, can wait for that tick.
+        """
+        if self._has_work():
+            return 0.0
+        self._rests = True
+        return min(self.core.next_timer_s(), self.deadlines.next_timer_s(), REST_S_MAX)
+
+    def _has_work(self) -> bool:
+        return (
+            not self.core.is_settled
+            or self.syncs.timer.running
+            or bool(self.proposals.outstanding)
+            or self.forwarder.has_writes
+            or self.reads.has_reads
+            or self.transfer.to is not None
+            or self.compaction.running
+            or bool(self.catch_up.why_behind())
+        )
+
+    def _wake(self) -> None:
+        if self._rests:
+            self._rests = False
+            self._hooks.on_wake()
 
     def receive(self, peer: str, instance: str, message: Message) -> None:
         """Handles a message from the authenticated member `peer`, which runs on the disk `instance`."""
@@ -417,6 +450,7 @@ class Engine:
         if not self._advance_is_due:
             self._advance_is_due = True
             self._ports.soon(self._advance_now)
+            self._wake()
 
     def _advance_now(self) -> None:
         self._advance_is_due = False
@@ -552,6 +586,7 @@ class Engine:
         log.info(
             "role_changed node=%s term=%d role=%s leader=%s", core.name, core.term, core.role, core.leader
         )
+        self._wake()
         self._hooks.on_role()
         self.reads.role_changed()
         self._auth_switches = self.applier.machine.tokens.state.switches

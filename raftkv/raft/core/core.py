@@ -177,13 +177,28 @@ class Core(MemberState):
             self.follower.part_received(peer, now)
 
     def tick(self) -> None:
-        """Runs the timers. Call it several times per heartbeat."""
+        """Runs the timers. Call it several times per heartbeat, unless the member `is_settled`."""
         now = self.clock()
         self.timer.tick(now, is_syncing=self.log.durable_position < self.log.position)
         if self.is_leader:
             self.replication.tick(now)
         else:
             self.election.tick(now)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether there is a leader and the whole log is applied. A leader also waits for all who respond."""
+        return (
+            self.leader is not None
+            and self.last_applied == self.last_index == self.replication.matched_by_all
+        )
+
+    def next_timer_s(self) -> float:
+        """Returns the time until the next heartbeat or election. A leader's message draws a new election
+        timeout, which may end before the current one."""
+        if self.is_leader:
+            return self.replication.next_heartbeat - self.clock()
+        return min(self.timer.deadline - self.clock(), self.timing.election_timeout_s_min)
 
     def peer_connected(self, peer: str) -> None:
         """Sends again whatever may have been lost with the previous connection."""

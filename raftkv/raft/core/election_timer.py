@@ -71,7 +71,7 @@ class ElectionTimer:
         self._timing = timing
         self._rng = rng
         self._since = now  # When the state was last entered, plus the time spent in syncs since.
-        self._deadline = now  # When the timer runs out, unless others are fitter.
+        self.deadline = now  # When the timer runs out, unless others are fitter.
         self._ticked_at = now
         self._leader_heard_at = -math.inf
         self._votes = 0  # How often the member has voted since there last was a leader.
@@ -93,7 +93,7 @@ class ElectionTimer:
         """All voters learn this at once, so they take turns instead of waiting for a random time. `turn` is
         the number of voters that go before this one."""
         self.state, self._since = TimerState.LEADER_GONE, now
-        self._deadline = min(self._deadline, max(now, self._promised_until) + self._turns_s(turn))
+        self.deadline = min(self.deadline, max(now, self._promised_until) + self._turns_s(turn))
 
     def give_way(self, now: float) -> None:
         """The member has granted a pre-vote, so it takes no more turns."""
@@ -103,7 +103,7 @@ class ElectionTimer:
     def ran_out(self, now: float, voters: int) -> None:
         """Sets the timer for the next attempt. Taking turns ends after one election timeout."""
         if self.state is TimerState.LEADER_GONE and now < self._since + self._timing.election_timeout_s_max:
-            self._deadline = now + self._turns_s(voters)  # The others may not have noticed yet.
+            self.deadline = now + self._turns_s(voters)  # The others may not have noticed yet.
         else:
             self._enter(TimerState.SEARCHING, now)
 
@@ -115,11 +115,11 @@ class ElectionTimer:
         if is_syncing and self.state is not TimerState.FOLLOWING:
             stopped_s = min(elapsed_s, now - self._since)
             self._since += stopped_s
-            self._deadline += stopped_s
+            self.deadline += stopped_s
 
     def is_due(self, now: float) -> bool:
         """While other voters are fitter to lead, this timer runs out after theirs."""
-        return now >= self._deadline + (self._head_start_s if self.others_are_fitter else 0.0)
+        return now >= self.deadline + (self._head_start_s if self.others_are_fitter else 0.0)
 
     def supports_someone(self, now: float) -> bool:
         """Returns whether the member must refuse a pre-vote."""
@@ -152,4 +152,4 @@ class ElectionTimer:
         """The timeout is random, so that two members seldom campaign at the same time."""
         timing = self._timing
         timeout_s = self._rng.uniform(timing.election_timeout_s_min, backoff * timing.election_timeout_s_max)
-        self.state, self._since, self._deadline = state, now, now + timeout_s
+        self.state, self._since, self.deadline = state, now, now + timeout_s

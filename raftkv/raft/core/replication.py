@@ -67,7 +67,7 @@ class Replication:
         self.timeout_now_sent = False  # A successor was told to campaign in this term, so no lease holds.
         self.broadcast_due = False  # There are new entries, or it is time for a heartbeat.
         self.commit_due = False  # The commit index has advanced since it was last sent.
-        self._next_heartbeat = 0.0  # When a broadcast is due even without new entries.
+        self.next_heartbeat = 0.0  # When a broadcast is due even without new entries.
         self._unechoed_sequence: int | None = None  # Of the latest broadcast whose entries need no echo.
         self._last_append: _SharedAppend | None = None  # The latest message, which the next peer may share.
         self._missing: set[str] = set()  # The peers that were silent already when this term began.
@@ -104,7 +104,7 @@ class Replication:
         self._liveness.note_silent_peers()
         guards.report_silent_peers(raft, raft.members.peers, self.reachable)
         self._run_leader_rules()
-        if raft.is_leader and now >= self._next_heartbeat:
+        if raft.is_leader and now >= self.next_heartbeat:
             self.broadcast_due = True
 
     def peer_connected(self, peer: str) -> None:
@@ -134,9 +134,9 @@ class Replication:
         self.sequence += 1
         now = raft.clock()
         level = raft.members.committed(raft.commit_index).level
-        needs_echo = for_reads or now >= self._next_heartbeat or level < WITH_OPTIONAL_ECHO
+        needs_echo = for_reads or now >= self.next_heartbeat or level < WITH_OPTIONAL_ECHO
         if needs_echo:  # Then it serves as a heartbeat too.
-            self._next_heartbeat = now + raft.timing.heartbeat_s
+            self.next_heartbeat = now + raft.timing.heartbeat_s
         else:
             self._unechoed_sequence = self.sequence
         for peer in raft.members.peers:

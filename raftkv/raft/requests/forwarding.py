@@ -109,6 +109,10 @@ class Forwarder:
         self._expire_at = -math.inf  # when `tick` next checks the deadlines
         self.writes = 0  # accepted since the start, and so the number of the latest one
 
+    @property
+    def has_writes(self) -> bool:
+        return bool(self._queue or self._in_flight)
+
     def holds_writes(self) -> bool:
         """Whether a write that is proposed directly could overtake one that was forwarded before it."""
         session = self._session

@@ -34,7 +34,7 @@ from raftkv.kv.operations import EndLease, RenewLeases
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.raft.applier import Applier
 
-STEP_S_MAX = 0.25  # ticks come every 20 ms
+STEP_S_MAX = 0.25  # longer than the pause between two ticks, even on an idle node
 READS_PER_TICK = 5_000  # leases whose timers are set in one tick after a `restart`
 EXPIRIES_PER_TICK_MAX = 200  # each may delete thousands of keys
 RETRY_S = 0.1  # before an expiry that could not be proposed is tried again
@@ -163,6 +163,12 @@ class Deadlines:
                 self._checkpoint()
             self._expire_due()
 
+    def next_timer_s(self) -> float:
+        """Returns the time from the last tick until the next lease may end, or 0 while any lacks a timer."""
+        if len(self._ends) < self._applier.machine.leases.count:
+            return 0.0
+        return self._queue[0][0] - self._now if self._leads and self._queue else math.inf
+
     def _expire_due(self) -> None:
         """Proposes the end of each lease whose deadline has passed."""
         queue = self._queue
@@ -228,6 +234,7 @@ class Deadlines:
 
     def left_ms(self, lease: int) -> int | None:
         """Returns the lease's remaining time, or None if it does not exist."""
+        self._advance_clock()
         granted = self._applier.machine.leases.get(lease)
         if granted is None:
             return None

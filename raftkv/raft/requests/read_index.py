@@ -106,6 +106,10 @@ class ReadIndex:
         self._read_count += 1
         self._new.append(_Read(self._clock() + timeout_s, timeout_s, done))
 
+    @property
+    def has_reads(self) -> bool:
+        return self._read_count > 0
+
     def confirmed_now(self) -> bool:
         """Returns whether a read of this node's state is linearizable at this moment."""
         return self._lease.holds() and self._core.last_applied >= self._core.commit_index
@@ -283,7 +287,7 @@ class ReadLease:
         self._requested_at = 0.0
 
     def renew(self) -> None:
-        """Extends the lease if a majority has responded. Call it several times per heartbeat."""
+        """Extends the lease if a majority has responded. Call it at least once per heartbeat."""
         core = self._core
         if not (core.is_leader and core.timing.read_lease):
             return

@@ -158,7 +158,7 @@ async def test_changes_get_the_right_time_after_the_clock_is_set(tmp_path: Path,
 
 
 async def test_a_node_stops_when_it_could_not_restart(leader, fatals, tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(raft_node, "VERIFY_DISK_TICKS", 1)
+    monkeypatch.setattr(raft_node, "VERIFY_DISK_S", 0)
     (tmp_path / IDENTITY_FILE).unlink()
     await until(lambda: fatals)
     assert IDENTITY_FILE in str(fatals[0])
@@ -173,7 +173,7 @@ async def test_the_snapshot_that_a_restart_needs_is_kept_or_written_again(
     store, compaction = leader._disk.opened.store, leader.engine.compaction
     taken = compaction.snapshots_taken
     await leader._executors.call("snapshot", lambda: store.delete(manifest.id))
-    monkeypatch.setattr(raft_node, "VERIFY_DISK_TICKS", 1)
+    monkeypatch.setattr(raft_node, "VERIFY_DISK_S", 0)
     await until(lambda: compaction.snapshots_taken > taken)
     assert not fatals
 

@@ -1,0 +1,98 @@
+"""An idle member puts off its next tick, but never beyond a timer, and not while it has work."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from raftkv.kv.command import encode
+from raftkv.kv.operations import GrantLease, Put
+from raftkv.raft.core.election_timer import Timing
+from raftkv.raft.engine import REST_S_MAX
+from raftkv.raft.requests.lease_deadlines import STEP_S_MAX
+from tests.hooks import set_hooks
+from tests.unit.raft.snapshots.test_compaction import Solo
+from tests.unit.raft.test_engine import Node, Trio
+
+PUT = encode(Put(b"a", b"1"))
+
+
+def idle(timing: Timing | None = None) -> tuple[Trio, Node, Node]:
+    trio = Trio(timing=timing)
+    leader = trio.elect()
+    trio.wait(0.3)
+    return trio, leader, trio.follower_of(leader)
+
+
+def test_a_leader_rests_until_its_next_heartbeat() -> None:
+    trio, leader, _ = idle()
+    for _ in range(2):
+        rest_s = leader.engine.rest()
+        trio.clock.now += rest_s + 1e-6
+        leader.engine.tick()
+        assert leader.outbox
+        trio.settle()
+    assert rest_s == pytest.approx(trio.timing.heartbeat_s)
+
+
+def test_a_follower_rests_until_its_election_at_the_latest() -> None:
+    trio, _, follower = idle()
+    assert follower.engine.rest() == REST_S_MAX < STEP_S_MAX
+    deadline = follower.engine.core.timer.deadline
+    while rest_s := follower.engine.rest():
+        trio.clock.now += rest_s + 1e-6
+        follower.engine.tick()
+    assert follower.engine.core.role == "candidate"
+    assert trio.clock.now == pytest.approx(deadline, abs=1e-5)
+
+
+def test_a_rest_is_no_longer_than_the_shortest_election_timeout() -> None:
+    _, _, follower = idle(Timing(election_timeout_s_min=0.1, election_timeout_s_max=1.0, heartbeat_s=0.02))
+    assert 0 < follower.engine.rest() <= 0.1
+
+
+@pytest.mark.parametrize("work", ["write", "forward", "read", "transfer", "leader_gone"])
+def test_work_ends_a_rest_at_once(work: str) -> None:
+    trio, leader, follower = idle()
+    engine = (leader if work in ("write", "transfer") else follower).engine
+    set_hooks(engine, on_wake=(wake := mock.Mock()))
+    assert engine.rest() > 0
+    {
+        "write": lambda: engine.propose([PUT], lambda _: None),
+        "forward": lambda: engine.forward(PUT, "", lambda _: None, 0.1),
+        "read": lambda: engine.read_index(lambda _: None),
+        "transfer": engine.transfer_leadership,
+        "leader_gone": lambda: engine.peer_gone(leader.name),
+    }[work]()
+    wake.assert_called_once()
+    assert engine.rest() == 0
+    trio.wait(0.3)
+    assert engine.rest() > 0
+
+
+def test_heartbeats_do_not_end_a_rest() -> None:
+    trio, leader, follower = idle()
+    set_hooks(follower.engine, on_wake=(wake := mock.Mock()))
+    assert follower.engine.rest() > 0
+    trio.clock.now += trio.timing.heartbeat_s + 1e-6
+    leader.engine.tick()
+    trio.settle()
+    wake.assert_not_called()
+
+
+def test_a_rest_ends_with_the_next_lease() -> None:
+    solo = Solo()
+    solo.tick()
+    solo.run(GrantLease(50, 7))
+    assert solo.engine.rest() == pytest.approx(0.05)
+
+
+def test_no_rest_while_a_snapshot_is_written() -> None:
+    solo = Solo()
+    solo.write()
+    solo.tick()
+    solo.snapshots.request(lambda _: None)
+    assert solo.engine.rest() == 0
+    solo.settle()
+    assert solo.engine.rest() > 0
