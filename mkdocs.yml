@@ -80,7 +80,6 @@ nav:
       - failover.md
       - membership.md
       - upgrading.md
-      - releases.md
       - backup-and-restore.md
       - ceph.md
       - values-in-store.md

@@ -14,7 +14,7 @@ from scripts.generate.reference_docs.metrics import metrics
 from scripts.generate.reference_docs.status import fields
 
 ROOT = Path(__file__).parents[3]
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
 STORIES = sorted((ROOT / "tests" / "stories").glob("*.md"))
 PACKAGES = [path.parent.name for path in (ROOT / "raftkv").glob("*/__init__.py") if path.parent.name != "tls"]
 TROUBLESHOOTING = (ROOT / "docs" / "troubleshooting.md").read_text()
