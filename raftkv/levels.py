@@ -52,3 +52,4 @@ WITH_STORE_LIST: Final = 7  # the list of stores, agreed retention, and log patc
 
 WITH_PREDECESSORS: Final = 8  # a restored cluster names those that it came from (`node.succession`)
 WITH_QUOTAS: Final = 8  # quotas, and grants of leases that name their token (`kv.quotas`)
+WITH_HASHED_RANGES: Final = 8  # the state hash takes a deleted range instead of its keys (`kv.state_hash`)

@@ -59,6 +59,24 @@ def _empty(parts: list[Any], step: int) -> None:
         del parts[-step:]
 
 
+class Releaser:
+    """Keeps parts alive that many objects hold one each of, and calls `release` once all of those are gone.
+    Each of them must also refer to this object. So it does not matter who drops them, or how many at once."""
+
+    __slots__ = ("_keys", "_parts")
+
+    def __init__(self) -> None:
+        self._parts: list[object] = []
+        self._keys = 0
+
+    def add(self, part: object, keys: int) -> None:
+        self._parts.append(part)
+        self._keys += keys
+
+    def __del__(self) -> None:
+        release(self._parts, self._keys)
+
+
 def freeze_startup_objects() -> None:
     """Call this once, after all objects that live as long as the process have been created."""
     gc.collect()

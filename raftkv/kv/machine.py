@@ -33,10 +33,9 @@ from typing import NoReturn, Protocol
 
 from raftkv.errors import NotReady
 from raftkv.kv import record
-from raftkv.kv.collector import untracked
 from raftkv.kv.history import history
 from raftkv.kv.history.bounds import Window
-from raftkv.kv.history.changes import DELETED, Changes, DeletedRun, lease_of
+from raftkv.kv.history.changes import DELETED, Changes, DeletedRun, lease_of, runs_of
 from raftkv.kv.history.history import History
 from raftkv.kv.idempotency import IdempotencyTable, Keyed, Known
 from raftkv.kv.image import Image, Layout, MachineState, Page, Section, load_pages, take_image
@@ -46,12 +45,14 @@ from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.quotas import QuotaTable, WriteRefused
 from raftkv.kv.record import Key, Record, Value
 from raftkv.kv.state_hash import GENESIS, Hash, HashChain
-from raftkv.kv.table import Block, Table, TableView
+from raftkv.kv.table import StoredBlock, Table, TableView, Weights
 from raftkv.kv.tokens import TokenTable
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, Cold, Item, Reference, Refused, Result
 
 _ENCODING_BYTES = 10  # the lengths of a key and its record in a snapshot
+# A block's sum of `extras` tells whether it has leases or references, and how much of it is content types.
+_EXTRAS = Weights(record.extras_of, record.total_extras)
 
 
 class Command(Protocol):
@@ -89,7 +90,7 @@ class Machine:
         # The replicated state. Anyone may read the public parts, but only commands change them. Each part
         # appends its changes to the hash chain's list, so that list is empty when there is nothing to seal.
         self._hashes = HashChain(state_hash)
-        self.items = Table(self._hashes.changes)  # from key to record
+        self.items = Table(self._hashes.changes, weights=_EXTRAS)  # from key to record
         self.idempotency = IdempotencyTable(self._hashes.changes)
         self.tokens = TokenTable(self._hashes.changes)
         self.leases = LeaseTable(self._hashes.changes)
@@ -154,7 +155,7 @@ class Machine:
             return
         if self.open_history.window is not None:
             if self.objects.count:
-                self.objects.release(self.open_history.new)
+                self.objects.release(self.open_history.new.flagged())
             self.open_history.settle(self.log_time_ms)
         self._hashes.seal(self.applied_index, self.revision, self.log_time_ms)
 
@@ -192,7 +193,7 @@ class Machine:
         reference = record.reference(stored)
         return record.value(stored) if reference is None else self.attached[reference.digest]
 
-    def write(self, block: Block, key: Key, old: Record | None, revision: int, new: Record) -> None:
+    def write(self, block: StoredBlock, key: Key, old: Record | None, revision: int, new: Record) -> None:
         """Writes a key. The caller has looked it up already, so it passes `block = items.locate(key)` and
         `old = block.get(key)`, which saves a second search.
 
@@ -231,9 +232,12 @@ class Machine:
 
     def remove_range(self, start: Key, end: Key | None, limit: int, revision: int) -> list[DeletedRun]:
         """Deletes the first `limit` keys of the range, and returns them in runs of consecutive keys."""
-        runs = self._delete_in_runs(start, end, limit, revision)
+        deleted = self.items.delete_first(start, end, limit)
+        # With the block that completes it, a run has about the size of one of the history's segments.
+        runs = list(runs_of(deleted, end, revision, keys_min=history.SEGMENT_CHANGES * 3 // 4))
         if runs:
             self.revision = revision
+            self._hash_deletion(start, end, runs)
         for run in runs:
             if self._undo is not None:
                 self._undo.changes.add_run(run)
@@ -246,25 +250,13 @@ class Machine:
                     self.leases.detach(lease, key)
         return runs
 
-    def _delete_in_runs(self, start: Key, end: Key | None, limit: int, revision: int) -> list[DeletedRun]:
-        """Deletes the items in parts, so that even millions of keys never form one list. Each part has about
-        the size of a segment, so the history can adopt it without copying."""
-        items = self.items
-        runs = []
-        while limit > 0:
-            # The bound is rounded up to whole blocks, so asking for half a segment gives about a whole one.
-            run_end = items.bound_after(start, end, history.SEGMENT_CHANGES // 2)
-            bytes_before = items.bytes
-            keys, olds = items.delete_first(start, run_end, limit)
-            if keys:
-                size = bytes_before - items.bytes
-                runs.append(DeletedRun(revision, untracked(tuple(keys)), untracked(tuple(olds)), size))
-            if run_end is None or run_end == end:
-                break
-            start = run_end
-            limit -= len(keys)
-            self._hashes.pack()
-        return runs
+    def _hash_deletion(self, start: Key, end: Key | None, runs: list[DeletedRun]) -> None:
+        if self.open_history.hashes_ranges:
+            keys, size = sum(run.count for run in runs), sum(run.bytes for run in runs)
+            self._hashes.add_deleted_range(start, end, keys, size)
+        else:
+            for run in runs:
+                self._hashes.add_deleted_keys(run.keys)
 
     def add_lease(self, lease: int, ttl_ms: int, *, own: bool = False) -> None:
         """Creates a lease without keys. An `own` lease ends with its last key."""

@@ -31,7 +31,7 @@ from raftkv.kv.history.changes import Changes, DeletedRun
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import HEAD_BYTES, Key, Record, value_length
 from raftkv.kv.table import Table
-from raftkv.kv.usage import Usage, usage_of, usage_within
+from raftkv.kv.usage import Usage, usage_of, usage_of_block, usage_within
 from raftkv.model import Refused, Unsigned
 
 PREFIX_QUOTAS_MAX: Final = 2_000  # a constant, because all replicas must enforce the same limit
@@ -188,8 +188,13 @@ class QuotaTable:
 
     def _shrinkage(self, run: DeletedRun) -> Iterator[tuple[tuple[Account, ...], _Growth]]:
         """Yields the accounts of each segment that the run has keys in, and their negative growth."""
-        keys, bounds = run.keys, self._bounds
-        begin = 0
+        bounds = self._bounds
+        following = bisect_right(bounds, run.start)
+        if following == len(bounds) or not run.overlaps(bounds[following], None):  # It needs no sorting.
+            if accounts := self._segments[following - 1]:
+                yield accounts, (-run.count, -sum(usage_of_block(block).bytes for block in run.blocks))
+            return
+        keys, begin = run.keys, 0
         while begin < len(keys):
             following = bisect_right(bounds, keys[begin])
             end = bisect_left(keys, bounds[following], begin) if following < len(bounds) else len(keys)
@@ -199,7 +204,7 @@ class QuotaTable:
             begin = end
 
     def set_prefix(self, prefix: Key, quota: PrefixQuota, items: Table) -> None:
-        """If the prefix had no quota, this reads all its keys."""
+        """If the prefix had no quota, this measures all its blocks."""
         self.table.set(_PREFIX + prefix, msgspec.msgpack.encode(quota))
         if prefix in self.accounts:
             self.accounts[prefix].quota = quota

@@ -157,12 +157,27 @@ def value_length(record: Record) -> int:
     return len(record) - _tail_at(extras) if stored_at is None else stored_at.length
 
 
+def extras_of(record: Record) -> int:
+    number: int = _unpack_u32(record, _EXTRAS_AT)[0]
+    return number
+
+
+def total_extras(records: Collection[Record]) -> int:
+    return sum(Heads(records).extras())
+
+
+def may_have_flags(extras_sum: int) -> bool:
+    """Whether any of the records with this `total_extras` may have a lease or a reference. If none has, the
+    sum is the length of their content types."""
+    return extras_sum >= _IN_STORE
+
+
 def total_value_length(records: Collection[Record]) -> int:
     """Returns the sum of `value_length`. It needs no call for each record unless one has a flag."""
-    extras = Heads(records).extras()
-    if max(extras, default=0) >= _IN_STORE:
+    extras_sum = total_extras(records)
+    if may_have_flags(extras_sum):
         return sum(map(value_length, records))
-    return sum(map(len, records)) - HEAD_BYTES * len(records) - sum(extras)
+    return sum(map(len, records)) - HEAD_BYTES * len(records) - extras_sum
 
 
 def without_value(record: Record) -> Record:

@@ -7,8 +7,12 @@
 
 `parts` are the keys and new values of every change in the entry, in order: items, outcomes under idempotency
 keys, tokens, leases, objects and quotas. An empty value is a deletion. Of the history's bounds, only a
-rise of the floor is hashed. Equal hashes at the same index mean the same changes in the same order, so the
-same data. A snapshot has the hash at its index, and a node that loads it continues from there.
+rise of the floor is hashed. From level 8 on, a deleted range counts as three parts, however many keys it had:
+
+    start | end, or empty if there is none | the number of keys u64, and their size with their records u64
+
+Equal hashes at the same index mean the same changes in the same order, so the same data. A snapshot has the
+hash at its index, and a node that loads it continues from there.
 
 Why a chain over entries, and not a sum over all records? A sum needs two hashes for each write, 2.6 µs. The
 chain hashes all changes of an entry in one call: 0.4 µs for a write of 128 bytes if an entry has 16 or more,
@@ -23,6 +27,7 @@ import hashlib
 import struct
 import sys
 from array import array
+from collections.abc import Sequence
 from typing import Final
 
 Hash = bytes
@@ -31,6 +36,7 @@ HASH_BYTES: Final = 16
 GENESIS: Final = bytes(HASH_BYTES)
 
 _HEAD = struct.Struct("<QQQ")
+_RANGE_TOTALS = struct.Struct("<QQ")
 _PARTS_AT_ONCE = 50_000  # one call holds the GIL, so a thread hashes a larger entry in pieces
 _PIECES_AT_ONCE = 16  # Each update of the hash gives up the GIL, and has to wait for it again.
 
@@ -47,7 +53,18 @@ class HashChain:
         self._packed_lengths: list[bytes] = []  # these two hold the parts that precede `changes`
         self._packed_parts: list[bytes] = []
 
-    def pack(self) -> None:
+    def add_deleted_range(self, start: bytes, end: bytes | None, keys: int, size_bytes: int) -> None:
+        self.changes += (start, end or b"", _RANGE_TOTALS.pack(keys, size_bytes))
+
+    def add_deleted_keys(self, keys: Sequence[bytes]) -> None:
+        """Adds a part of a deleted range as if each key had been deleted by itself."""
+        deletions = [b""] * (2 * len(keys))
+        deletions[::2] = keys  # Keys and values alternate.
+        self.changes += deletions
+        if len(self.changes) > _PARTS_AT_ONCE:
+            self._pack()
+
+    def _pack(self) -> None:
         """Joins the changes so far, so that those of a large range never form a list of millions."""
         parts = self.changes[:-1]  # One part stays, to show that the entry has changed something.
         del self.changes[:-1]
@@ -63,7 +80,7 @@ class HashChain:
         if len(changes) <= _PARTS_AT_ONCE and not self._packed_parts:
             digest = hashlib.sha256(b"".join((head, _lengths(changes), *changes)))
         else:
-            self.pack()
+            self._pack()
             digest = hashlib.sha256(head)
             pieces = [*self._packed_lengths, _lengths(changes).tobytes(), *self._packed_parts, *changes]
             for at in range(0, len(pieces), _PIECES_AT_ONCE):

@@ -15,6 +15,9 @@ hidden from the collector (`collector.untracked`), so here it walks only through
 pointers for a million keys. 340 keys fill a dict of 512 slots without growing it, and 170 one of 256, so
 halving a block wastes nothing.
 
+Each block keeps the totals of its pairs, so a range can be measured or deleted without touching its keys.
+Even taking the length of a key costs a cache miss, and five million of those take over a second.
+
 A `TableView` shows the table as it was when the view was taken. Before a change the table notifies its open
 views, and they keep the old values that they still need.
 
@@ -27,8 +30,9 @@ copy costs a pointer for each block, and another thread may use it while the ori
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from operator import lt
+from typing import NamedTuple
 from weakref import WeakSet
 
 from raftkv.kv.block_slices import (
@@ -42,7 +46,7 @@ from raftkv.kv.block_slices import (
 )
 from raftkv.kv.collector import release, untracked
 
-__all__ = ["Block", "Table", "TableView", "append_sorted"]
+__all__ = ["Block", "StoredBlock", "Table", "TableView", "Weights", "append_sorted", "new_block"]
 
 BLOCK_KEYS_MAX = 340
 _BLOCK_KEYS_HALF = BLOCK_KEYS_MAX // 2  # A merged block stays within this, so it is not split again soon.
@@ -50,6 +54,22 @@ _BLOCK_KEYS_LOW = BLOCK_KEYS_MAX // 4  # Below this, a deletion tries to merge t
 _BLOCK_KEYS_LOADED = BLOCK_KEYS_MAX * 3 // 4  # room for some inserts before the first split
 
 _ABSENT = b""  # in place of a value: there is no such key
+
+
+class StoredBlock(dict[bytes, bytes]):
+    """A block with its totals. A plain `Block` may also be a part of one that a reader has selected."""
+
+    __slots__ = ("size_bytes", "weight")
+
+    size_bytes: int  # the lengths of its keys and values
+    weight: int  # the sum of its values' `Weights`, or 0 in a table without any
+
+
+class Weights(NamedTuple):
+    """Derives a number from each value, which the table sums up for each block."""
+
+    of_one: Callable[[bytes], int]
+    of_all: Callable[[Collection[bytes]], int]  # the sum of `of_one`, but faster
 
 
 class Table:
@@ -70,18 +90,26 @@ class Table:
         "_lows",
         "_shared",
         "_views",
+        "_weights",
         "bytes",
         "count",
         "extra_bytes",
     )
 
-    def __init__(self, changes: list[bytes] | None = None, *, extra_bytes: ExtraBytes | None = None) -> None:
+    def __init__(
+        self,
+        changes: list[bytes] | None = None,
+        *,
+        extra_bytes: ExtraBytes | None = None,
+        weights: Weights | None = None,
+    ) -> None:
         """Each change is also appended to `changes` as the key and its new value, which is empty for a
         deletion. Their order does not depend on the layout of the blocks.
         """
         self._changes = changes
+        self._weights = weights
         self._lows: list[bytes] = [b""]
-        self._blocks: list[Block] = [{}]
+        self._blocks = [new_block()]
         # The `id` of every block that another table may hold. A leftover one only causes a needless copy.
         self._shared: set[int] = set()
         # The living tables that may share blocks, including this one. If it is None, `_shared` is empty.
@@ -106,11 +134,11 @@ class Table:
     def get(self, key: bytes) -> bytes | None:
         return self._blocks[bisect_right(self._lows, key) - 1].get(key)
 
-    def locate(self, key: bytes) -> Block:
+    def locate(self, key: bytes) -> StoredBlock:
         """Returns the block for `key`. It is valid for `store` only until the next change."""
         return self._blocks[bisect_right(self._lows, key) - 1]
 
-    def store(self, block: Block, key: bytes, old: bytes | None, new: bytes) -> None:
+    def store(self, block: StoredBlock, key: bytes, old: bytes | None, new: bytes) -> None:
         """Writes `key` into `block = locate(key)`, where `old = block.get(key)`.
 
         A write has to read the old value first, so this saves it the second search that `set` would make.
@@ -121,13 +149,18 @@ class Table:
         if self._shared and id(block) in self._shared:
             block = self._unshare(key)
         if old is not None:
-            self.bytes += len(new) - len(old)
+            growth = len(new) - len(old)
         else:
             if len(block) >= BLOCK_KEYS_MAX:
                 block = self._split(key)
             self.count += 1
-            self.bytes += len(key) + len(new)
+            growth = len(key) + len(new)
         block[key] = new
+        block.size_bytes += growth
+        self.bytes += growth
+        if self._weights is not None:
+            weigh = self._weights.of_one
+            block.weight += weigh(new) if old is None else weigh(new) - weigh(old)
         if self._changes is not None:
             self._changes += (key, new)
 
@@ -150,12 +183,16 @@ class Table:
         if self._changes is not None:
             self._changes += (key, _ABSENT)
         self.count -= 1
-        self.bytes -= len(key) + len(old)
+        size = len(key) + len(old)
+        block.size_bytes -= size
+        self.bytes -= size
+        if self._weights is not None:
+            block.weight -= self._weights.of_one(old)
         if len(block) < _BLOCK_KEYS_LOW and len(self._blocks) > 1:
             self._merge(key)
         return old
 
-    def _unshare(self, key: bytes) -> Block:
+    def _unshare(self, key: bytes) -> StoredBlock:
         """Returns the block for `key`, which no other table holds afterwards."""
         at = bisect_right(self._lows, key) - 1
         block = self._blocks[at]
@@ -163,10 +200,10 @@ class Table:
             self._family, self._shared = None, set()
         elif id(block) in self._shared:
             self._shared.remove(id(block))
-            block = self._blocks[at] = untracked(block.copy())
+            block = self._blocks[at] = new_block(block, block.size_bytes, block.weight)
         return block
 
-    def _split(self, key: bytes) -> Block:
+    def _split(self, key: bytes) -> StoredBlock:
         """Splits the full block of `key`. Returns the half that takes the key."""
         at = bisect_right(self._lows, key) - 1
         block = self._blocks[at]
@@ -174,14 +211,26 @@ class Table:
         if key > keys[-1]:
             # Ascending keys (time stamps, sequences, a sorted import) leave full blocks behind, not halves.
             self._lows.insert(at + 1, key)
-            self._blocks.insert(at + 1, untracked({}))
+            self._blocks.insert(at + 1, new_block())
             return self._blocks[at + 1]
         half = len(keys) // 2
         middle = keys[half]
-        self._blocks[at] = untracked({lower: block[lower] for lower in keys[:half]})
-        self._blocks.insert(at + 1, untracked({upper: block[upper] for upper in keys[half:]}))
+        lower = self._select(block, keys[:half])
+        upper = {higher: block[higher] for higher in keys[half:]}
+        self._blocks[at : at + 1] = lower, _remainder(upper, block, lower)
         self._lows.insert(at + 1, middle)
         return self._blocks[at] if key < middle else self._blocks[at + 1]
+
+    def _select(self, block: Block, keys: Iterable[bytes]) -> StoredBlock:
+        """Returns a new block with these pairs of another."""
+        return self._measure(new_block({key: block[key] for key in keys}))
+
+    def _measure(self, block: StoredBlock) -> StoredBlock:
+        """Sets the totals of a block that was filled directly, and returns it."""
+        block.size_bytes = sum(map(len, block)) + sum(map(len, block.values()))
+        if self._weights is not None:
+            block.weight = self._weights.of_all(block.values())
+        return block
 
     def _merge(self, key: bytes) -> None:
         """Joins the block of `key` with a neighbour, if one is empty or both fit into half a block."""
@@ -190,7 +239,8 @@ class Table:
             if 0 <= left < len(self._blocks) - 1:
                 first, second = self._blocks[left], self._blocks[left + 1]
                 if not first or not second or len(first) + len(second) <= _BLOCK_KEYS_HALF:
-                    self._blocks[left : left + 2] = [untracked({**first, **second})]
+                    size, weight = first.size_bytes + second.size_bytes, first.weight + second.weight
+                    self._blocks[left : left + 2] = [new_block(first | second, size, weight)]
                     del self._lows[left + 1]
                     return
 
@@ -287,45 +337,50 @@ class Table:
         size = sum(map(len, values))
         return size if self.extra_bytes is None else size + sum(map(self.extra_bytes, values))
 
-    def delete_first(self, start: bytes, end: bytes | None, count: int) -> tuple[list[bytes], list[bytes]]:
-        """Deletes the first `count` keys in [start, end). Returns them, in order, and their values.
+    def delete_first(self, start: bytes, end: bytes | None, count: int) -> list[tuple[bytes, StoredBlock]]:
+        """Deletes the first `count` keys in [start, end), which is not recorded in the list of changes.
 
-        A block that loses all its keys is detached unchanged, so it needs no copy even if it is shared.
+        Returns the deleted pairs in ascending blocks, each with its lowest possible key. None is empty, and
+        they are read only: a block that loses all its keys is detached as it is, and a copy of the table may
+        still hold it. So only the first and the last block cost anything for each key.
         """
-        keys: list[bytes] = []
-        values: list[bytes] = []
-        at = bisect_right(self._lows, start) - 1
-        while len(keys) < count and self._begins_below(at, end):
-            block = self._blocks[at]
-            removed = self._slice(at, start, end).sorted_keys()[: count - len(keys)]
-            olds = list(map(block.__getitem__, removed))
-            keys += removed
-            values += olds
-            self._note_deletions(removed, olds)
-            if len(removed) == len(block):
-                self._shared.discard(id(block))
-                del self._blocks[at], self._lows[at]
-            else:
-                block = self._unshare(self._lows[at])
-                for key in removed:
-                    del block[key]
-                at += 1
-        if not self._blocks:
-            self._blocks, self._lows = [{}], [b""]
-        self._lows[0] = b""  # in case the first block was detached
-        return keys, values
+        lows, blocks = self._lows, self._blocks
+        deleted: list[tuple[bytes, StoredBlock]] = []
+        kept: list[int] = []  # the positions of the blocks that still have keys
+        first = at = bisect_right(lows, start) - 1
+        while count > 0 and self._begins_below(at, end):
+            block, block_slice = blocks[at], self._slice(at, start, end)
+            if not block_slice.is_whole or len(block) > count:
+                block = self._take_out(at, block_slice.sorted_keys()[:count])
+                if blocks[at]:
+                    kept.append(at)
+            if block:
+                deleted.append((max(start, lows[at]), block))
+                self._note_deletion(block)
+                count -= len(block)
+            at += 1
+        blocks[first:at] = [blocks[position] for position in kept]
+        lows[first:at] = [lows[position] for position in kept]
+        if not blocks:
+            blocks.append(new_block())
+        lows[:1] = [b""]  # in case the first block was detached
+        return deleted
 
-    def _note_deletions(self, keys: list[bytes], olds: list[bytes]) -> None:
-        """Updates everything but the blocks: the views, the list of changes, and the totals."""
+    def _take_out(self, at: int, keys: list[bytes]) -> StoredBlock:
+        """Moves these keys from block `at` into a new one. It replaces that block, which may be shared."""
+        block = self._blocks[at]
+        taken = self._select(block, keys)
+        rest = self._blocks[at] = _remainder(block, block, taken)
+        for key in keys:
+            del rest[key]
+        return taken
+
+    def _note_deletion(self, block: StoredBlock) -> None:
         for view in self._views:
-            for key, old in zip(keys, olds, strict=True):
+            for key, old in block.items():
                 view.keep_old(key, old)
-        if self._changes is not None:
-            deletions = [_ABSENT] * (2 * len(keys))
-            deletions[::2] = keys  # Keys and values alternate in the list of changes.
-            self._changes += deletions
-        self.count -= len(keys)
-        self.bytes -= sum(map(len, keys)) + sum(map(len, olds))
+        self.count -= len(block)
+        self.bytes -= block.size_bytes
 
     def first_if_added_in_order(self) -> tuple[bytes, bytes] | None:
         """Returns the smallest key and its value, in a table whose keys were added in ascending order.
@@ -346,24 +401,26 @@ class Table:
         assert not self._views
         if not all(values):
             raise ValueError("a value is empty or missing")
-        self._unshare(self._lows[-1])
+        last = len(self._blocks) - 1
+        size_before = self._unshare(self._lows[last]).size_bytes
         append_sorted(self._lows, self._blocks, keys, values)
         self.count += len(keys)
-        self.bytes += sum(map(len, keys)) + sum(map(len, values))
+        self.bytes += sum(self._measure(block).size_bytes for block in self._blocks[last:]) - size_before
 
-    def adopt(self, lows: list[bytes], blocks: list[Block], size_bytes: int) -> None:
+    def adopt(self, lows: list[bytes], blocks: list[StoredBlock]) -> None:
         """Loads this empty table with blocks that `append_sorted` has built, and takes ownership of them."""
         assert not self.count
         self._lows, self._blocks = lows, blocks
-        self.count, self.bytes = sum(map(len, blocks)), size_bytes
+        self.count = sum(map(len, blocks))
+        self.bytes = sum(self._measure(block).size_bytes for block in blocks)
 
     def copy_from(self, other: Table) -> None:
         """Fills this empty table with the pairs of another. Call it on the thread that changes the other."""
         self._lows, self._blocks = list(other._lows), other._share_with(self)
         self.count, self.bytes = other.count, other.bytes
-        self.extra_bytes = other.extra_bytes
+        self.extra_bytes, self._weights = other.extra_bytes, other._weights
 
-    def _share_with(self, copy: Table) -> list[Block]:
+    def _share_with(self, copy: Table) -> list[StoredBlock]:
         """Marks every block as shared on both sides, and returns the list of blocks for `copy`."""
         if self._family is None:
             self._family = WeakSet([self])
@@ -399,7 +456,7 @@ class Table:
         This is not recorded as a change, and no view may be open."""
         while self._blocks:
             self._blocks.pop()
-        self._blocks, self._lows = [{}], [b""]
+        self._blocks, self._lows = [new_block()], [b""]
         self.count = self.bytes = 0
 
     def drop_blocks_below(self, bound: bytes) -> None:
@@ -408,7 +465,7 @@ class Table:
         passed = bisect_right(self._lows, bound) - 1
         for block in self._blocks[:passed]:
             self.count -= len(block)
-            self.bytes -= sum(map(len, block)) + sum(map(len, block.values()))
+            self.bytes -= block.size_bytes
         del self._blocks[:passed], self._lows[:passed]
         self._lows[0] = b""
 
@@ -500,11 +557,24 @@ class TableView:
             self._kept.store(block, key, None, _ABSENT if old is None else old)
 
 
+def new_block(
+    pairs: Block | Iterable[tuple[bytes, bytes]] = (), size_bytes: int = 0, weight: int = 0
+) -> StoredBlock:
+    block = StoredBlock(pairs)
+    block.size_bytes, block.weight = size_bytes, weight
+    return untracked(block)
+
+
+def _remainder(pairs: Block, whole: StoredBlock, part: StoredBlock) -> StoredBlock:
+    """Returns a block of `pairs`, with the totals that remain of `whole` without `part`."""
+    return new_block(pairs, whole.size_bytes - part.size_bytes, whole.weight - part.weight)
+
+
 def append_sorted(
-    lows: list[bytes], blocks: list[Block], keys: Sequence[bytes], values: Sequence[bytes]
+    lows: list[bytes], blocks: list[StoredBlock], keys: Sequence[bytes], values: Sequence[bytes]
 ) -> None:
-    """Fills up the last block, and adds new ones for the other pairs. Raises ValueError unless the keys
-    ascend from those in the blocks, and each has a value."""
+    """Fills up the last block, and adds new ones for the other pairs, but leaves their totals to the
+    table. Raises ValueError unless the keys ascend from those in the blocks, and each has a value."""
     if not keys:
         return
     last = blocks[-1]
@@ -518,7 +588,7 @@ def append_sorted(
     for begin in range(room, len(keys), _BLOCK_KEYS_LOADED):
         part = slice(begin, begin + _BLOCK_KEYS_LOADED)
         lows.append(keys[begin])
-        blocks.append(untracked(dict(zip(keys[part], values[part], strict=True))))
+        blocks.append(new_block(zip(keys[part], values[part], strict=True)))
 
 
 def _count_below(bound: bytes, block: Block) -> int:

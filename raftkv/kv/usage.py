@@ -14,8 +14,8 @@ from heapq import heappush, heappushpop
 from itertools import groupby
 from typing import Final, Literal
 
-from raftkv.kv.record import Key, Record, total_value_length, value_length
-from raftkv.kv.table import Block, Table
+from raftkv.kv.record import HEAD_BYTES, Key, Record, may_have_flags, total_value_length, value_length
+from raftkv.kv.table import Block, StoredBlock, Table
 
 _SLASH: Final = b"/"
 
@@ -35,14 +35,21 @@ class Usage:
 
 
 def usage_of(keys: Collection[Key], records: Collection[Record]) -> Usage:
-    """Measures a block or a run of keys, mostly without a loop in Python."""
+    """Measures these keys, mostly without a loop in Python."""
     return Usage(len(keys), sum(map(len, keys)) + total_value_length(records))
+
+
+def usage_of_block(block: Block) -> Usage:
+    """Measures a block of a machine's items. The totals of a whole one usually tell, without its keys."""
+    if isinstance(block, StoredBlock) and not may_have_flags(block.weight):
+        return Usage(len(block), block.size_bytes - HEAD_BYTES * len(block) - block.weight)
+    return usage_of(block, block.values())
 
 
 def usage_within(items: Table, start: Key, end: Key | None) -> Usage:
     usage = Usage()
     for block in items.blocks(start, end):
-        usage.add(usage_of(block, block.values()))
+        usage.add(usage_of_block(block))
     return usage
 
 
@@ -67,7 +74,7 @@ class Breakdown:
     def add(self, block: Block) -> None:
         folder = self._only_folder_of(block)
         if folder is not None:
-            self._count(folder, usage_of(block, block.values()))
+            self._count(folder, usage_of_block(block))
             return
         for folder, group in groupby(sorted(block), self._folder_of):
             sizes = [len(key) + value_length(block[key]) for key in group]

@@ -132,9 +132,9 @@ class Feed:
                 return True
         return False
 
-    def overlaps(self, first: Key, last: Key) -> bool:
-        """Whether the feed may have a key from `first` to `last`, inclusive."""
-        return any(start <= last and (end is None or first < end) for start, end in self.ranges)
+    def overlaps(self, start: Key, end: Key | None) -> bool:
+        """Whether the feed may have a key in [start, end)."""
+        return any((end is None or low < end) and (high is None or start < high) for low, high in self.ranges)
 
     def forget(self) -> None:
         """Drops the cached batches. Call it when no watcher has anything to take."""

@@ -28,7 +28,7 @@ from typing import Final
 
 from raftkv.errors import Compacted, InternalError, NoLeader, RaftkvError
 from raftkv.kv.glob import Glob
-from raftkv.kv.history.history import Change, History, Segment
+from raftkv.kv.history.history import Change, History, RunSegment, Segment
 from raftkv.kv.machine import Machine
 from raftkv.kv.prefixes import beginning
 from raftkv.kv.record import Key
@@ -193,11 +193,13 @@ class Watches:
 
     def _wake_by_search(self, segments: Sequence[Segment], before: int) -> None:
         """Searches the changed keys once for each feed, which is faster if there are many keys."""
-        keys = sorted(chain.from_iterable(segment.keys for segment in segments if not segment.is_run))
+        keys = sorted(chain.from_iterable(each.keys for each in segments if not isinstance(each, RunSegment)))
         # Deleted ranges may have millions of keys, so only their ends count. A needless wake is harmless.
-        ends = sorted(segment.keys[at] for segment in segments if segment.is_run for at in (0, -1))
+        runs = [each.run for each in segments if isinstance(each, RunSegment)]
+        start, ends = min((run.start for run in runs), default=b""), [run.end for run in runs]
+        end = None if None in ends else max(filter(None, ends), default=b"")
         for feed in self._feeds.values():
-            if feed.has_any(keys) or (ends and feed.overlaps(ends[0], ends[-1])):
+            if feed.has_any(keys) or feed.overlaps(start, end):
                 self._wake(feed, before)
 
     def _wake_by_lookup(self, segments: Sequence[Segment]) -> None:

@@ -9,7 +9,7 @@ from raftkv.kv.operations.increment import NotANumber
 from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.record import Key, Record
-from raftkv.kv.table import Block
+from raftkv.kv.table import StoredBlock
 from raftkv.model import Result
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Multiply(KeyWrite, frozen=True, tag="m"):
         return cls(key, given["factor"], condition)
 
     def write(
-        self, machine: Machine, block: Block, old: Record | None, revision: int
+        self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
     ) -> Multiplied | NotANumber:
         if old is None or not record.value(old).isdigit():
             return NotANumber("only numbers can be multiplied")

@@ -15,6 +15,10 @@ From level 5 on, there are three more:
     "compaction" -> msgpack of the `_Compaction` that clients have requested
     "lasting"    -> msgpack [the `Window` for etcd's clients, whether it is in use]
 
+From level 8 on, there is one more:
+
+    "ranges"     -> the id of the cluster whose state hash takes deleted ranges instead of their keys
+
 Of all this, only the rises of the floor enter the state hash. A restored cluster has the same state as the
 old one, although it has another id and other leaders.
 
@@ -37,6 +41,7 @@ from raftkv.levels import WITH_LASTING_HISTORY
 
 _FLOOR, _WINDOW, _CLOCK, _GAPS, _CLUSTER = b"floor", b"window", b"clock", b"gaps", b"cluster"
 _COMPACTED, _LEVEL, _COMPACTION, _LASTING = b"compacted", b"level", b"compaction", b"lasting"
+_RANGES = b"ranges"
 _SHORT: Final = "short"  # in place of a cluster's id
 _COMPACTOR_MS = 86_400_000  # A client that has not compacted for a day is presumed to have stopped.
 _U64 = struct.Struct("<Q")
@@ -137,6 +142,17 @@ class Bounds:
     def cluster(self) -> str:
         """The id of the cluster that owns this state, or "" if it was never set."""
         return (self.table.get(_CLUSTER) or b"").decode()
+
+    def hash_ranges_in(self, cluster: str) -> None:
+        self.table.set(_RANGES, cluster.encode())
+
+    @property
+    def hashes_ranges(self) -> bool:
+        """Whether the state hash takes a deleted range instead of its keys (`WITH_HASHED_RANGES`).
+
+        This holds only in the cluster that has announced it. Release 0.4.0 may restore the state, and keeps
+        the row without knowing it. Its members must agree with upgraded ones until their own level rises."""
+        return self.table.get(_RANGES) == self.cluster.encode()
 
     def allow_short_revisions(self) -> None:
         """Tells the cluster that adopts this restored state that no other copy of it has long revisions.

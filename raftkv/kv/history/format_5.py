@@ -40,7 +40,6 @@ class Loader:
     def __init__(self, items: Table, history: History) -> None:
         self._items = items  # empty until `finish`
         self._draft = TableDraft()
-        self._size_bytes = 0  # of the keys and records in the draft
         self._history = history
         # The records that later changes will replace. With the key, all its changes can share one object.
         self._last: dict[Key, tuple[Key, Record]] = {}
@@ -49,7 +48,6 @@ class Loader:
         if not all(records):
             raise ValueError("a value is empty or missing")
         self._draft.extend(keys, records)
-        self._size_bytes += sum(map(len, keys)) + sum(map(len, records))
 
     def add_changes(self, positions: Sequence[bytes], records: Sequence[bytes]) -> None:
         try:
@@ -84,4 +82,4 @@ class Loader:
         self._history.append(revisions, [time for time, _, _ in heads], keys, olds, news)
 
     def finish(self) -> None:
-        self._draft.move_to(self._items, self._size_bytes)
+        self._draft.move_to(self._items)

@@ -30,7 +30,7 @@ from typing import Final
 from raftkv.kv.collector import release
 from raftkv.kv.history.history import History, Segment
 from raftkv.kv.record import HEAD_BYTES, Heads, Key, Record, mod_revision
-from raftkv.kv.table import Block, Table, TableView, append_sorted
+from raftkv.kv.table import Block, Table, TableView, append_sorted, new_block
 
 _POSITION: Final = struct.Struct(">QQII")
 _ABSENT: Final = 0
@@ -170,14 +170,12 @@ class Loader:
     def __init__(self, items: Table, history: History) -> None:
         self._items = items  # empty until `finish`
         self._draft = TableDraft()
-        self._size_bytes = 0  # of the keys and records in the draft
         self._history = history
         self._missing = 0  # the records that were left out, less those that were supplied so far
         # The current records of the keys that are not among the items. A later change must delete each.
         self._doomed: dict[Key, Record] = {}
 
     def add_items(self, keys: Sequence[Key], records: Sequence[Record]) -> None:
-        self._size_bytes += sum(map(len, keys)) + sum(map(len, records))
         if not all(records):
             self._missing += records.count(_IN_HISTORY)
             records = [stored or key for key, stored in zip(keys, records, strict=True)]
@@ -202,7 +200,7 @@ class Loader:
         olds: list[Record | None] = [None] * len(keys)
         news = list(records)
         doomed = self._doomed
-        count = size = 0  # the records that these changes supply, less those that they replace
+        count = 0  # the records that these changes supply, less those that they replace
         for at, block in enumerate(self._draft.locate_many(keys)):
             key, old_length, new = keys[at], old_lengths[at], news[at]
             held = block.get(key)  # the record from the key's previous change, or else the placeholder
@@ -210,7 +208,7 @@ class Loader:
                 block, held = doomed, doomed.pop(key, key)
             if old_length == _PREVIOUS:
                 olds[at] = held
-                count, size = count - 1, size - len(held)
+                count -= 1
             elif held != key:  # Any other change must find the key without a record.
                 raise ValueError("a change in the history does not follow from its key's previous record")
             else:
@@ -222,29 +220,28 @@ class Loader:
                     new = news[at] = new[old_length:]
             if len(new) >= HEAD_BYTES:  # `not is_gone(new)`
                 block[key] = new
-                count, size = count + 1, size + len(new)
+                count += 1
             elif block is not doomed:
                 block[key] = key  # The item was deleted, so it waits for its record again.
         self._missing -= count
-        self._size_bytes += size
         return keys, olds, news
 
     def finish(self) -> None:
         if self._missing or self._doomed:
             raise ValueError("the history does not end with the records that the items leave out")
-        self._draft.move_to(self._items, self._size_bytes)
+        self._draft.move_to(self._items)
 
 
 class TableDraft:
     """The blocks of a table that is still being loaded.
 
-    It has the layout of a `Table`, but no views, no copies and no total size. So its owner may replace values
+    It has the layout of a `Table`, but no views, no copies and no totals. So its owner may replace values
     directly in the blocks, which saves a call for each. Only `extend` may add keys.
     """
 
     def __init__(self) -> None:
         self._lows: list[bytes] = [b""]
-        self._blocks: list[Block] = [{}]
+        self._blocks = [new_block()]
 
     def __del__(self) -> None:
         """A load that was abandoned must not free millions of keys at once."""
@@ -259,7 +256,7 @@ class TableDraft:
         blocks, lows = self._blocks, self._lows
         return [blocks[bisect_right(lows, key) - 1] for key in keys]
 
-    def move_to(self, table: Table, size_bytes: int) -> None:
-        """Hands the pairs, which have this total size, to an empty table."""
-        table.adopt(self._lows, self._blocks, size_bytes)
-        self._lows, self._blocks = [b""], [{}]
+    def move_to(self, table: Table) -> None:
+        """Hands the pairs to an empty table."""
+        table.adopt(self._lows, self._blocks)
+        self._lows, self._blocks = [b""], [new_block()]

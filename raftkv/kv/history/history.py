@@ -22,12 +22,14 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 from itertools import accumulate, chain, repeat
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, overload
 
-from raftkv.kv.collector import untracked
+from raftkv.kv.collector import Releaser, untracked
 from raftkv.kv.history.bounds import Bounds, ClockMark, Window
 from raftkv.kv.history.changes import DELETED, Changed, Changes, DeletedRun, is_gone
 from raftkv.kv.record import Key, Record
@@ -174,14 +176,26 @@ class History(Bounds):
 
     def _absorb_runs(self, log_time_ms: int) -> None:
         """Adds the changes of an entry that has deleted a range. A long run becomes a segment as it is."""
+        releasers: defaultdict[int, Releaser] = defaultdict(Releaser)  # A revision is dropped as a whole.
+
+        @cache  # Runs of equal length share these columns, which would take 24 bytes for each key.
+        def constants(revision: int, count: int) -> tuple[array[int], array[int], Sequence[Record]]:
+            return (
+                array("Q", [revision]) * count,
+                array("Q", [log_time_ms]) * count,
+                untracked((DELETED,) * count),
+            )
+
         for piece in self.new.pieces():
             if not isinstance(piece, DeletedRun):
                 self._absorb(piece, log_time_ms)
-            elif len(piece.keys) < SEGMENT_CHANGES // 2:  # Many small segments would slow readers down.
+            elif piece.count < SEGMENT_CHANGES // 2:  # Many small segments would slow readers down.
                 self._absorb(list(piece.changes()), log_time_ms)
             else:
                 self._seal_tail()
-                segment = Segment.of_run(piece, log_time_ms)
+                segment = RunSegment(
+                    piece, releasers[piece.revision], *constants(piece.revision, piece.count)
+                )
                 self._segments.insert(-1, segment)
                 self._count += len(segment.keys)
                 self._bytes += segment.bytes
@@ -344,22 +358,6 @@ class Segment:
         self._order: Sequence[int] = ()  # the position of each of the sorted keys
         self._growth: Sequence[int] = ()  # at n, the `growth` from the first n changes in that order
 
-    @classmethod
-    def of_run(cls, run: DeletedRun, log_time_ms: int) -> Segment:
-        """Returns a sealed segment for deleted keys. They ascend, so they are their own index."""
-        count = len(run.keys)
-        revisions, times = array("Q", [run.revision]) * count, array("Q", [log_time_ms]) * count
-        segment = cls(revisions, times, run.keys, run.olds, (DELETED,) * count)
-        segment.bytes = run.bytes + OVERHEAD_BYTES * count
-        segment.seal()
-        segment._sorted_keys, segment._order = segment.keys, range(count)
-        return segment
-
-    @property
-    def is_run(self) -> bool:
-        """Whether it is part of a deleted range, so that its keys ascend."""
-        return self._sorted_keys is self.keys
-
     def add(self, change: Changed, log_time_ms: int) -> int:
         """Appends one change to a segment that is not sealed. Returns its `_size_of`."""
         assert isinstance(self.keys, list)
@@ -469,6 +467,74 @@ class Segment:
         if self.sealed:
             rest.seal()
         return rest
+
+
+class RunSegment(Segment):
+    """A sealed segment for a part of a deleted range. Its keys ascend, so they are their own index. They are
+    not even sorted for a reader whose range has all of them or none.
+
+    A slow reader may be the last to hold millions of deleted keys, so the `releaser` frees them.
+    """
+
+    __slots__ = ("_releaser", "run")
+
+    def __init__(
+        self,
+        run: DeletedRun,
+        releaser: Releaser,
+        revisions: array[int],
+        times: array[int],
+        news: Sequence[Record],
+    ) -> None:
+        keys, olds = _LazyColumn(run.count, lambda: run.keys), _LazyColumn(run.count, lambda: run.olds)
+        super().__init__(revisions, times, keys, olds, news)
+        self.run = run
+        self.bytes = run.bytes + OVERHEAD_BYTES * run.count
+        self.sealed = True
+        self._order = range(run.count)
+        self._releaser = releaser
+        releaser.add(run, run.count)
+
+    def may_have(self, start: Key, end: Key | None) -> bool:
+        first, stop = self._span(start, end)
+        return first < stop
+
+    def growth(self, start: Key, end: Key | None) -> int:
+        first, stop = self._span(start, end)
+        return first - stop
+
+    def _span(self, start: Key, end: Key | None) -> tuple[int, int]:
+        if not self.run.overlaps(start, end):
+            return 0, 0
+        if self.run.lies_within(start, end):
+            return 0, self.run.count
+        return super()._span(start, end)
+
+    def _sort(self) -> Sequence[Key]:
+        return self.run.keys
+
+
+class _LazyColumn(Sequence[bytes]):
+    """A column that knows its length, and calls `read` for anything else."""
+
+    __slots__ = ("_count", "_read")
+
+    def __init__(self, count: int, read: Callable[[], Sequence[bytes]]) -> None:
+        self._count = count
+        self._read = read
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._read())
+
+    @overload
+    def __getitem__(self, at: int) -> bytes: ...
+    @overload
+    def __getitem__(self, at: slice) -> Sequence[bytes]: ...
+    def __getitem__(self, at: int | slice) -> bytes | Sequence[bytes]:
+        return self._read()[at]
 
 
 def _size_of(keys: Sequence[Key], olds: Sequence[Record | None], news: Sequence[Record]) -> int:

@@ -20,7 +20,7 @@ from raftkv.kv.operations.operation import (
 )
 from raftkv.kv.operations.parameter import VALUE, Parameter
 from raftkv.kv.record import Key, Record
-from raftkv.kv.table import Block
+from raftkv.kv.table import StoredBlock
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
 
 
@@ -56,7 +56,7 @@ class Append(KeyWrite, frozen=True, tag="a"):
         return cls(key, given["value"], settings.value_bytes_max, given["content_type"], condition)
 
     def write(
-        self, machine: Machine, block: Block, old: Record | None, revision: int
+        self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
     ) -> Appended | ResultTooLarge:
         size = len(self.value) + (0 if old is None else record.value_length(old))
         if size > self.value_bytes_max:

@@ -25,7 +25,7 @@ from raftkv.kv.operations.operation import (
 from raftkv.kv.operations.parameter import PREV, Parameter
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Items, Key, Record
-from raftkv.kv.table import Block
+from raftkv.kv.table import StoredBlock
 from raftkv.levels import WITH_RANGES, WITH_UNLIMITED_KEYS
 from raftkv.model import Item, Result
 
@@ -65,7 +65,7 @@ class Delete(KeyWrite, frozen=True, tag="d"):
     def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Self:
         return cls(key, condition, given["prev"])
 
-    def write(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Deleted:
+    def write(self, machine: Machine, block: StoredBlock, old: Record | None, revision: int) -> Deleted:
         if old is None:
             return Deleted(machine.revision, 0)
         machine.remove(self.key, revision)
@@ -123,7 +123,7 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
     def apply(self, machine: Machine, revision: int) -> RangeDeleted:
         limit = self._keys_max(machine)
         runs = machine.remove_range(self.start, self.end, limit, revision)
-        deleted = sum(len(run.keys) for run in runs)
+        deleted = sum(run.count for run in runs)
         more = deleted >= limit and any(machine.items.blocks(self.start, self.end))
         keys: list[Key] = []
         olds: list[Record] = []

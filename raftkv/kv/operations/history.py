@@ -51,13 +51,17 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
     """Replaces `KeepHistory` from level 5 on. `lasting` is the window for etcd's clients, if that differs.
 
     `cluster_level` becomes `Machine.level`. Leaders leave it at its default, even in a cluster of a higher
-    level, because no later level has changed how an existing command is applied.
+    level, because no later level has changed the result of an existing command.
+
+    From level 8 on, `hashes_ranges_in` is the cluster's id: see `Bounds.hashes_ranges`. Earlier releases skip
+    that field, so they can still restore the log.
     """
 
     since: ClassVar[int] = WITH_ANNOUNCEMENTS
 
     lasting: Window | None = None
     cluster_level: int = WITH_ANNOUNCEMENTS
+    hashes_ranges_in: str = ""
 
     def apply(self, machine: Machine, revision: int) -> HistoryKept:
         kept = super().apply(machine, revision)
@@ -67,6 +71,8 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
             # Renewals were not logged before, so all leases restart when the level first allows that.
             since_ms = history.leases_since_ms if history.level >= WITH_LOGGED_LEASES else machine.log_time_ms
             history.set_level(self.cluster_level, since_ms)
+        if self.hashes_ranges_in:
+            history.hash_ranges_in(self.hashes_ranges_in)
         return kept
 
 

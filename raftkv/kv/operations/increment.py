@@ -10,7 +10,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings, references
 from raftkv.kv.operations.parameter import INTEGER_MAX, INTEGER_MIN, Parameter
 from raftkv.kv.record import Key, Record
-from raftkv.kv.table import Block
+from raftkv.kv.table import StoredBlock
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
 
 DIGITS_MAX = len(str(INTEGER_MIN))  # of a sum, with its sign
@@ -48,7 +48,7 @@ class Increment(KeyWrite, frozen=True, tag="i"):
         return cls(key, given["by"], condition)
 
     def write(
-        self, machine: Machine, block: Block, old: Record | None, revision: int
+        self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
     ) -> Incremented | NotANumber:
         current = 0
         if old is not None:

@@ -18,7 +18,7 @@ from raftkv.kv.operations.operation import ClusterOperation, Idempotency, Operat
 from raftkv.kv.operations.put import LeasedPut, Written
 from raftkv.kv.quotas import WriteRefused
 from raftkv.kv.record import Key, Record
-from raftkv.kv.table import Block
+from raftkv.kv.table import StoredBlock
 from raftkv.levels import WITH_LOCK_CLAIMS, WITH_QUOTAS, WITH_REPEATABLE_CLAIMS
 from raftkv.model import Refused
 
@@ -36,7 +36,9 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
     waiter: bytes = NO_WAITER
     replaces: bool = False
 
-    def write(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Written | Refused:
+    def write(
+        self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
+    ) -> Written | Refused:
         if not self.lease:
             return LeaseRefused("missing")
         if not self.ttl_ms or machine.leases.renew(self.lease, machine.log_time_ms):
@@ -53,7 +55,9 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
     def _grant(self) -> GrantLease:
         return GrantLease(self.ttl_ms, self.lease)
 
-    def _claim(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Written | Refused:
+    def _claim(
+        self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
+    ) -> Written | Refused:
         result: Written | Refused = Written(machine.revision, created=False)
         if old is None:
             result = super().write(machine, block, old, revision)
@@ -87,7 +91,9 @@ class RepeatableClaim(ClaimLock, frozen=True, tag="Lr"):
 
     since: ClassVar[int] = WITH_REPEATABLE_CLAIMS
 
-    def write(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Written | Refused:
+    def write(
+        self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
+    ) -> Written | Refused:
         is_repeated = machine.leases.waiter(self.lease, self.key) == self.waiter
         result = super().write(machine, block, old, revision)
         if is_repeated:

@@ -26,7 +26,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.quotas import WriteRefused
 from raftkv.kv.record import Key, Record
-from raftkv.kv.table import Block
+from raftkv.kv.table import StoredBlock
 from raftkv.kv.tokens import Token
 from raftkv.levels import FIRST_LEVEL, WITH_UNLIMITED_KEYS
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
@@ -300,7 +300,7 @@ class KeyWrite(KeyOperation, frozen=True):
         except WriteRefused as refused:
             return refused.result
 
-    def write(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Result:
+    def write(self, machine: Machine, block: StoredBlock, old: Record | None, revision: int) -> Result:
         """Does the write once the condition holds. `old` is the key's record, or None if it is absent.
         `block` is for `Machine.write`, which may refuse. So change nothing else before calling that.
         """

@@ -12,7 +12,7 @@ from raftkv.kv.operations.leases import refusal
 from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings, size_of
 from raftkv.kv.operations.parameter import LEASE, PREV, TTL, VALUE, Parameter
 from raftkv.kv.record import Key, Record
-from raftkv.kv.table import Block
+from raftkv.kv.table import StoredBlock
 from raftkv.levels import WITH_LEASES
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Refused, Result
 
@@ -48,7 +48,9 @@ class Put(KeyWrite, frozen=True, tag="p"):
             raise BadRequest("ttl and lease: cannot be combined")
         return LeasedPut(key, value, content_type, condition, given["prev"], lease=lease, ttl_ms=ttl_ms)
 
-    def write(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Written | Refused:
+    def write(
+        self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
+    ) -> Written | Refused:
         # This is `record.successor`, spelled out to save the most common write a call.
         key = self.key
         if old is None:
@@ -77,7 +79,9 @@ class LeasedPut(Put, frozen=True, tag="P"):
     lease: int = 0
     ttl_ms: int = 0
 
-    def write(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Written | Refused:
+    def write(
+        self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
+    ) -> Written | Refused:
         refused = refusal(machine, self.lease)
         if refused is not None:
             return refused

@@ -20,7 +20,7 @@ from raftkv.kv.operations.operation import (
 from raftkv.kv.operations.parameter import LEASE, TTL, Parameter
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Key, Record
-from raftkv.kv.table import Block
+from raftkv.kv.table import StoredBlock
 from raftkv.levels import WITH_LEASES
 from raftkv.model import Result
 
@@ -49,7 +49,7 @@ class Touch(KeyWrite, frozen=True, tag="u"):
         return cls(key, given["lease"], given["ttl"], condition)
 
     def write(
-        self, machine: Machine, block: Block, old: Record | None, revision: int
+        self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
     ) -> Written | PreconditionFailed | LeaseRefused:
         if old is None:
             return PreconditionFailed(current=0)

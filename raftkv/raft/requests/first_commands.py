@@ -15,7 +15,7 @@ from typing import Final
 from raftkv.kv.command import encode
 from raftkv.kv.history.bounds import Window
 from raftkv.kv.operations import Adopt, BeginTerm, Command, EndLease, KeepHistory
-from raftkv.levels import WITH_HISTORY, WITH_LOGGED_LEASES
+from raftkv.levels import WITH_HASHED_RANGES, WITH_HISTORY, WITH_LOGGED_LEASES
 from raftkv.raft.applier import Applier
 from raftkv.raft.core.core import Core
 from raftkv.raft.engine_setup import EngineSettings
@@ -84,8 +84,10 @@ class FirstCommands:
         return limited(self._window), None if self._lasting is None else limited(self._lasting)
 
     def membership_changed(self) -> None:
-        """Appends the first commands again if an upgrade has just made `BeginTerm` available."""
-        if self._core.leading and self._level < WITH_LOGGED_LEASES <= self._core.committed_membership.level:
+        """Appends the first commands again if an upgrade has just changed them."""
+        level = self._core.committed_membership.level
+        has_changed = any(self._level < each <= level for each in (WITH_LOGGED_LEASES, WITH_HASHED_RANGES))
+        if self._core.leading and has_changed:
             self.append()
 
     def entries(self, level: int, time_ms: int) -> Iterator[list[Command]]:
@@ -93,7 +95,8 @@ class FirstCommands:
         machine = self._applier.machine
         window, lasting = self._windows()
         if level >= WITH_LOGGED_LEASES:
-            yield [BeginTerm(*window, time_ms, lasting=lasting)]
+            hashes_ranges_in = self._cluster if level >= WITH_HASHED_RANGES else ""
+            yield [BeginTerm(*window, time_ms, lasting=lasting, hashes_ranges_in=hashes_ranges_in)]
         else:
             yield [KeepHistory(*window, time_ms)]
         if machine.history.cluster == self._cluster:

@@ -102,13 +102,13 @@ def test_a_collection_has_no_keys_to_walk_through_even_if_they_are_new() -> None
 
 def test_the_keys_of_a_deleted_range_are_hidden_from_the_collector_at_once() -> None:
     runs = filled(2_000).remove_range(b"", None, 2_000, 2_001)
-    assert {gc.is_tracked(column) for run in runs for column in (run.keys, run.olds)} == {False}
+    assert {gc.is_tracked(part) for run in runs for part in (run.keys, run.olds, *run.blocks)} == {False}
 
 
 def test_a_view_copies_no_block_for_a_change_in_another() -> None:
     items = filled(1_000).items
     view = items.view()
-    items.set(items.key_at(items.count - 1), b"new")
+    items.delete(items.key_at(items.count - 1))
     block_slice = view._first_old_slice(b"", None)
     assert block_slice.block is items.locate(b"")
     assert block_slice.is_whole

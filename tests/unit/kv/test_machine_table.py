@@ -35,6 +35,18 @@ def pairs(table: Table, start: bytes = b"", end: bytes | None = None) -> dict[by
     return dict(zip(keys, values, strict=True))
 
 
+def delete_first(
+    table: Table, start: bytes, end: bytes | None, count: int
+) -> tuple[list[bytes], list[bytes]]:
+    """Returns the deleted keys and values, and checks the bounds of their blocks."""
+    rows: list[tuple[bytes, bytes]] = []
+    for low, block in table.delete_first(start, end, count):
+        assert start <= low <= min(block)
+        assert not rows or rows[-1][0] < low
+        rows += sorted(block.items())
+    return [key for key, _ in rows], [value for _, value in rows]
+
+
 def is_needlessly_tracked(part: object) -> bool:
     """Python 3.14 tracks every dict, even an empty one."""
     return gc.is_tracked(part) and not (isinstance(part, dict) and gc.is_tracked({}))
@@ -50,6 +62,7 @@ def check_structure(table: Table) -> None:
         assert block or len(blocks) == 1
         assert all(low <= key and (high is None or key < high) for key in block)
         assert not is_needlessly_tracked(block)
+        assert block.size_bytes == sum(len(key) + len(value) for key, value in block.items())
     assert table.count == sum(map(len, blocks))
     assert table.bytes == sum(len(k) + len(v) for block in blocks for k, v in block.items())
 
@@ -92,7 +105,7 @@ def test_table_and_its_views_agree_with_a_dict(
             case ("delete first", bytes(low), high, int(count)):
                 assert high is None or isinstance(high, bytes)
                 doomed = sorted(k for k in model if k >= low and (high is None or k < high))[:count]
-                assert table.delete_first(low, high, count)[0] == doomed
+                assert delete_first(table, low, high, count)[0] == doomed
                 for key in doomed:
                     del model[key]
             case ("view", bytes(start), end):
@@ -131,7 +144,7 @@ def test_copies_never_see_each_others_changes(seed: int) -> None:
                 assert table.delete(key) == model.pop(key, None)
             case "range":
                 doomed = list(within)[:15]
-                assert table.delete_first(key, end, 15) == (doomed, [model.pop(k) for k in doomed])
+                assert delete_first(table, key, end, 15) == (doomed, [model.pop(k) for k in doomed])
             case "extend":
                 table.extend([b"9%03d" % step], [value])
                 model[b"9%03d" % step] = value
@@ -312,7 +325,7 @@ def test_page_cost_is_bounded_after_all_keys_are_deleted_under_a_view() -> None:
     for n in range(2_000):
         table.set(b"%04d" % n, b"old")
     view = table.view()
-    assert len(table.delete_first(b"", None, 5_000)[0]) == 2_000
+    assert len(delete_first(table, b"", None, 5_000)[0]) == 2_000
     for n in range(2_000):
         block_slice = view._first_old_slice(b"%04d" % n, None)
         assert len(block_slice.block) <= 2 * table_module.BLOCK_KEYS_MAX

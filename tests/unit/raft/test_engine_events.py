@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftkv.errors import NoLeader, NotLeader, ReleaseTooOld
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import DeleteRange, GrantLease, Put
-from raftkv.levels import FIRST_LEVEL, WITH_LOGGED_LEASES
+from raftkv.levels import FIRST_LEVEL, WITH_HASHED_RANGES, WITH_LOGGED_LEASES
 from raftkv.model import FOUNDED_INDEX, Member
 from raftkv.raft import applier
 from raftkv.raft.core.election_timer import Timing
@@ -201,6 +201,11 @@ def test_a_leader_logs_its_first_commands_again_only_when_the_level_changes_them
     solo.engine.maintain_members(lambda name: None, level=WITH_LOGGED_LEASES)
     solo.tick()
     assert solo.engine.machine.level == WITH_LOGGED_LEASES
+    for level in WITH_HASHED_RANGES - 1, WITH_HASHED_RANGES:
+        solo.engine.maintain_members(lambda name: None, level=level)
+        solo.tick()
+        assert solo.core.membership.level == level
+        assert solo.engine.machine.history.hashes_ranges == (level == WITH_HASHED_RANGES)
 
     last_index = solo.core.last_index
     solo.core.membership_is_new = True

@@ -25,7 +25,7 @@ from raftkv.kv.operations.operation import (
 from raftkv.kv.operations.put import LeasedPut, Put, Written
 from raftkv.kv.operations.values.base import ObjectsChanged, ReservationLost, ValueCommand
 from raftkv.kv.record import Key, Record
-from raftkv.kv.table import Block
+from raftkv.kv.table import StoredBlock
 from raftkv.levels import WITH_STORED_VALUES, WITH_UNIQUE_OBJECTS
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result, Unsigned
 
@@ -158,7 +158,7 @@ class PutReference(KeyWrite, frozen=True, tag="Vp"):
         )
 
     def write(
-        self, machine: Machine, block: Block, old: Record | None, revision: int
+        self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
     ) -> Written | LeaseRefused | ReservationLost:
         number, size = self.reference.object, self.reference.length
         if machine.objects.mode != "on" or not machine.objects.reservation(number, machine.log_time_ms):

@@ -1,0 +1,215 @@
+"""A range is deleted by block. That must change no result, and must not touch the keys of whole blocks."""
+
+from __future__ import annotations
+
+import random
+import threading
+from queue import SimpleQueue
+
+import pytest
+
+from raftkv.kv import collector, record, table
+from raftkv.kv.history import history
+from raftkv.kv.history.changes import DeletedRun
+from raftkv.kv.image import Section
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import (
+    Adopt,
+    BeginTerm,
+    Command,
+    Compact,
+    DeleteRange,
+    GrantLease,
+    LeasedPut,
+    Put,
+    RangeTransaction,
+    SetPrefixQuota,
+)
+from raftkv.kv.operations.operation import ALL_KEYS
+from raftkv.kv.operations.values import PutReference, ReserveObject, SetValueMode
+from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.quotas import PrefixQuota
+from raftkv.kv.usage import Usage
+from raftkv.levels import WITH_ANNOUNCEMENTS, WITH_HASHED_RANGES
+from raftkv.model import Reference, Result
+from tests.releases.random_log import Commands
+from tests.unit.kv.test_machine_table import SMALL_SIZES
+from tests.unit.snapshot_samples import reloaded
+
+EVERYTHING = DeleteRange(b"", None, ALL_KEYS)
+
+
+@pytest.fixture(autouse=True)
+def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, size in SMALL_SIZES.items():
+        monkeypatch.setattr(table, name, size)
+    monkeypatch.setattr(history, "SEGMENT_CHANGES", 12)
+
+
+@pytest.fixture
+def sorted_runs(monkeypatch: pytest.MonkeyPatch) -> list[DeletedRun]:
+    runs, sort = [], DeletedRun._sort
+    monkeypatch.setattr(DeletedRun, "_sort", lambda run: runs.append(run) or sort(run))
+    return runs
+
+
+def apply(machine: Machine, command: Command) -> Result:
+    result = machine.apply(machine.applied_index + 1, 0, command).result
+    machine.seal()
+    return result
+
+
+def started(level: int = WITH_HASHED_RANGES, *, keys: int = 0, changes: int = 10_000) -> Machine:
+    machine = Machine()
+    announced = "cluster" if level >= WITH_HASHED_RANGES else ""
+    apply(machine, BeginTerm(changes, 1 << 30, 1 << 30, 0, hashes_ranges_in=announced))
+    apply(machine, Adopt("cluster", 0))
+    for number in range(keys):
+        apply(machine, Put(b"k%03d" % number, b"value", "text/plain"))
+    return machine
+
+
+def contents(machine: Machine) -> list[tuple[Section, bytes, bytes]]:
+    """Returns the whole state except for how it hashes ranges."""
+    image, rows = machine.image(), []
+    while page := image.next_page():
+        rows += [
+            (page.section, *row) for row in zip(page.keys, page.records, strict=True) if row[0] != b"ranges"
+        ]
+    return rows
+
+
+def check_totals(machine: Machine) -> None:
+    for block in machine.items._blocks:
+        assert block.size_bytes == sum(len(key) + len(stored) for key, stored in block.items())
+        assert block.weight == sum(record.unpack_head(stored)[3] for stored in block.values())
+    for prefix, account in machine.quotas.accounts.items():
+        keys, records, _ = machine.items.read(prefix, prefix_end(prefix), ALL_KEYS)
+        assert account.used == Usage(len(keys), sum(map(len, keys)) + sum(map(record.value_length, records)))
+    leased = [(item.lease, item.key) for item in machine.scan(b"", None, ALL_KEYS) if item.lease]
+    assert sorted(leased) == [
+        (each.id, key) for each in machine.leases for key in machine.leases.keys_of(each.id)
+    ]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_only_the_hash_depends_on_the_level_and_nothing_on_the_blocks(seed: int) -> None:
+    rng = random.Random(seed)
+    commands, changes = Commands(rng), rng.choice((30, 10_000))
+    older, machine, replica = (
+        started(level, changes=changes)
+        for level in (WITH_ANNOUNCEMENTS, WITH_HASHED_RANGES, WITH_HASHED_RANGES)
+    )
+    for _ in range(80):
+        commands.revision = machine.revision
+        quota = SetPrefixQuota(commands.key()[: rng.randrange(3)], PrefixQuota(keys=rng.choice((5, 60, 100))))
+        command = quota if rng.random() < 0.05 else commands.command()
+        assert apply(machine, command) == apply(replica, command) == apply(older, command)
+        assert machine.state() == replica.state()
+        check_totals(machine)
+        if rng.random() < 0.1:
+            assert contents(machine) == contents(replica) == contents(older)
+            machine, replica = machine.copy(), reloaded(replica)
+            check_totals(replica)
+
+
+def test_a_range_is_hashed_as_its_keys_only_below_the_level() -> None:
+    def hash_after(level: int, end: bytes | None) -> bytes:
+        machine = started(level, keys=30)
+        apply(machine, DeleteRange(b"k", end, ALL_KEYS))
+        return machine.state_hash
+
+    assert hash_after(WITH_ANNOUNCEMENTS, b"l") == hash_after(WITH_ANNOUNCEMENTS, None)
+    assert hash_after(WITH_HASHED_RANGES, b"l") != hash_after(WITH_HASHED_RANGES, None)
+
+
+def test_a_restored_cluster_hashes_keys_until_it_announces_ranges_itself() -> None:
+    """It may have members of an earlier release."""
+    machine = reloaded(started())
+    assert machine.history.hashes_ranges
+    apply(machine, BeginTerm(100, 1 << 30, 1 << 30, 0))
+    apply(machine, Adopt("restored", 0))
+    assert not machine.history.hashes_ranges
+    apply(machine, BeginTerm(100, 1 << 30, 1 << 30, 0, hashes_ranges_in="restored"))
+    assert machine.history.hashes_ranges
+
+
+@pytest.mark.parametrize("damage", ["a lost key", "a longer value"])
+def test_the_hash_of_a_range_shows_that_a_replica_differs(damage: str) -> None:
+    sound, damaged = started(keys=30), started(keys=30)
+    damaged.items._changes = None
+    if damage == "a lost key":
+        damaged.items.delete(b"k015")
+    else:
+        damaged.items.set(b"k015", damaged.lookup(b"k015") + b"!")
+    assert sound.state_hash == damaged.state_hash
+    for machine in sound, damaged:
+        apply(machine, EVERYTHING)
+    assert sound.state_hash != damaged.state_hash
+
+
+@pytest.mark.parametrize("command", [EVERYTHING, RangeTransaction((), (EVERYTHING, Put(b"k100", b"")), ())])
+def test_a_delete_sorts_only_the_runs_that_are_read(command: Command, sorted_runs: list[DeletedRun]) -> None:
+    machine = started()
+    apply(machine, SetValueMode("on"))
+    number = apply(machine, ReserveObject(1_000, 60_000)).object
+    for write in (
+        GrantLease(1_000, 7),
+        SetPrefixQuota(b"", PrefixQuota(keys=1_000)),
+        *(Put(b"k%03d" % each, b"value", "text/plain") for each in range(320)),
+        LeasedPut(b"k050", b"", lease=7),
+        PutReference(b"k200", Reference(number, 0, 1_000, bytes(32), large=True)),
+    ):
+        assert not apply(machine, write).failed
+    before = machine.revision
+    assert machine.objects.live_bytes == 1_000
+
+    apply(machine, command)
+    check_totals(machine)
+    assert machine.objects.live_bytes == 0
+    assert len(sorted_runs) == (0 if command is EVERYTHING else 1)  # the run with the key that is put again
+
+    sorted_runs.clear()
+    segments = list(machine.history.after(before))
+    assert sum(segment.growth(b"", None) for segment in segments) == machine.keys - 320
+    assert not any(segment.may_have(b"k3000", b"k3001") for segment in segments)
+    assert [segment.keys[at] for segment in segments for at in segment.within(b"k300", b"k301")] == [b"k300"]
+    assert len(sorted_runs) == 1
+
+
+def test_writes_after_a_delete_change_neither_the_history_nor_a_copy() -> None:
+    machine = started(keys=100)
+    copy, before = machine.copy(), machine.revision
+    items = contents(copy)
+    apply(machine, DeleteRange(b"k003", b"k097", ALL_KEYS))
+    assert contents(copy) == items
+    olds = copy.items.read(b"k003", b"k097", ALL_KEYS).values
+    for each in machine, copy:
+        for number in range(100):
+            apply(each, Put(b"k%03d" % number, b"new"))
+    assert [old for segment in machine.history.after(before) for old in segment.olds][:94] == olds
+
+
+@pytest.mark.parametrize("keys", [32, 48])
+def test_only_a_large_deleted_range_is_freed_by_another_thread(
+    keys: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The last owner may be a reader on the event loop."""
+    monkeypatch.setattr(collector, "KEYS_FREED_AT_ONCE", 40)
+    freed_by: SimpleQueue[int] = SimpleQueue()
+
+    class Stored(bytes):
+        def __del__(self) -> None:
+            freed_by.put(threading.get_ident())
+
+    machine = started()
+    for number in range(keys):
+        machine.items.set(b"%03d" % number, Stored(record.pack(1, 1, 1, "text/plain", b"")))
+    apply(machine, EVERYTHING)
+    reader = list(machine.history.after(1))
+    assert len([old for segment in reader for old in segment.olds]) == keys
+    apply(machine, Compact(machine.revision))
+    machine.history.free_some()
+    assert freed_by.empty()
+    del reader
+    assert {freed_by.get(timeout=60) != threading.get_ident() for _ in range(keys)} == {keys > 40}
