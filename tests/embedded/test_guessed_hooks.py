@@ -15,7 +15,8 @@ from pysyncobj import SyncObjConsumer, replicated
 from raftkv.client import Client
 from raftkv.client.responses import Unavailable, transient
 from raftkv.objects import HookWarning, Replica, hook, replica
-from raftkv.objects.log import Entry, Log
+from raftkv.objects.log import Entry, Log, Rule
+from raftkv.objects.older.rules import Release
 from raftkv.objects.state.codec import Codec
 from tests.embedded.memory_store import MemoryStore
 from tests.seeds import seeds
@@ -239,38 +240,79 @@ async def deliveries(store: MemoryStore, *, hooks=None, declare=lambda function:
     return len(two.notes) - before
 
 
-ANNOUNCE = Codec().encode(["it", "announce_v0", (0,), {}])
-NOTE = Codec().encode(["it", "note_v0", ("sent",), {}])
+ANNOUNCE, SAME_ANNOUNCE = (Codec().encode(["it", "announce_v0", (news,), {}]) for news in (0, 1))
+NOTE, OTHER_NOTE = (Codec().encode(["it", "note_v0", (word,), {}]) for word in ("sent", "other"))
+HOOK_OF_0_3_0 = [[ANNOUNCE, NOTE], [NOTE]]
+
+
+def log_of(*calls: list[bytes], first: str = "first.0", **fields) -> list[Entry]:
+    """Returns an entry for each list of calls. `first` and `fields` are the id and the rest of the first."""
+    later = [Entry(1, f"token{number}.0", each) for number, each in enumerate(calls[1:])]
+    return [Entry(1, first, calls[0], **fields), *later]
+
+
+async def append_all(store: MemoryStore, entries: list[Entry]) -> None:
+    for number, entry in enumerate(entries):
+        await Log(store, "app").append(entry, min(number, 1))
+
+
 OLDER_LOGS = {
-    "0.3.0 with a hook's call": (Entry(1, "token.0", [ANNOUNCE, NOTE]), None, 2),
-    "0.3.0 with a checkpoint": (Entry(1, "token.0", [], starts_checkpoint=True), None, 2),
-    "chosen": (Entry(1, "token.0", [ANNOUNCE, NOTE]), True, 1),
-    "0.4.0 with a hook's call": (Entry(1, "token.0", [ANNOUNCE, NOTE], origins={1: "origin"}), None, 1),
-    "0.4.0 with a checkpoint": (Entry(1, "token~checkpoint.0", [ANNOUNCE, NOTE]), None, 1),
-    "no hook's call": (Entry(1, "token.0", [ANNOUNCE]), None, 1),
-    "a call that no hook can have made": (Entry(1, "token.0", [NOTE, ANNOUNCE]), None, 1),
+    "0.3.0 with a hook in two processes": (log_of(*HOOK_OF_0_3_0), None, 2),
+    "0.3.0 with a checkpoint": (log_of([], starts_checkpoint=True), None, 2),
+    "0.3.0 with a hook that ignores some news": (
+        log_of([SAME_ANNOUNCE, NOTE], [NOTE], [ANNOUNCE, ANNOUNCE]),
+        None,
+        2,
+    ),
+    "chosen": (log_of(*HOOK_OF_0_3_0), True, 1),
+    "0.4.0 with a hook's call": (log_of(*HOOK_OF_0_3_0, origins={1: "origin"}), None, 1),
+    "0.4.0 with a checkpoint": (log_of(*HOOK_OF_0_3_0, first="first~checkpoint.0"), None, 1),
+    "no hook's call": (log_of([ANNOUNCE]), None, 1),
+    "a call of the program itself": (log_of([ANNOUNCE], [NOTE]), None, 1),
+    "equal calls of one process": (log_of([ANNOUNCE], [NOTE, NOTE]), None, 1),
+    "different calls": (log_of([ANNOUNCE], [NOTE], [OTHER_NOTE]), None, 1),
+    "one call for each cause": (log_of([ANNOUNCE], [NOTE], [ANNOUNCE], [NOTE]), None, 1),
+    "a call that no hook can have made": (log_of([NOTE], *HOOK_OF_0_3_0), None, 1),
 }
 
 
-@pytest.mark.parametrize(("entry", "hooks", "count"), OLDER_LOGS.values(), ids=OLDER_LOGS)
-async def test_a_prefix_keeps_counting_as_its_release_did(store, monkeypatch, entry, hooks, count) -> None:
-    monkeypatch.setattr(replica, "SEGMENT_ENTRIES_MAX", 2)
+@pytest.mark.parametrize(("entries", "hooks", "count"), OLDER_LOGS.values(), ids=OLDER_LOGS)
+async def test_a_prefix_keeps_counting_as_its_release_did(store, monkeypatch, entries, hooks, count) -> None:
+    monkeypatch.setattr(replica, "SEGMENT_ENTRIES_MAX", len(entries) + 1)
     monkeypatch.setattr(replica, "ENTRY_OVERHEAD_BYTES", 5000)  # so that each segment has a checkpoint
-    await Log(store, "app").append(entry, 0)
+    await append_all(store, entries)
     assert await deliveries(store, hooks=hooks) == count
     assert [await deliveries(store) for _ in range(3)] == [count] * 3
     assert await store.get("app/log/000000000001") is None, "the rule has outlived the release's entries"
 
 
-@pytest.mark.parametrize(("origins", "is_of_0_3_0"), [({}, True), ({0: "origin"}, False)])
-async def test_the_advice_during_a_replay_knows_the_whole_log(store, origins, is_of_0_3_0) -> None:
-    await Log(store, "app").append(Entry(1, "cause.0", [ANNOUNCE]), 0)
-    await Log(store, "app").append(Entry(1, "effect.0", [NOTE], origins=origins), 1)
+@pytest.mark.parametrize(("calls_before", "rule"), [(2, Rule.GUESSED_EACH), (3, Rule.GUESSED)])
+def test_a_checkpoint_may_have_replaced_the_cause_of_the_first_calls(calls_before, rule) -> None:
+    release = Release(Rule.GUESSED)
+    entries = log_of([NOTE] * calls_before, *HOOK_OF_0_3_0, starts_checkpoint=True)
+    release.study(entries, has_candidates=False)
+    assert release.rule_for_hook(ANNOUNCE, "it.note") is rule
+
+
+@pytest.mark.parametrize(
+    ("entries", "advice"),
+    [
+        (log_of(*HOOK_OF_0_3_0), r'pass hooks=True.*hook\("listener.deliver", each_process=True\)'),
+        (log_of([ANNOUNCE], [NOTE]), r'if the program is from 0.3.0.*each_process=True.*deliver"\)'),
+        (
+            [*log_of([ANNOUNCE]), Entry(1, "last.0", [NOTE], origins={0: "origin"})],
+            r'as one\. Add.*deliver"\)',
+        ),
+    ],
+    ids=["0.3.0", "unknown", "0.4.0"],
+)
+async def test_the_advice_during_a_replay_knows_the_whole_log(store, entries, advice) -> None:
+    await append_all(store, entries)
     (board := Board()).hooks.append(listener(board))
-    with pytest.warns(HookWarning) as caught:
+    with pytest.warns(HookWarning, match=advice) as caught:
         async with Replica(store, "app", {"it": board}):
             pass
-    assert ["each_process=True" in str(each.message) for each in caught] == [is_of_0_3_0]
+    assert len(caught) == 1
 
 
 async def test_a_guess_warns_once_with_the_function_and_the_line_to_add(store) -> None:

@@ -19,7 +19,6 @@ from typing import Any, Final
 
 from raftkv.objects import hooks
 from raftkv.objects.applier import Applier, Applying
-from raftkv.objects.calls import method_called_by
 from raftkv.objects.log import Rule
 from raftkv.objects.older.definitions import GuessedHook
 from raftkv.objects.older.rules import HookRule, Place
@@ -68,7 +67,7 @@ class HookGuesser:
     def _guessed(self, place: Place, frames: list[FrameType], method: str, applying: Applying) -> GuessedHook:
         rule = applying.rule
         if rule is Rule.GUESSED:
-            rule = self._hook_rule.release.rule_for_hook(method_called_by(applying.encoded), method)
+            rule = self._hook_rule.release.rule_for_hook(applying.encoded, method)
         self._hook_rule.warn_of_guess(place, rule, is_declared=hooks.running_hook() is not None)
         return GuessedHook(frames, each_process=rule is Rule.GUESSED_EACH)
 

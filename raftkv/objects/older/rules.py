@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import logging
 import warnings
+from bisect import bisect_left
+from collections import deque
 from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple
 
@@ -23,11 +25,20 @@ log = logging.getLogger("raftkv.objects")
 
 Choice = bool | Literal["declared"] | None  # the `hooks` argument of a Replica
 
+CALLS_STUDIED_MAX: Final = 1000  # A log may never show its release, so the memory for that needs a bound.
+
+_COUNTS_ONCE: Final = "its calls run after the method, and equal ones of several processes count as one"
 _GUESSES: Final = {
-    Rule.GUESSED_ONCE: "its calls run after the method, and equal ones of several processes count as one",
-    Rule.GUESSED_EACH: "its calls run after the method, and count for each process, as in release 0.3.0",
+    Rule.GUESSED_ONCE: _COUNTS_ONCE,
+    Rule.GUESSED_EACH: (
+        "its calls run after the method, and count for each process, because the log looks like one of "
+        "release 0.3.0. If the program is newer, pass hooks=True to its Replica"
+    ),
+    Rule.GUESSED: (
+        f"{_COUNTS_ONCE}, as in release 0.4.0. The log does not show its release: if the program is from "
+        "0.3.0, where they counted for each process, declare the hook with each_process=True"
+    ),
 }
-_GUESSING: Final = frozenset((Rule.GUESSED, *_GUESSES))
 
 
 class HookWarning(UserWarning):
@@ -79,7 +90,7 @@ class HookRule:
     def note_entry(self, entry: Entry) -> None:
         """Call this for each entry, before it is applied."""
         self._hooks_are_in_use |= bool(entry.origins)
-        is_guessed = entry.rule in _GUESSING
+        is_guessed = entry.rule in _GUESSES
         self._has_guessed_entries |= is_guessed
         if entry.version is None and self._hooks_are_in_use:
             # The exception to rule 2: following this writer would make the processes with hooks diverge.
@@ -90,7 +101,7 @@ class HookRule:
 
     def note_call_of_hook(self, rule: Rule) -> None:
         """Tells the log of a program that has made no choice, because it may expect the call to be nested."""
-        if self._chosen is None and rule in _GUESSING and self._is_first("call_deferred"):
+        if self._chosen is None and rule in _GUESSES and self._is_first("call_deferred"):
             advice = (
                 "a replicated method made a call through a hook, a table or an alias, so that call runs "
                 'afterwards and returns a future. Declare the hooks, and pass hooks="declared" to the Replica'
@@ -140,38 +151,79 @@ class Release:
     trace                                                         release
     an origin, or a checkpoint that is marked as quiet            0.4.0; this outranks any other trace
     a checkpoint without that mark, of objects that need it       0.3.0
-    a call without an origin that a hook may have made            0.3.0
+    a hook's calls from several processes, without origins        0.3.0; see `_shows_hook_of_0_3_0`
 
-    Without any trace, no hook has made a call in the log, and hooks count once, as they do in a new log.
-    Until there is a trace, `rule` is GUESSED, so this process writes the same entries as 0.4.0 would.
+    Otherwise both releases store the same bytes. Hooks then count once, as in the newer one, and a warning
+    says so. Until there is a trace, `rule` is GUESSED, so this process writes what 0.4.0 would.
     """
 
     def __init__(self, rule: Rule) -> None:
         self.rule = rule
-        self._calls = 0  # how many have been studied
-        # The positions of each method's first and last call.
-        self._first: dict[str, int] = {}
-        self._last: dict[str, int] = {}
+        self._entries = 0  # how many have been studied
+        self._calls: deque[_StoredCall] = deque(maxlen=CALLS_STUDIED_MAX)  # the latest of unmarked entries
+        self._begins_at_checkpoint = False
+        # The causes and methods that `_calls` has no trace of. A replay would search again for each call.
+        self._searched: set[tuple[str, str]] = set()
 
     def study(self, entries: Iterable[Entry], *, has_candidates: bool) -> None:
         """Call this once for all entries that have arrived, before the first of them is applied."""
+        self._searched.clear()
         for entry in entries:
+            self._entries += 1
             if _shows_counting_once(entry):
                 self.rule = Rule.GUESSED_ONCE
             elif self.rule is Rule.GUESSED and _shows_counting_each(entry, has_candidates):
                 self.rule = Rule.GUESSED_EACH
             elif self.rule is entry.rule is Rule.GUESSED:
-                for method in map(method_called_by, entry.calls):
-                    self._calls += 1
-                    self._first.setdefault(method, self._calls)
-                    self._last[method] = self._calls
+                self._begins_at_checkpoint |= entry.starts_checkpoint and not self._calls
+                self._calls += (_StoredCall.of(call, self._entries) for call in entry.calls)
 
-    def rule_for_hook(self, cause: str, method: str) -> Rule:
-        """Returns how a hook counts that is run by the method `cause` in an unmarked entry, and calls
-        `method`. If it has done so under 0.3.0, the log has a call of `method` after one of `cause`."""
-        if self.rule is Rule.GUESSED and self._first.get(cause, self._calls) < self._last.get(method, 0):
-            self.rule = Rule.GUESSED_EACH
-        return Rule.GUESSED_ONCE if self.rule is Rule.GUESSED else self.rule
+    def rule_for_hook(self, cause: bytes, method: str) -> Rule:
+        """Returns how a hook counts that calls `method`, while the encoded call `cause` of an unmarked entry
+        is being applied. That is GUESSED if nothing in the log tells."""
+        running = _StoredCall.of(cause, self._entries)
+        if self.rule is Rule.GUESSED and (running.method, method) not in self._searched:
+            self._searched.add((running.method, method))
+            is_whole = not self._begins_at_checkpoint and len(self._calls) < CALLS_STUDIED_MAX
+            if _shows_hook_of_0_3_0(list(self._calls), running, method, is_whole=is_whole):
+                self.rule = Rule.GUESSED_EACH
+        return self.rule
+
+
+class _StoredCall(NamedTuple):
+    entry: int  # counts the entries, each of which has the calls of one process
+    method: str
+    digest: int  # equal for calls with equal arguments
+
+    @classmethod
+    def of(cls, encoded: bytes, entry: int) -> _StoredCall:
+        return cls(entry, method_called_by(encoded), hash(encoded))
+
+
+def _shows_hook_of_0_3_0(
+    calls: list[_StoredCall], cause: _StoredCall, method: str, *, is_whole: bool
+) -> bool:
+    """Returns whether the calls of `method` are those that 0.3.0 stores for a hook that `cause` runs.
+
+    Such a call has no mark, so it may as well be one that a program of 0.4.0 has made itself. It takes both
+    of these to tell them apart:
+
+    - No call of the method lacks a cause. Unless the log `is_whole`, it may begin with the calls for one.
+    - For each cause, an entry repeats a call of another entry, as a second process with the hook does. A hook
+      may ignore some arguments, so if the log has causes that are equal to this one, only those count.
+    """
+    # The hooks of the newest entry have had no time to make their calls.
+    causes = [at for at, call in enumerate(calls) if call.method == cause.method and call.entry < cause.entry]
+    if not causes:
+        return False
+    effects = [at for at, call in enumerate(calls) if call.method == method]
+    without_cause = bisect_left(effects, causes[0])
+    if without_cause > (0 if is_whole else (len(effects) - without_cause) // len(causes)):
+        return False
+    causes = [at for at in causes if calls[at].digest == cause.digest] or causes
+    later = [calls[at] for at in effects if at > causes[0]]
+    first_entry = {call.digest: call.entry for call in reversed(later)}
+    return sum(call.entry != first_entry[call.digest] for call in later) >= len(causes)
 
 
 def _rule_for(choice: Choice) -> Rule | None:
