@@ -64,6 +64,10 @@ class Roster:
     def __len__(self) -> int:
         return len(self.states)
 
+    def is_catching_up(self, watcher: Watcher) -> bool:
+        """Whether the watcher has changes to take, and waits for the node rather than for its client."""
+        return self.states.get(watcher) in (WatcherState.DUE, WatcherState.BLOCKED)
+
     def make_due(self, watcher: Watcher) -> None:
         """The watcher must be new or PAUSED."""
         self.states[watcher] = WatcherState.DUE

@@ -9,9 +9,9 @@ turns round robin. After a bounded amount of work the scheduler yields to the ev
 thousands of watchers delays no heartbeat.
 
 **Progress.** While there are watchers, the node runs a read barrier every second. Each barrier that succeeds
-proves that the node is up to date, and a share of the waiting watchers then report their progress. If none
-succeeds for `STALE_S`, the node may be missing changes, and its waiting watchers fail so that clients move to
-another node. This covers partitions, deposed leaders and followers whose disk hangs alike.
+proves that the node is up to date, and a share of the watchers then report their progress. If none succeeds
+for `STALE_S`, the node may be missing changes, and its waiting watchers fail so that clients move to another
+node. This covers partitions, deposed leaders and followers whose disk hangs alike.
 """
 
 from __future__ import annotations
@@ -131,8 +131,11 @@ class Watches:
         """Returns the revision that the watcher may report as its progress. Returns None while it has changes
         to take, or while this node does not know that it is up to date."""
         is_caught_up = watcher in feed.watchers.waiting
-        is_node_current = self._unconfirmed_ticks <= 1
-        return self._machine().revision if is_caught_up and is_node_current else None
+        return self._machine().revision if is_caught_up and self._is_current else None
+
+    @property
+    def _is_current(self) -> bool:
+        return self._unconfirmed_ticks <= 1
 
     async def changed(
         self,
@@ -269,6 +272,9 @@ class Watches:
             revision = self.reached(feed, watcher)
             if revision is not None:
                 watcher.progress(revision)
+            elif self._is_current and feed.watchers.is_catching_up(watcher):
+                # Its filter may drop every change for long, and its client would take that for a dead node.
+                watcher.progress(watcher.position)
         if self._progress.due:
             self._next_round.request()
         self._serve(TURN_WORK)

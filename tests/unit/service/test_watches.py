@@ -357,6 +357,20 @@ def test_a_partitioned_node_reports_no_progress_and_ends_its_watches(error: Raft
     assert reader.progressed == [1]
 
 
+@pytest.mark.parametrize("is_node_current", [True, False])
+def test_a_watch_that_lags_reports_its_own_position(monkeypatch, is_node_current: bool) -> None:
+    """Its filter may leave it nothing else to send. One whose client does not read gets no message."""
+    machine, loop, node = start_watches()
+    position = machine.revision - 1
+    lagging, stopped = Reader(node, (prefix(b""),), position), Reader(node, (prefix(b""),), position)
+    stopped.stopped = True
+    monkeypatch.setattr(lagging, "take", lambda *, last: Taken.MORE)
+    monkeypatch.setattr(loop, "settle", loop.turn)  # It never catches up.
+    loop.barrier_error = None if is_node_current else NoLeader("none is known")
+    loop.pass_seconds(2 * watches.PROGRESS_S)
+    assert (lagging.progressed, stopped.progressed) == ([position] * 2 if is_node_current else [], [])
+
+
 def test_a_watch_survives_an_election() -> None:
     _, loop, node = start_watches()
     reader = Reader(node, (prefix(b""),), 1)
