@@ -73,6 +73,23 @@ async def test_an_oversized_response_is_never_built(node: Node, steps: list[Any]
     assert (await transact(node, *[GET] * 8)).status == 200
 
 
+@pytest.mark.parametrize("is_long", [False, True])
+async def test_only_the_branch_that_a_read_takes_counts(node: Node, monkeypatch, is_long: bool) -> None:
+    node.consensus.keep_history(level=WITH_UNLIMITED_KEYS)
+    await node.http("PUT", "/v1/kv/large", LARGE)
+    if is_long:
+        monkeypatch.setattr("raftkv.service.reads.queries.RANGE_KEYS_MAX", -1)
+
+    async def status(*steps: Any, exists: bool) -> int:
+        compare = [{"key": "large", "target": "exists", "op": "==", "value": exists}]
+        nested = {"txn": {"compare": compare, "success": [GET], "failure": [GET] * 20}}
+        return (await transact(node, nested, *steps)).status
+
+    assert (await status(exists=True), await status(exists=False)) == (200, 400)
+    put = {"put": {"key": "a", "value": "1"}}
+    assert await status(put, exists=True) == 400, "a write's branch is not known until it is applied"
+
+
 async def test_a_long_sorted_read_is_measured_off_the_event_loop(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -83,6 +83,9 @@ class _Branch(msgspec.Struct, gc=False):
                     return TooMuchToRead("bytes", RESPONSE_BYTES_MAX)
         return TransactionDone(self.succeeded, machine.revision, tuple(responses))
 
+    def response_bytes(self, incoming: Incoming) -> int:
+        return sum(step.response_bytes(incoming) for step in self.steps)
+
 
 class Transaction(Operation, frozen=True, tag="t"):
     """Applies `success` if all comparisons hold, and otherwise `failure`.
@@ -236,6 +239,21 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
         super().permit(caller)
         for key_range in self.ranges:
             caller.check_between("read", key_range.start, key_range.end)
+
+
+def bytes_read(command: Operation, machine: Machine) -> int:
+    """Returns the size of the response to a command that only reads, and is about to run on this state.
+
+    It bypasses the log, so only the branch that it takes counts. Both do if it needs cold values, which are
+    not fetched yet, or if the level limits the keys that it may compare."""
+    incoming = Incoming(machine)
+    if (
+        isinstance(command, Transaction)
+        and machine.level >= WITH_UNLIMITED_KEYS
+        and not command.needs(machine)
+    ):
+        return command._branch(machine, command.holds(machine)).response_bytes(incoming)
+    return command.response_bytes(incoming)
 
 
 def _as_requested(step: operations.Step) -> operations.Step:

@@ -11,7 +11,8 @@ import asyncio
 
 from raftkv.kv import work
 from raftkv.kv.operations import Command, Transaction
-from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
+from raftkv.kv.operations.operation import RANGE_KEYS_MAX
+from raftkv.kv.operations.transaction import bytes_read
 from raftkv.kv.operations.values import WithValues
 from raftkv.kv.record import Key, Record
 from raftkv.levels import WITH_UNLIMITED_KEYS
@@ -53,15 +54,15 @@ class Queries:
         """Runs a command that only reads on this node's state, without the log."""
         machine = self._consensus.machine
         if machine.level < WITH_UNLIMITED_KEYS or command.range_keys(machine) <= RANGE_KEYS_MAX:
-            self._admission.check_response_size(command, command.response_bytes(Incoming(machine)))
+            self._admission.check_response_size(command, bytes_read(command, machine))
             command = await self._with_cold_values(command, deadline, owner)
             machine = self._consensus.machine
             result = command.apply(machine, machine.revision)
         else:
             async with self._long_read:
                 # Measuring a sorted or filtered read takes as long as running it.
-                incoming = Incoming(copy_of_items(self._consensus.machine))
-                size_bytes = await asyncio.to_thread(command.response_bytes, incoming)
+                copy = copy_of_items(self._consensus.machine)
+                size_bytes = await asyncio.to_thread(bytes_read, command, copy)
                 self._admission.check_response_size(command, size_bytes)
                 command = await self._with_cold_values(command, deadline, owner)
                 result = (await read_transaction(self._consensus.machine, command)).result
