@@ -9,7 +9,7 @@
                  added, removed and replaced
     robustness   tests/campaigns/etcd_robustness: etcd's own traffic and validator, while nodes are killed
     kubernetes   tests/campaigns/etcd_suites: the tests of Kubernetes' storage layer; `npm` and `python` are
-                 those of two etcd clients
+                 those of two etcd clients, and `jetcd` has ours for the Java client
     etcd-suite   tests/campaigns/etcd_suites/etcd: etcd's own tests, against etcd and against raftkv
     etcd         the tests in tests/etcd that are marked `soak`: etcd 3.7 as a peer, etcdctl, Kubernetes
     cluster      the other tests that are marked `soak`: real nodes under more kinds of faults, and every k6
@@ -191,7 +191,7 @@ def campaigns() -> list[Campaign]:
         Campaign("load", 0.05, load),
         Campaign("nemesis", 0.15, nemesis),
         Campaign("robustness", 0.05, robustness),
-        *(Campaign(name, 0.005, suite(name)) for name in ("kubernetes", "npm", "python")),
+        *(Campaign(name, 0.005, suite(name)) for name in ("kubernetes", "npm", "python", "jetcd")),
         Campaign("etcd-suite", 0.005, suite("etcd"), overrun_s=2 * 3600),
         Campaign("etcd", 0.01, pytest("-m", "soak", "tests/etcd")),
         Campaign("cluster", 0.05, pytest("-m", "soak", "tests/cluster"), overrun_s=3 * 3600),

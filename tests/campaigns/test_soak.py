@@ -10,8 +10,8 @@ from tests.campaigns.soak import ROOT, campaigns
 
 CAMPAIGNS = {campaign.name: campaign for campaign in campaigns()}
 
-# These build large Go programs first.
-LONG_BUILDS = {"robustness", "kubernetes", "etcd-suite", "planned-work"}
+# These first build large Go programs, or need Java and download its libraries.
+LONG_BUILDS = {"robustness", "kubernetes", "etcd-suite", "planned-work", "jetcd"}
 
 
 def moment(name, arguments, *needs):

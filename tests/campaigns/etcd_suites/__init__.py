@@ -1,6 +1,7 @@
 """Runs the test suites of other projects that use etcd against raftkv.
 
 etcd/           etcd's own tests, which run against etcd first
+jetcd/          our own checks with etcd's Java client, which publishes no tests
 kubernetes.py   the storage tests of Kubernetes' API server
 npm.py          the suite of the npm package etcd3
 python.py       the suite of python-etcd3

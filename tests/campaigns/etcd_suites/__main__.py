@@ -13,10 +13,10 @@ from pathlib import Path
 
 import click
 
-from tests.campaigns.etcd_suites import etcd, kubernetes, npm, python
+from tests.campaigns.etcd_suites import etcd, jetcd, kubernetes, npm, python
 from tests.campaigns.network import Network, unavailable
 
-SUITES = {"etcd": etcd, "kubernetes": kubernetes, "npm": npm, "python": python}
+SUITES = {"etcd": etcd, "jetcd": jetcd, "kubernetes": kubernetes, "npm": npm, "python": python}
 INSTALLED = Path(__file__).resolve().parents[3] / "build" / "etcd-suites"
 
 
