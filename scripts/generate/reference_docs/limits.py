@@ -25,7 +25,7 @@ NOTES = {
     "transaction_operations_max": "In etcd, this is `--max-txn-ops`.",
     "transaction_keys_max": "Only the comparisons and the branch that would run count. Comparing the "
     "revisions of five keys counts as one key, because it reads no values.",
-    "list_bytes_max": "Both branches of a transaction must fit.",
+    "list_bytes_max": "Both branches of a write must fit.",
     "connections_max": f"Each HTTP/2 request counts as one, and so do {WATCHES_PER_SLOT} watches on it.",
     "write_bytes_in_flight_max": "It also limits the response of a transaction in etcd's API.",
     "history_changes_max": f"{ETCD} {LIMIT_BY_NAME['history_changes_max'].maximum:,}.",
