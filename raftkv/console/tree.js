@@ -14,6 +14,7 @@ const ARROW_PX = 22; // The width of the arrow in front of a folder.
 /** The keys that begin with `prefix`, up to the next slash. */
 class Folder {
   rows = new Map(); // elements, by the full name of the key or folder
+  count = PAGE; // how many rows may be shown
   loading = Promise.resolve();
 
   constructor(prefix, level, list) {
@@ -26,13 +27,13 @@ class Folder {
    * refresh would replace the rows of a later load with its own, older and fewer ones.
    */
   async load(more = 0) {
-    const read = () => this.read(more);
+    this.count += more;
+    const read = () => this.read(this.count);
     await (this.loading = this.loading.then(read, read));
     await Promise.all([...this.rows.values()].filter(isOpen).map((row) => row.folder.load()));
   }
 
-  async read(more) {
-    const count = Math.max(PAGE, this.rows.size) + more;
+  async read(count) {
     const entries = [];
     let cursor = null;
     do {
