@@ -148,7 +148,8 @@ class Attempts:
         # Only a node that responded can name the cause. Without a quorum, that also explains the dead ones.
         if response.code == "no_leader":
             return Unavailable(replace(response, detail=f"{response.detail} (last attempt: {last.detail})"))
-        return Unavailable(replace(last, detail=f"{last.detail} (last response: {response.detail})"))
+        cause = response.detail or response.code
+        return Unavailable(replace(last, detail=f"{last.detail} (last response: {cause})"))
 
     def _retry(self, problem: Problem, delay_s_min: float = 0) -> Again | Fail:
         """Records a failed attempt. Returns a backoff with jitter, or Fail if the request must not be sent

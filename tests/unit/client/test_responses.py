@@ -77,7 +77,7 @@ def test_a_problem_takes_its_arguments_in_the_order_of_each_release() -> None:
     [
         (["refused", CUT_OFF], "refused"),
         (["refused", "no route"], "no route"),
-        ([refusal(503, "draining", retryable=True), CUT_OFF], CUT_OFF),
+        ([refusal(503, "draining", retryable=True), CUT_OFF], f"{CUT_OFF} (last response: draining)"),
     ],
 )
 def test_a_timeout_hides_no_earlier_reason_why_no_node_was_reached(failures: list, named: str) -> None:
