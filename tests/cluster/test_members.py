@@ -153,7 +153,9 @@ def test_member_is_added_promoted_and_removed(tmp_path: Path) -> None:
             cluster.start("n4")
             promoted = changed(member(cluster, "promote", "n4", "--timeout", "30", "-o", "json"))
             assert promoted["after"]["voters"] == ["n1", "n2", "n3", "n4"]
-            assert (promoted["after"]["quorum"], promoted["after"]["tolerance"]) == (3, 1)
+            assert promoted["after"]["quorum"] == 3
+            # The promotion needs only the link to the leader. The followers may not have reached n4 yet.
+            wait_until(lambda: client.cluster()["failures_tolerated"] == 1, "a tolerance of one failure")
             cluster.wait_ready(["n4"])
             with SyncClient([cluster.api_url("n4")]) as n4_client:
                 assert n4_client.get("before").value == b"it came"
