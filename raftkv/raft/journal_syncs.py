@@ -62,8 +62,6 @@ class JournalSyncs:
 
     def start(self) -> None:
         """Starts writing what was appended since the last batch, unless a sync is still running."""
-        if self.timer.running:
-            return
         batch = self._wal.cut()
         if batch is None:
             return

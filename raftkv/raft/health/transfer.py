@@ -123,7 +123,7 @@ class Transfer:
     def send_timeout_now(self) -> None:
         """Sends the successor a TimeoutNow, once per term, as soon as it has the whole log."""
         core = self._core
-        if self.to is None or not core.is_leader or self.to not in core.replication.progress:
+        if self.to is None or not core.is_leader:
             return
         caught_up = core.match_index[self.to] == core.last_index
         if caught_up and self._sent_in_term != core.term:
