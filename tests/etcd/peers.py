@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 from cluster.local import PORTS_PER_NODE, find_base_port
 from raftkv.etcd.messages_pb2 import WatchRequest
 from raftkv.etcd.methods import AUTH, methods
+from tests.waiting import HANG_S
 
 ETCD = shutil.which("etcd")
 AUTH_METHODS = {method.name: method for method in methods() if method.service == AUTH}
@@ -64,6 +65,19 @@ class Caller:
         )
         try:
             return await call(request, timeout=timeout_s, metadata=self._metadata)
+        except grpc.aio.AioRpcError as error:
+            return error.code().value[0], error.details()
+
+    async def call_streamed(self, path: str, request: Message, response_type: type[Message]) -> Any:
+        """Returns the list of all responses, or `(code, message)` for an error. `call` would read only the
+        first, and then wait until its deadline for a status that comes after the last."""
+        call = self._channel.unary_stream(
+            path,
+            request_serializer=type(request).SerializeToString,
+            response_deserializer=response_type.FromString,
+        )
+        try:
+            return [response async for response in call(request, timeout=HANG_S, metadata=self._metadata)]
         except grpc.aio.AioRpcError as error:
             return error.code().value[0], error.details()
 

@@ -162,7 +162,8 @@ async def test_every_method_by_every_caller(name: str) -> None:
         spec = BY_NAME[method]
         allowed = all(permits(grants, need) for need in needs)
         response_type = getattr(etcd, spec.request.__name__.replace("Request", "Response"))
-        response = await caller.call(spec.path, request, response_type)
+        call = Caller.call_streamed if spec.responses else Caller.call
+        response = await call(caller, spec.path, request, response_type)
         if (isinstance(response, tuple) and response[0] == Code.PERMISSION_DENIED) is allowed:
             wrong.append((method, request, allowed, response))
         if not (allowed and method in HOLDS):
@@ -172,7 +173,7 @@ async def test_every_method_by_every_caller(name: str) -> None:
                 if denied is allowed:
                     wrong.append((method, request, allowed, json_response))
         if needs != OPEN:
-            response = await stranger.call(spec.path, request, response_type)
+            response = await call(stranger, spec.path, request, response_type)
             assert response == (Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
     for key in (b"app/e/1", b"other/e/1"):  # the elected candidates
         node.consensus.machine.apply(
@@ -190,7 +191,7 @@ async def test_every_method_by_every_caller(name: str) -> None:
     assert not wrong
     await caller.close()
     await stranger.close()
-    await node.api.close()
+    await node.api.close(timeout_s=0)  # The streams that were left would get a second to end.
 
 
 async def test_a_method_without_an_access_rule_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:
