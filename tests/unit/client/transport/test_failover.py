@@ -12,20 +12,21 @@ from raftkv.client import Client, Unavailable
 from raftkv.client.transport import requests
 from raftkv.client.transport.connections import NoResponse, Race
 from raftkv.client.transport.failover import AVOIDED_S, Nodes, Pace, Timeouts
-from tests.unit.fake_node import Drop, FakeNode, Reply, Silence, problem, written
+from tests.unit.client import virtual
+from tests.unit.client.virtual import N1, N2, in_virtual_time, now_s, ok, refusal
+from tests.unit.fake_node import Drop, FakeNode, Reply, Silence, written
 
 
 @pytest.mark.parametrize("writes", [True, False], ids=["write", "read"])
+@in_virtual_time
 async def test_a_timeout_shorter_than_one_attempt_leaves_time_for_another_node(
     writes: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(requests, "ATTEMPT_SECONDS_FIRST", 60.0)
-    async with (
-        FakeNode(Silence()) as paused,
-        FakeNode(written(7) if writes else Reply(200, b'{"revision": 7}')) as other,
-        Client([paused.url, other.url], timeout_s=4) as client,
-    ):
+    nodes = virtual.Nodes(None, ok(revision=7, version=1, create_revision=7), endpoints=(N1, N2), timeout_s=4)
+    async with nodes.client as client:
         assert ((await client.put("k", b"v")).revision if writes else await client.revision()) == 7
+    assert [attempt.node for attempt in nodes.attempts] == [N1, N2]
 
 
 async def test_writes_avoid_a_leader_that_does_not_respond() -> None:
@@ -46,18 +47,18 @@ def test_such_a_leader_is_tried_again_later() -> None:
     assert nodes.choose(to_leader=True) == "http://n2"
 
 
+@in_virtual_time
 async def test_no_attempt_that_could_end_unknown_begins_just_before_the_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The node asks for a pause that ends a second before the deadline, and would then not respond."""
     monkeypatch.setattr(requests, "ANSWER_SECONDS", 60.0)
-    async with (
-        FakeNode(problem(429, "not_caught_up", retryable=True, Retry_After=4), Silence()) as node,
-        Client([node.url]) as client,
-    ):
+    nodes = virtual.Nodes(refusal(429, "not_caught_up", retryable=True, **{"retry-after": "4"}), None)
+    async with nodes.client as client:
         with pytest.raises(Unavailable, match="not_caught_up"):
             await client.promote_member("n4", timeout_s=5)
-        assert len(node.requests) == 1
+    assert len(nodes.attempts) == 1
+    assert now_s() < 5, "the deadline has ended the request, and not the rule"
 
 
 async def test_a_caller_that_times_out_by_itself_gets_past_a_paused_node(
