@@ -110,6 +110,30 @@ async def test_programs_behind_one_address_share_the_check_of_a_password(bench: 
     assert checked == ["new", "old", "new"], "a kept result would let a guesser ignore the queue"
 
 
+async def test_the_error_of_an_abandoned_check_is_not_logged_as_unseen(bench: Bench, monkeypatch) -> None:
+    queue_is_full = asyncio.Event()
+
+    async def run(*_: object) -> None:
+        await queue_is_full.wait()
+        raise Overloaded("the queue is full")
+
+    monkeypatch.setattr(bench.hasher, "run", run)
+    logged = []
+    monkeypatch.setattr(asyncio.get_running_loop(), "call_exception_handler", logged.append)
+    user = without_password("0" * 16, "anna", created_ms=0)
+    request = asyncio.create_task(bench.hasher.sign_in(user, "password", "proxy"))
+    await asyncio.sleep(0)
+    (check,) = bench.hasher._password_checks.values()
+    request.cancel()
+    await asyncio.wait([request])
+    queue_is_full.set()
+    await asyncio.wait([check])
+
+    check.__del__()  # This is where asyncio logs it, whenever the garbage is collected.
+
+    assert not [each for each in logged if "never retrieved" in each["message"]]
+
+
 async def test_more_signatures_than_slow_hashes_may_wait(bench: Bench) -> None:
     checks = (bench.hasher.check_signature(lambda: True, "proxy") for _ in range(2 * WAITING_MAX))
     assert all(await asyncio.gather(*checks))

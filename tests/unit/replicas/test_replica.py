@@ -18,7 +18,7 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.older.markers import _ScrubRecord, report_suspects
 from raftkv.backup.restore.recovery import History, Target
 from raftkv.backup.shipping.snapshot_shipper import HOUSEKEEPING_S
-from raftkv.errors import StoreUnavailable
+from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.kv.operations import Delete, Put
 from raftkv.kv.operations.values import CondemnObjects, ForgetObjects
 from raftkv.replicas import replica, scrub
@@ -157,10 +157,14 @@ async def test_a_lost_value_leaves_the_record_when_its_backups_have_expired(star
     assert recorded(leader) == ()
 
 
-async def test_a_new_mirror_does_not_offer_what_it_could_not_get(start) -> None:
+@pytest.mark.parametrize("is_in_use", [True, False])
+async def test_a_new_mirror_does_not_offer_what_it_could_not_get(start, is_in_use: bool) -> None:
     leader = start(mirror=MIRROR)
     leader.objects(OLD).remove(leader.upload(b"a"), 5)
     leader.take_snapshot()
+    if not is_in_use:  # Then only backups need the value, and the mirror has none of them yet.
+        leader.delete(b"a")
+        leader.back_up()
 
     await leader.run("mirror")
 
@@ -254,6 +258,24 @@ async def test_an_object_that_is_deleted_during_the_pass_is_not_lost(start, monk
     assert (recorded(leader), caplog.messages) == ((), [])
 
 
+async def test_a_deposed_leader_deletes_no_further_object(start, monkeypatch) -> None:
+    leader = start(mirror=MIRROR)
+    first, second = leader.upload(b"a"), leader.upload(b"b")
+    await leader.run("mirror")
+    mirror = leader.maintenance._mirror._known.replica
+    remove_parts = mirror.objects.remove_parts
+
+    def remove_and_step_down(parts) -> None:
+        remove_parts(parts)
+        leader.term = None
+
+    monkeypatch.setattr(mirror.objects, "remove_parts", remove_and_step_down)
+    with pytest.raises(StoreFenced):
+        mirror.remove([first, second])
+
+    assert leader.numbers_in(MIRROR) == [second]
+
+
 async def test_what_a_command_finds_counts_until_the_leader_has_looked(start) -> None:
     leader = start(**NEVER)
     needed, unneeded = leader.upload(b"a"), leader.upload(b"b")
@@ -331,6 +353,17 @@ async def test_each_value_is_read_once_per_interval_and_evenly_across_leaders(st
         days.append(leader.maintenance.scrub.status().bytes)
     assert sum(days) == 350
     assert max(days) <= 60
+
+
+@pytest.mark.parametrize("interval_s", [0, 100])
+async def test_only_a_scrub_takes_back_progress_that_lies_in_the_future(start, interval_s: int) -> None:
+    leader = start(scrub_interval_s=interval_s)
+    future_ms = 2 * leader.log_time_ms()  # as a leader with a wrong clock has left it
+    leader.store(OLD).record_finding(CLUSTER, "scrubbed", lambda known: replace(known, scrubbed_ms=future_ms))
+
+    await leader.run("scrub")
+
+    assert (snapshots_in(leader).catalogue().scrubbed_ms < future_ms) == bool(interval_s)
 
 
 async def test_a_lost_part_is_asked_for_ever_more_rarely_and_nothing_else_is_read_for_it(start) -> None:

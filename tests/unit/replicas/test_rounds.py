@@ -71,6 +71,16 @@ async def test_nothing_runs_before_the_cluster_has_a_store(leader, spy, has_memb
     assert (maintenance.wanted_stores() is not None, loads.called) == (has_membership, False)
 
 
+def test_the_voters_agree_on_no_other_store_before_the_cluster_has_one(tmp_path: Path) -> None:
+    leader = Leader(tmp_path, voters=("n1", "n2", "n3"))
+    leader.restart(NEW)
+    assert leader.maintenance.migration.other_agreed_store() == OLD
+
+    leader.membership = replace(leader.membership, store=None)
+
+    assert leader.maintenance.migration.other_agreed_store() == ""
+
+
 def test_a_node_wants_no_store_before_its_backups_have_found_one(leader: Leader) -> None:
     leader.membership = replace(leader.membership, store=None)
     leader._backup = Mock(identity=None)
@@ -157,6 +167,23 @@ async def test_a_mirror_that_fails_is_no_source(leader, spy, monkeypatch, error:
     assert (mirror.is_copy_of(leader.membership.store), doubt.called) == (False, doubts)
     assert leader.values.mirror.is_failing == isinstance(error, StoreUnavailable)
     assert [each.url for each in leader.membership.copies] == [MIRROR]
+
+
+async def test_a_mirror_that_comes_back_as_an_older_copy_catches_up_in_one_round(leader: Leader) -> None:
+    bucket = leader.buckets[MIRROR]
+    await leader.run("mirror")
+    older = bucket.intact.objects.copy()
+    number = leader.upload(b"a")
+    leader.back_up()
+    await leader.run("mirror")
+    bucket.reachable = False
+    await leader.run("mirror")
+    bucket.intact.objects, bucket.reachable = older, True
+
+    await leader.run("mirror")
+
+    assert leader.numbers_in(MIRROR) == [number]
+    assert leader.maintenance._mirror.is_copy_of(leader.membership.store)
 
 
 async def test_the_mirror_is_pruned_after_a_change_or_a_long_pause(leader, spy, monkeypatch) -> None:

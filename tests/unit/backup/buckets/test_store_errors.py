@@ -150,6 +150,16 @@ def test_s3_requests_wait_for_a_restart_and_only_uploads_wait_longer(monkeypatch
     assert server.now >= server.back_at
 
 
+def test_the_pause_between_attempts_at_s3_doubles(monkeypatch: pytest.MonkeyPatch) -> None:
+    bucket = s3.S3Bucket.at("s3://backups")
+    server = RestartingServer(bucket, monkeypatch)
+    began, server.back_at = server.now, server.now + 8 * s3.PAUSE_S
+
+    bucket.create("name", b"data")
+
+    assert server.now - began == pytest.approx((1 + 2 + 4 + 8) * s3.PAUSE_S)
+
+
 def test_a_large_upload_to_s3_gets_longer_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     timeouts = []
 

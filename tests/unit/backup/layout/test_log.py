@@ -139,6 +139,15 @@ def test_object_count_is_small_for_any_interval(log: Log, monkeypatch: pytest.Mo
     assert len(log.sealed()) <= 3
 
 
+def test_a_range_has_only_the_clocks_of_its_own_entries(log: Log) -> None:
+    newest = log.add(log.begin(), 9)
+    assert (log.sealed(), newest.range.entries) == ([2], ())
+
+    newest = log.archived.add(newest, Addition(entries(10, 10), (Clock(10, 900, 900),)))
+
+    assert newest.range.clocks() == (Clock(10, 900, 900),)
+
+
 def test_concurrent_leaders_write_one_history(log: Log) -> None:
     newest = log.fill(3)
     first = log.add(newest, 9)

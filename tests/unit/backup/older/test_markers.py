@@ -60,6 +60,14 @@ def test_a_store_with_another_history_passes_on_no_mirror_and_is_not_marked(
     assert markers.successor_of(old, CLUSTER) == (new.url if continues_history else None)
 
 
+def test_the_recorded_store_may_have_values_before_it_has_backups(old: BackupStore, new: BackupStore) -> None:
+    at_former_url = StoreIdentity("file:///former", old.id())
+
+    markers.check_has_values(old, CLUSTER, at_former_url)
+    with pytest.raises(StoreUnavailable, match="does not have this cluster's values"):
+        markers.check_has_values(new, CLUSTER, at_former_url)
+
+
 def test_a_deposed_leader_starts_no_move(old: BackupStore, new: BackupStore) -> None:
     with pytest.raises(StoreFenced):
         start(old, new, check_leads=Mock(side_effect=StoreFenced("deposed")))

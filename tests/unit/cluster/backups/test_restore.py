@@ -19,6 +19,7 @@ from raftkv.backup.restore.recovery import Recovered, Target
 from raftkv.errors import BadRequest, Fatal, RaftkvError, SnapshotDamaged
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.history.bounds import LONG_REVISION
+from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Command, Delete, Put
 from raftkv.kv.operations.values import PutReference, ReserveObject, SetValueMode
 from raftkv.model import Member, Reference
@@ -97,6 +98,17 @@ def test_the_old_clusters_id_is_refused_even_for_another_store(backup: Backup) -
     backup.publish()
     with pytest.raises(BadRequest, match=f"{backup.source.store.url} has backups of a cluster {CLUSTER}"):
         backup.restore(shared_id=CLUSTER)
+
+
+def test_the_state_hash_of_a_snapshot_without_one_is_unknown(backup: Backup, monkeypatch) -> None:
+    machine = Machine(state_hash=b"")  # as in a snapshot of format 1
+    machine.advance(backup.last)
+    monkeypatch.setattr(backup.source, "machine", lambda index: machine)
+    backup.publish()
+
+    backup.restore()
+
+    assert backup.has_said("state hash unknown")
 
 
 def test_only_a_later_machine_follows_a_plan_and_only_to_the_same_state(backup: Backup, monkeypatch) -> None:
