@@ -6,7 +6,9 @@ stderr.
 
 from __future__ import annotations
 
+import shutil
 import sys
+import textwrap
 from collections.abc import Sequence
 from typing import Any
 
@@ -53,17 +55,43 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
         statuses = [{"endpoint": node.url, **(node.status or {"error": node.error})} for node in nodes]
         print_json({"nodes": statuses})
     elif any(map(_values, nodes)):
-        print_table((*_COLUMNS, *_VALUE_COLUMNS), ([*_row(node), *_value_cells(node)] for node in nodes))
+        _print_nodes((*_COLUMNS, *_VALUE_COLUMNS), [[*_row(node), *_value_cells(node)] for node in nodes])
     else:
-        print_table(_COLUMNS, map(_row, nodes))
+        _print_nodes(_COLUMNS, [_row(node) for node in nodes])
     health = assess_health(nodes)
     report_health(health)
     if builds := _builds(nodes):
         click.echo(f"build: {builds}", err=True)
     if round_trips := _round_trips(nodes):
         click.echo(f"round trip from the leader: {round_trips}", err=True)
-    if health.problems or sys.stderr.isatty():
+    if sys.stderr.isatty():
+        click.echo(textwrap.fill(_FURTHER, shutil.get_terminal_size().columns), err=True)
+    elif health.problems:
         click.echo(_FURTHER, err=True)
+
+
+def _print_nodes(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
+    """On a terminal, the columns that don't fit continue in further tables, each with the nodes' names."""
+    cells = {column: [str(row[number]) for row in rows] for number, column in enumerate(columns)}
+
+    def fits(table: Sequence[str]) -> bool:
+        width = sum(max(map(len, (column, *cells[column]))) + 2 for column in table) - 2
+        return width <= shutil.get_terminal_size().columns
+
+    if not sys.stdout.isatty() or fits(columns):
+        print_table(columns, rows)
+        return
+    # The endpoint is the widest column, and the reader needs it least.
+    first, *others = (*_COLUMNS[2:], "endpoint", *columns[len(_COLUMNS) :])
+    tables = [["name", first]]
+    for column in others:
+        if fits([*tables[-1], column]):
+            tables[-1].append(column)
+        else:
+            tables.append(["name", column])
+    for table in tables:
+        print_table(table, zip(*(cells[column] for column in table), strict=True))
+        click.echo()
 
 
 def _round_trips(nodes: Sequence[Node]) -> str:

@@ -636,6 +636,26 @@ def test_status_shows_every_node_and_exits_5_if_none_responds() -> None:
     assert "RAFTKV_ENDPOINTS" in result.stderr
 
 
+@pytest.mark.usefixtures("terminal")
+@pytest.mark.parametrize(("width", "tables"), [(200, 1), (80, 2), (50, 3)])
+def test_status_fits_the_terminal_and_leaves_nothing_out(
+    width: int, tables: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", str(width))
+    own_entry = {"name": "n1", "role": "leader", "reachable": True, "lag": 0, "client_url": "http://n1"}
+    status = {"name": "n1", "role": "leader", "leader": "n1", "ready": True, "peers": [own_entry]}
+    numbers = {"term": 3, "commit_index": 90000002, "applied_index": 90000001, "revision": 80000000}
+    numbers |= {"keys": 1000000, "bytes": 2000000000}
+    with node(Reply(200, json.dumps(status | numbers).encode())) as fake:
+        url = fake.url
+        result = run_against(fake, "status")
+    lines = result.stdout.splitlines()
+    assert max(map(len, lines)) <= width
+    assert sum("name" in line for line in lines) == tables
+    assert {url, *map(str, numbers.values())} <= set(result.stdout.split())
+    assert max(map(len, result.stderr.splitlines())) <= max(width, 80)
+
+
 def test_settings_can_be_checked_without_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTKV_SECRET", "0123456789abcdef")
     words = ["serve", "--check", "--name", "n1", "--data-dir", "/nowhere", "--member", "n1=h:1,http://h:2"]
