@@ -18,6 +18,7 @@ import click
 
 from cluster.local.layout import Layout
 from cluster.local.ports import port_is_free, port_owner, ports_of
+from cluster.private_files import replace_private
 
 NODES_MAX = 9
 
@@ -81,7 +82,7 @@ def settle_shape(
         )
         if ports_of(shape.base_port, shape.nodes)[-1] > 65535:
             raise click.UsageError(f"--base-port {shape.base_port} leaves no room for {shape.nodes} nodes")
-        record.write_text(json.dumps(shape._asdict()) + "\n")
+        replace_private(record, f"{json.dumps(shape._asdict())}\n".encode())
         return shape
     comparisons = (
         ("--nodes", nodes, saved.nodes),

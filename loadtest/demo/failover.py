@@ -180,7 +180,7 @@ def _start_k6(
     arguments = [word for name, value in settings.items() for word in ("--env", f"{name}={value}")]
     k6 = Path(sys.executable).parent / "k6"
     if not k6.exists():
-        raise DemoFailed("k6 is not installed; run: scripts/venv --dev")
+        raise DemoFailed("k6 is not installed; run: scripts/venv --k6")
     with (points.parent / "k6.log").open("wb") as log:
         return subprocess.Popen(
             [str(k6), "run", "--quiet", "--out", f"json={points}", *arguments, str(SCRIPT)],

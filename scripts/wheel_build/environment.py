@@ -36,6 +36,7 @@ def compiled_environment() -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (directory / "complete").exists():
             remove_unused()
+            remove_leftovers(directory)
             install(build(directory), directory)
             (directory / "complete").touch()
     return directory
@@ -58,7 +59,17 @@ def fingerprint() -> str:
 def remove_unused() -> None:
     for directory in CACHE.iterdir():
         if time.time() - directory.stat().st_mtime > UNUSED_SECONDS_MAX:
+            (directory / "complete").unlink(missing_ok=True)  # first, in case this is interrupted
             shutil.rmtree(directory, ignore_errors=True)
+
+
+def remove_leftovers(directory: Path) -> None:
+    """Removes what an interrupted run has left, because uv takes half of a package for a whole one."""
+    for path in directory.iterdir():
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        elif path.name != "lock":
+            path.unlink()
 
 
 def build(directory: Path) -> Path:
