@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local import find_base_port
-from tests.documentation.examples import Failed, examples
+from tests.documentation.examples import DEFAULT_SHELL, Failed, examples
 from tests.documentation.walk import (
     NODES,
     PATH,
@@ -27,7 +27,7 @@ from tests.documentation.walk import (
 )
 
 
-def walk_in_checkout(directory: Path) -> Walk:
+def pretend_checkout(directory: Path) -> None:
     """Makes `directory` look like a checkout that is installed already, so that nothing touches .venv."""
     (directory / ".venv").symlink_to(sys.prefix)
     (directory / "loadtest").symlink_to(ROOT / "loadtest")
@@ -35,17 +35,23 @@ def walk_in_checkout(directory: Path) -> Walk:
     (directory / "scripts/venv").touch(0o755)
     for script in ("scripts/up", "scripts/ceph-dev.sh"):
         (directory / script).symlink_to(ROOT / script)
-    return Walk(directory, environment={"PATH": PATH, "CEPH_DIR": ""}, base_port=find_base_port(NODES))
+
+
+def walk_in_checkout(directory: Path, shell: str = DEFAULT_SHELL) -> Walk:
+    pretend_checkout(directory)
+    environment = {"PATH": PATH, "CEPH_DIR": ""}
+    return Walk(directory, environment=environment, base_port=find_base_port(NODES), shell=shell)
 
 
 @pytest.mark.needs("curl")
 def test_the_examples_that_need_only_python_and_curl(tmp_path: Path) -> None:
-    with walk_in_checkout(tmp_path) as walk:
+    """The test of a fresh clone runs them in zsh."""
+    with walk_in_checkout(tmp_path, "bash") as walk:
         for title in PLAIN:
             assert walk.run_page(README[title]) > 0
 
 
-@pytest.mark.needs("curl", "git history", "chromium", "ceph")
+@pytest.mark.needs("curl", "git history", "chromium", "ceph", "zsh")
 def test_a_fresh_clone_also_shows_the_console_a_k6_report_and_a_restore_from_ceph(tmp_path: Path) -> None:
     run_readme(tmp_path, print)
     assert (tmp_path / "raftkv/build/loadtest/smoke.html").exists()

@@ -21,6 +21,7 @@ import re
 import secrets
 import select
 import shlex
+import shutil
 import signal
 import subprocess
 import time
@@ -34,6 +35,15 @@ _INFO = re.compile(r'(?P<language>\w*)(?: title="(?P<file>[^"]+)")?')
 _HIDDEN = "<!-- For the test of this page:"
 _NOT_RUN = re.compile(r"<!-- not run: (.+) -->")
 _PRINTED = re.compile(r"^\s*print\(.*?\)  # (.*)$", re.MULTILINE)
+
+# Without job control, all commands stay in the shell's process group, and end with it. zsh would also lower
+# the priority of background commands, which starves the nodes on a busy machine.
+_SHELLS = {
+    "bash": ["bash", "--noprofile", "--norc"],
+    "zsh": ["zsh", "--no-rcs", "--interactive", "--no-monitor", "--no-bg-nice", "--no-zle", "--no-prompt-sp"],
+}
+# zsh is the stricter one. README's examples and those of earlier releases also run in bash.
+DEFAULT_SHELL = "zsh" if shutil.which("zsh") else "bash"
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,17 +154,17 @@ class Failed(Exception):
 
 
 class Shell:
-    """A bash process that keeps its directory and variables between commands."""
+    """A shell that reads commands as if they were typed, and keeps its state between them."""
 
-    def __init__(self, directory: Path, environment: Mapping[str, str]) -> None:
+    def __init__(self, directory: Path, environment: Mapping[str, str], program: str = DEFAULT_SHELL) -> None:
         self._marker = secrets.token_hex(8)
         self._block: int | None = None
         self._outputs: list[str] = []  # of that block's commands so far
         self._errors = directory / f".{self._marker}"
         self._process = subprocess.Popen(
-            ["bash", "--noprofile", "--norc"],
+            _SHELLS[program],
             cwd=directory,
-            env={**os.environ, **environment},
+            env={**os.environ, **environment, "PS1": "", "PS2": ""},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             start_new_session=True,
@@ -172,7 +182,7 @@ class Shell:
         """Returns (exit code, stdout, stderr). Raises Failed on a timeout."""
         assert self._process.stdin is not None
         self._process.stdin.write(
-            f"eval {shlex.quote(command)} </dev/null 2>{shlex.quote(str(self._errors))}\n"
+            f"{{ {command}\n}} </dev/null 2>{shlex.quote(str(self._errors))}\n"
             f"printf '\\n{self._marker} %d\\n' $?\n".encode()
         )
         self._process.stdin.flush()

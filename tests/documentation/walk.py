@@ -26,7 +26,7 @@ from pathlib import Path
 
 from cluster.local import find_base_port, port_is_free, ports_of
 from tests import needs
-from tests.documentation.examples import Example, Failed, Shell, examples, sections
+from tests.documentation.examples import DEFAULT_SHELL, Example, Failed, Shell, examples, sections
 
 ROOT = Path(__file__).parents[2]
 BASE_PORT = 8400  # as used in the pages
@@ -61,6 +61,7 @@ class Walk:
         environment: Mapping[str, str] | None = None,
         base_port: int | None = None,
         skip: Mapping[str, str] | None = None,
+        shell: str = DEFAULT_SHELL,
         echo: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.base_port = base_port or free_base_port()
@@ -71,7 +72,7 @@ class Walk:
         endpoints = ",".join(f"127.0.0.1:{self.base_port + 10 * number}" for number in range(3))
         overrides = {} if self.base_port == BASE_PORT else {"RAFTKV_ENDPOINTS": endpoints}
         self._endpoints = endpoints
-        self._shell = Shell(directory, {**overrides, **(environment or {})})
+        self._shell = Shell(directory, {**overrides, **(environment or {})}, shell)
         self._log = Path(tempfile.mkstemp(prefix="raftkv-walk-")[1])
         self._up_pid: int | None = None
 

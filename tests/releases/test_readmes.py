@@ -69,5 +69,5 @@ def test_examples_match_their_documented_output(release: Release, tmp_path: Path
     (tmp_path / "store").mkdir()
     shutil.copytree(ROOT / "raftkv" / "kv", tmp_path / "raftkv" / "kv", ignore=shutil.ignore_patterns("__*"))
 
-    with Walk(tmp_path, skip=SKIPPED_COMMANDS, base_port=find_base_port()) as walk:
+    with Walk(tmp_path, skip=SKIPPED_COMMANDS, base_port=find_base_port(), shell="bash") as walk:
         assert walk.run_page(with_output_blocks(readme)) - len(walk.skipped) >= 10

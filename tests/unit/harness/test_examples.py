@@ -81,8 +81,17 @@ def test_output_matching(expected: str, output: str, matches: bool) -> None:
     assert output_matches(expected, output) is matches
 
 
-def test_shell_keeps_its_variables_and_reports_failures(tmp_path: Path) -> None:
-    with Shell(tmp_path, {"HERE": "there"}) as shell:
+@pytest.mark.needs("zsh")
+def test_zsh_reads_commands_as_if_they_were_pasted(tmp_path: Path) -> None:
+    with Shell(tmp_path, {}, "zsh") as shell:
+        assert shell.run("echo a # b")[:2] == (0, "a # b\n")
+        assert shell.run("echo http://host/kv?limit=1")[0] != 0
+        assert shell.run("echo 'http://host/kv?limit=1'")[0] == 0
+
+
+@pytest.mark.parametrize("program", ["bash", pytest.param("zsh", marks=pytest.mark.needs("zsh"))])
+def test_shell_keeps_its_variables_and_reports_failures(program: str, tmp_path: Path) -> None:
+    with Shell(tmp_path, {"HERE": "there"}, program) as shell:
         assert shell.run("A=1; cat; echo $HERE")[:2] == (0, "there\n")
         assert shell.check(Example(1, "printf %s $A", "1")) == "1"
         assert shell.run("echo no >&2; false") == (1, "", "no\n")
