@@ -20,7 +20,7 @@ import hashlib
 import struct
 import sys
 from array import array
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Final, Literal, get_args, overload
 
@@ -298,18 +298,50 @@ class Heads:
         return not any(self.extras())
 
 
+class LazyColumn(Sequence[bytes]):
+    """A column that knows its length, and calls `read` for anything else."""
+
+    __slots__ = ("_count", "_read")
+
+    def __init__(self, count: int, read: Callable[[], Sequence[bytes]]) -> None:
+        self._count = count
+        self._read = read
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._read())
+
+    @overload
+    def __getitem__(self, at: int) -> bytes: ...
+    @overload
+    def __getitem__(self, at: slice) -> Sequence[bytes]: ...
+    def __getitem__(self, at: int | slice) -> bytes | Sequence[bytes]:
+        return self._read()[at]
+
+
 class Items(Sequence[Item]):
     """Items that are built only when they are read. It equals a tuple of the same items.
 
     Every node applies the reads of a transaction, but only one responds. It can encode the records directly.
+    Lazy columns come with a `bytes_bound` on their size, so that the other nodes never have to read them.
     """
 
-    __slots__ = ("keys", "keys_only", "records")
+    __slots__ = ("_bytes_bound", "keys", "keys_only", "records")
 
-    def __init__(self, keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool = False) -> None:
+    def __init__(
+        self,
+        keys: Sequence[Key],
+        records: Sequence[Record],
+        *,
+        keys_only: bool = False,
+        bytes_bound: int | None = None,
+    ) -> None:
         self.keys = keys
         self.records = records
         self.keys_only = keys_only
+        self._bytes_bound = bytes_bound
 
     def __len__(self) -> int:
         return len(self.keys)
@@ -343,6 +375,10 @@ class Items(Sequence[Item]):
         if Heads(self.records).are_plain:
             return sum(map(len, self.records)) - HEAD_BYTES * len(self)
         return sum(value_length(stored) for stored in self.records if not _is_large(stored))
+
+    def value_bytes_bound(self) -> int:
+        """Returns at least `value_bytes`, without reading lazy columns."""
+        return self.value_bytes() if self._bytes_bound is None else self._bytes_bound
 
     def _item(self, key: Key, stored: Record) -> Item:
         return item(key, without_value(stored) if self.keys_only else stored)

@@ -325,9 +325,12 @@ class Table:
         counting at the end of the block that exceeds `limit`."""
         size = 0
         for block in self.blocks(start, end):
-            size += sum(map(len, block))
-            if not keys_only:
-                size += self.bytes_of(block.values())
+            if keys_only:
+                size += sum(map(len, block))
+            elif isinstance(block, StoredBlock) and self.extra_bytes is None:
+                size += block.size_bytes
+            else:
+                size += sum(map(len, block)) + self.bytes_of(block.values())
             if size > limit:
                 break
         return size
@@ -416,19 +419,30 @@ class Table:
 
     def copy_from(self, other: Table) -> None:
         """Fills this empty table with the pairs of another. Call it on the thread that changes the other."""
-        self._lows, self._blocks = list(other._lows), other._share_with(self)
+        other._shared = set()  # All its blocks are marked again, and leftover ids must not pile up.
+        other._share_with(self, slice(None))
         self.count, self.bytes = other.count, other.bytes
-        self.extra_bytes, self._weights = other.extra_bytes, other._weights
 
-    def _share_with(self, copy: Table) -> list[StoredBlock]:
-        """Marks every block as shared on both sides, and returns the list of blocks for `copy`."""
+    def excerpt(self, start: bytes, end: bytes | None) -> Table:
+        """Returns a copy of only those blocks that overlap [start, end). The range must not be empty."""
+        stop = None if end is None else bisect_left(self._lows, end)
+        copy = Table()
+        self._share_with(copy, slice(bisect_right(self._lows, start) - 1, stop))
+        copy.count = sum(map(len, copy._blocks))
+        copy.bytes = sum(block.size_bytes for block in copy._blocks)
+        return copy
+
+    def _share_with(self, copy: Table, part: slice) -> None:
+        """Gives these blocks to an empty table, and marks them as shared on both sides."""
         if self._family is None:
             self._family = WeakSet([self])
         self._family.add(copy)
         copy._family = self._family
-        self._shared = set(map(id, self._blocks))
-        copy._shared = self._shared.copy()
-        return list(self._blocks)
+        copy._lows, copy._blocks = self._lows[part], self._blocks[part]
+        copy._lows[0] = b""
+        copy.extra_bytes, copy._weights = self.extra_bytes, self._weights
+        copy._shared = set(map(id, copy._blocks))
+        self._shared |= copy._shared
 
     @property
     def has_views(self) -> bool:

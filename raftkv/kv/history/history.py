@@ -23,16 +23,16 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from itertools import accumulate, chain, repeat
-from typing import Final, NamedTuple, overload
+from typing import Final, NamedTuple
 
 from raftkv.kv.collector import Releaser, untracked
 from raftkv.kv.history.bounds import Bounds, ClockMark, Window
 from raftkv.kv.history.changes import DELETED, Changed, Changes, DeletedRun, is_gone
-from raftkv.kv.record import Key, Record
+from raftkv.kv.record import Key, LazyColumn, Record
 
 EXPIRED: Final = b"x"  # in place of a change's new record, if the key's lease ended
 
@@ -486,7 +486,7 @@ class RunSegment(Segment):
         times: array[int],
         news: Sequence[Record],
     ) -> None:
-        keys, olds = _LazyColumn(run.count, lambda: run.keys), _LazyColumn(run.count, lambda: run.olds)
+        keys, olds = LazyColumn(run.count, lambda: run.keys), LazyColumn(run.count, lambda: run.olds)
         super().__init__(revisions, times, keys, olds, news)
         self.run = run
         self.bytes = run.bytes + OVERHEAD_BYTES * run.count
@@ -512,29 +512,6 @@ class RunSegment(Segment):
 
     def _sort(self) -> Sequence[Key]:
         return self.run.keys
-
-
-class _LazyColumn(Sequence[bytes]):
-    """A column that knows its length, and calls `read` for anything else."""
-
-    __slots__ = ("_count", "_read")
-
-    def __init__(self, count: int, read: Callable[[], Sequence[bytes]]) -> None:
-        self._count = count
-        self._read = read
-
-    def __len__(self) -> int:
-        return self._count
-
-    def __iter__(self) -> Iterator[bytes]:
-        return iter(self._read())
-
-    @overload
-    def __getitem__(self, at: int) -> bytes: ...
-    @overload
-    def __getitem__(self, at: slice) -> Sequence[bytes]: ...
-    def __getitem__(self, at: int | slice) -> bytes | Sequence[bytes]:
-        return self._read()[at]
 
 
 def _size_of(keys: Sequence[Key], olds: Sequence[Record | None], news: Sequence[Record]) -> int:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from functools import partial
+from functools import cache, partial
 from itertools import accumulate, compress
 from operator import add
 from typing import ClassVar, Final, Self, get_args
@@ -31,7 +31,7 @@ from raftkv.kv.operations.operation import (
     references,
 )
 from raftkv.kv.operations.parameter import Parameter
-from raftkv.kv.record import Field, Heads, Items, Key, Record
+from raftkv.kv.record import Field, Heads, Items, Key, LazyColumn, Record
 from raftkv.kv.sorting import Order as Order
 from raftkv.kv.sorting import Sorting
 from raftkv.kv.table import Block, Table
@@ -42,6 +42,7 @@ ANY_REVISION: Final = (0, 0)  # the bounds that filter out nothing
 _ABOVE_ALL_REVISIONS: Final = 1 << 64
 # A range this small counts in full toward a response, which saves selecting its items twice.
 _ESTIMATED_BYTES_MAX: Final = 16 << 10
+_READ_AT_ONCE_MAX: Final = RANGE_KEYS_MAX  # Reading as many items takes about 15 ms.
 
 
 class Got(Result, frozen=True, gc=False, tag="g"):
@@ -116,9 +117,8 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
     def apply(self, machine: Machine, revision: int) -> GotRange:
         items, start, end = machine.items, self.start, self.end
         if self.takes_first_keys:
-            bytes_max = None if self.keys_only else self.bytes_max
-            keys, records, _ = items.read(start, end, max(self.limit, 0), bytes_max)
-            return GotRange(self._fitting(keys, records), items.count_within(start, end))
+            count = items.count_within(start, end)
+            return GotRange(self._first_items(items, min(max(self.limit, 0), count)), count)
         blocks = self.matching(items.blocks(start, end))
         if self.order == "value" and machine.attached:  # Sorting needs the cold values in their records.
             blocks = [
@@ -126,6 +126,23 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
                 for block in blocks
             ]
         return GotRange(self._fitting(*self.sorting.first(blocks)), sum(map(len, blocks)))
+
+    def _first_items(self, items: Table, count: int) -> Items:
+        """Returns the first `count` items of the range, which has at least that many, up to `bytes_max`.
+
+        Only the node that responds needs them, and later entries should not wait for it. So many items are
+        read only once they are used, provided that the totals of their blocks show that all of them fit.
+        Those totals leave out the values in the store.
+        """
+        start, end = self.start, self.end
+        if count > _READ_AT_ONCE_MAX and items.extra_bytes is None:
+            excerpt = items.excerpt(start, items.bound_after(start, end, count))
+            if excerpt.bytes < self.bytes_max:
+                read = cache(partial(excerpt.read, start, end, count))
+                columns = LazyColumn(count, lambda: read().keys), LazyColumn(count, lambda: read().values)
+                return Items(*columns, keys_only=self.keys_only, bytes_bound=excerpt.bytes)
+        keys, records, _ = items.read(start, end, count, None if self.keys_only else self.bytes_max)
+        return self._fitting(keys, records)
 
     def permit(self, caller: Rights) -> None:
         caller.check_between("read", self.start, self.end)

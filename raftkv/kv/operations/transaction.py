@@ -11,7 +11,7 @@ permissions cover both branches, and a cost is that of the more expensive one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain
 from typing import ClassVar, Final, Literal, Self
@@ -71,14 +71,16 @@ class _Branch(msgspec.Struct, gc=False):
     def apply(self, machine: Machine, revision: int) -> Result:
         """Stops at the first refusal. The caller then rolls back the steps before it."""
         responses: list[Result] = []
-        size = 0
+        size = 0  # of the responses. It is an upper bound, but only the exact size may refuse.
         for step in self.steps:
             response = step.apply(machine, revision)
             if isinstance(response, Refused):
                 return response
             responses.append(response)
             if type(response) is not Written:  # saves a call for the most common step
-                size += _size_of(response)
+                size += _size_of(response, Items.value_bytes_bound)
+                if size > RESPONSE_BYTES_MAX:
+                    size = sum(_size_of(each, Items.value_bytes) for each in responses)
                 if size > RESPONSE_BYTES_MAX:
                     return TooMuchToRead("bytes", RESPONSE_BYTES_MAX)
         return TransactionDone(self.succeeded, machine.revision, tuple(responses))
@@ -270,13 +272,13 @@ def _smaller(one: int | None, other: int | None) -> int | None:
     return None if one is None or other is None else min(one, other)
 
 
-def _size_of(response: Result) -> int:
+def _size_of(response: Result, measure: Callable[[Items], int]) -> int:
     """Returns the total size of the values in the response's ranges."""
     match response:
         case GotRange(items=items) | RangeDeleted(previous=items):
             assert isinstance(items, Items)
-            return items.value_bytes()
+            return measure(items)
         case TransactionDone(responses=responses):
-            return sum(map(_size_of, responses))
+            return sum(_size_of(each, measure) for each in responses)
         case _:
             return 0  # at most one value per operation, and their number is limited
