@@ -15,6 +15,8 @@ from raftkv.errors import READMIT
 from tests.waiting import HANG_S, wait_settled, wait_until
 
 DATA = {f"kept/{number}": b"value %d" % number for number in range(5)}
+# A busy machine must not cause an election. One that follows kill -9 does not wait for these timeouts.
+STEADY = ("--election-timeout-ms-min", 3000, "--election-timeout-ms-max", 4000)
 
 
 class Operator:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 
 from cluster.cli import cli
 from cluster.local import find_base_port
@@ -208,11 +208,18 @@ def commands_with_endpoints(group: click.Group, path: str = "") -> Iterator[str]
 
 
 def test_every_command(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def run(line: str, *, stdin: str | None = None, code: int = 0) -> str:
+    def invoke(line: str, stdin: str | None = None) -> Result:
         lines.append(line + " ")
-        result = CliRunner().invoke(cli, ["--endpoints", url, *shlex.split(line)], input=stdin)
+        return CliRunner().invoke(cli, ["--endpoints", url, *shlex.split(line)], input=stdin)
+
+    def run(line: str, *, stdin: str | None = None, code: int = 0) -> str:
+        result = invoke(line, stdin)
         assert result.exit_code == code, (line, result.output)
         return result.output
+
+    def wait_for_report(line: str, words: str) -> None:
+        """These commands give a node two seconds, and fail while it has an alarm, as for a slow sync."""
+        wait_until(lambda: (result := invoke(line)).exit_code == 0 and words in result.output, line)
 
     def run_json(line: str) -> dict:
         return json.loads(run(f"{line} -o json"))
@@ -260,11 +267,11 @@ def test_every_command(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     run("quota set builds/ --keys 1")
     assert "builds/" in run("quota list")
     run("quota delete builds/")
-    assert "KEYS" in run("usage").upper()
+    wait_for_report("usage", "requests/s")
     assert "cd" in run("kv history k")
 
     for line in ("status", "top --once", "doctor", "member list", "cluster health"):
-        assert "n1" in run(line)
+        wait_for_report(line, "n1")
     run("member add n2 --peer 127.0.0.1:1 --client-url http://127.0.0.1:2 --dry-run")
     for line in ("member promote n2", "member remove n2 --yes", "member replace n2 --yes"):
         assert "n2" in run(line, code=3)

@@ -8,11 +8,8 @@ from contextlib import closing
 import pytest
 
 from tests.campaigns.backup_restore import wait_archived
-from tests.cluster.advice import operating
+from tests.cluster.advice import STEADY, operating
 from tests.waiting import HANG_S, wait_settled, wait_until
-
-# A busy machine must not cause an election. One that follows kill -9 does not wait for these timeouts.
-STEADY = ("--election-timeout-ms-min", 3000, "--election-timeout-ms-max", 4000)
 
 
 @pytest.fixture(scope="module")

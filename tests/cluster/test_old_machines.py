@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.client import SyncClient, Unavailable
+from raftkv.client import OutcomeUnknown, Unavailable
 from raftkv.node.succession import FILE
 from tests.cluster.advice import operating
 from tests.waiting import wait_until
@@ -24,7 +24,7 @@ def test_old_members_stop_and_their_machines_join_the_recovered_cluster(tmp_path
         cluster.start("n1")
         assert len(str(client.put("key", "new").revision)) <= 14, "although no snapshot names the level"
         assert cluster.status("n1")["predecessors"] == [old_id]
-        assert not operator.alarms()
+        wait_until(lambda: not operator.alarms(), "an alarm stays")
 
         cluster.stop("n1")  # So the old members can't know, and only the client protects itself.
         cluster.start("n2"), cluster.start("n3")
@@ -33,10 +33,10 @@ def test_old_members_stop_and_their_machines_join_the_recovered_cluster(tmp_path
             lambda: client.get("key", timeout_s=1),
             lambda: client.put("key", "lost", timeout_s=1),
         ):
-            with pytest.raises(Unavailable):
+            with pytest.raises((Unavailable, OutcomeUnknown)):  # The timeout may cut off a refusal.
                 request()
         assert client.status(cluster.api_url("n2"))["cluster_id"] == old_id, "so that tools can show it"
-        with SyncClient(cluster.api_url("n2")) as newcomer:
+        with operator.client("n2") as newcomer:
             assert newcomer.get("key").value == b"old"
 
         cluster.start("n1")

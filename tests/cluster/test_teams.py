@@ -8,18 +8,22 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any
 
 import aiohttp
 import pytest
+from click.testing import CliRunner
 
+from cluster.cli import cli
 from raftkv.client import Client, OverQuota
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.methods import WATCH
 from tests.campaigns.planned_work.haproxy import haproxy_for
-from tests.cluster.advice import Operator, operating
+from tests.cluster.advice import STEADY, Operator, operating
 from tests.etcd.peers import Caller
 from tests.etcd.test_ledger import is_accepted
+from tests.waiting import wait_until
 
 LIMIT = 40  # of keys, leases, and watches on a node
 
@@ -39,15 +43,28 @@ class Shared:
     def client(self, team: str) -> Client:
         return Client(self.url, token=self.tokens[team], timeout_s=60)
 
+    @property
+    def as_admin(self) -> tuple[str, ...]:
+        return ("--token-file", str(self.operator.cluster.data_dir / "admin-token"), "--timeout", "60s")
+
     def run(self, *arguments: object) -> str:
-        return self.operator.run(*arguments, "--token-file", self.operator.cluster.data_dir / "admin-token")
+        return self.operator.run(*arguments, *self.as_admin)
 
     async def usage(self, *arguments: str) -> Any:
         return json.loads(await asyncio.to_thread(self.run, "usage", "-o", "json", *arguments))
 
-    async def heaviest(self, column: str) -> tuple[str, float]:
-        client = max((await self.usage("--only", "clients"))["clients"], key=lambda each: each[column])
-        return client["name"], client[column]
+    async def until_blamed(self, column: str, amount: int | None = None) -> None:
+        """Waits until search leads in the column. A single report may leave out a node that is starved."""
+        endpoints = ",".join(self.operator.cluster.api_urls())
+        command = ["usage", "--only", "clients", "-o", "json", "--endpoints", endpoints, *self.as_admin]
+
+        def is_blamed() -> bool:
+            report = CliRunner().invoke(cli, command, catch_exceptions=False)
+            clients = json.loads(report.stdout)["clients"] if report.exit_code == 0 else []
+            first = max((each for each in clients if each[column]), key=itemgetter(column), default=None)
+            return first is not None and first["name"] == "search" and amount in (None, first[column])
+
+        await asyncio.to_thread(wait_until, is_blamed, f"search does not lead in {column}")
 
     @asynccontextmanager
     async def shop_at_work(self) -> AsyncIterator[None]:
@@ -84,7 +101,8 @@ PROXIED = pytest.param(True, marks=[pytest.mark.needs("haproxy"), pytest.mark.so
 
 @pytest.fixture(scope="module", params=[pytest.param(False, id="direct"), PROXIED])
 def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
-    with operating(tmp_path_factory.mktemp("teams"), nodes=3, auth=True) as operator, ExitStack() as stack:
+    directory = tmp_path_factory.mktemp("teams")
+    with operating(directory, *STEADY, nodes=3, auth=True) as operator, ExitStack() as stack:
         port = operator.cluster.api_port("n2")
         if request.param:
             port = stack.enter_context(haproxy_for(operator.cluster)).grpc_port  # TCP mode, as in the manual
@@ -96,6 +114,9 @@ def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         shared = Shared(operator, port, tokens)
         shared.run("quota", "set", "search/", "--keys", LIMIT)
         shared.run("quota", "set", "--token", "search", "--leases", LIMIT, "--watches", LIMIT)
+        for name in operator.cluster.names:  # Each node enforces the quota of watches once it has applied it.
+            with operator.client(name) as admin:
+                admin.revision()
         yield shared
 
 
@@ -121,7 +142,7 @@ async def test_a_runaway_writer(shared: Shared) -> None:
 async def test_a_leak_of_leases(shared: Shared) -> None:
     async with shared.shop_at_work(), shared.client("search") as search:
         assert await accepted(lambda _: search.grant_lease(600)) == LIMIT
-        assert await shared.heaviest("leases") == ("search", LIMIT)
+        await shared.until_blamed("leases", LIMIT)
 
 
 async def test_a_leak_of_watches(shared: Shared) -> None:
@@ -136,7 +157,7 @@ async def test_a_leak_of_watches(shared: Shared) -> None:
         stream = caller.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
         watches = sum([await is_accepted(stream, b"search/%d" % number) for number in range(2 * LIMIT)])
         assert LIMIT - 5 <= watches <= LIMIT
-        assert await shared.heaviest("watches") == ("search", watches + 5)
+        await shared.until_blamed("watches", watches + 5)
 
 
 async def test_large_lists_in_a_loop(shared: Shared) -> None:
@@ -148,6 +169,5 @@ async def test_large_lists_in_a_loop(shared: Shared) -> None:
             assert len([item async for item in search.list("search/index/")]) == 8
 
         async with repeating(read_all):
-            name, busy = await shared.heaviest("busy")
-        assert (name, busy > 0) == ("search", True)
+            await shared.until_blamed("busy")
         await search.delete_prefix("search/index/")

@@ -12,7 +12,7 @@ import pytest
 
 from cluster.local import LocalCluster, find_base_port
 from cluster.local.nodes import get
-from raftkv.client import ClientError
+from raftkv.client import ClientError, SyncClient
 from raftkv.raft.core.election_timer import Timing
 from tests.certificates import reissue
 from tests.cluster.advice import operating
@@ -77,6 +77,17 @@ def test_a_leader_with_yesterdays_settings_steps_aside(
         operator.finds_all_well()
 
 
+def is_removed(client: SyncClient, name: str) -> bool:
+    """The leader refuses for as long as a busy machine starves one of the members that would remain."""
+    try:
+        client.remove_member(name)
+    except ClientError as error:
+        if error.problem.code != "quorum_at_risk":
+            raise
+        return False
+    return True
+
+
 def test_a_disk_that_hangs_in_a_quiet_cluster_is_found_before_a_removal_depends_on_it(tmp_path: Path) -> None:
     env = {
         "PYTHONPATH": str(Path(__file__).with_name("slow_disk")),
@@ -84,16 +95,16 @@ def test_a_disk_that_hangs_in_a_quiet_cluster_is_found_before_a_removal_depends_
     }
     with operating(tmp_path, nodes=3, env=env) as operator:
         cluster = operator.cluster
+        quiet_from = wait_until(lambda: cluster.status("n1"))["time"] + Timing().lag_s_max
+        wait_until(lambda: (status := cluster.status("n1")) and status["time"] > quiet_from + 1)
         leader = cluster.wait_leader()
         hung, working = (name for name in cluster.names if name != leader)
-        quiet_from = cluster.status(leader)["time"] + Timing().lag_s_max
-        wait_until(lambda: cluster.status(leader)["time"] > quiet_from + 1)
         marker = tmp_path / f"slow.hangs.{cluster.pid(hung)}"
         marker.touch()
         with operator.client(leader) as client:
             with pytest.raises(ClientError, match=f"quorum_at_risk.*{hung} "):
                 client.remove_member(working)
-            client.remove_member(hung)
+            wait_until(lambda: is_removed(client, hung), f"{hung} can't be removed")
             client.put("a", b"")
         marker.unlink()
 

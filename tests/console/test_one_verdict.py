@@ -25,6 +25,7 @@ from tests.console.conftest import OpenPage
 from tests.waiting import wait_until
 
 SLOW_DISK = Path(__file__).parents[1] / "cluster" / "slow_disk"
+STATE_IN_JSON = r'"state": ?"(healthy|degraded|down)"'
 Fault = Callable[[Operator], Iterator[str]]  # yields the name of the member that is to blame
 
 
@@ -80,7 +81,7 @@ def failing_backup(operator: Operator) -> Iterator[str]:
     store.touch()
     with operator.client() as client:
         client.put("a", b"")
-    yield operator.cluster.wait_leader()
+    yield ""  # Whoever leads raises the alarm, and that may change.
     store.unlink()
     away.rename(store)
 
@@ -107,7 +108,7 @@ FAULTS: dict[str, tuple[Fault, Verdict]] = {
     ),
     "small quota": (restarted_with("--quota-bytes=10"), Verdict("degraded", 1, "{} raises no_room")),
     "nearly full quota": (nearly_full_quota, Verdict("degraded", 1, "{} raises quota_near")),
-    "failing backup": (failing_backup, Verdict("degraded", 1, "{} raises log_archive_failing")),
+    "failing backup": (failing_backup, Verdict("degraded", 1, "raises log_archive_failing")),
     "another store": (
         restarted_with("--snapshots=file://{}/other"),
         Verdict("degraded", 1, "{} raises store_mismatch"),
@@ -132,6 +133,10 @@ def invoke(*arguments: str) -> str:
         return thread.submit(CliRunner().invoke, cli, arguments).result().output
 
 
+def health_at(operator: Operator, name: str) -> dict:
+    return wait_until(lambda: operator.cluster.status(name))["health"]
+
+
 def disagreeing(operator: Operator, name: str, expected: Verdict) -> list[str]:
     """Asks the node `name` and every command, and returns those that don't report `expected`."""
 
@@ -142,19 +147,23 @@ def disagreeing(operator: Operator, name: str, expected: Verdict) -> list[str]:
         tolerance = "1 more may fail" if expected.failures_tolerated else "none may fail"
         return state == expected.state and expected.words in text and (state == "down" or tolerance in text)
 
-    served = json.dumps(operator.cluster.status(name)["health"])
-    if not is_expected(json.loads(served)["state"], served):
+    def says(pattern: str, text: str) -> bool:
+        """A command that has given up on a starved node prints no verdict."""
+        return (found := re.search(pattern, text)) is not None and is_expected(found[1], text)
+
+    served = json.dumps(health_at(operator, name))
+    if not says(STATE_IN_JSON, served):
         return [f"the node: {served}"]
     status, health = run("status"), run("cluster", "health")
     top, checks = run("top", "--once", "--interval", "0.2", "-o", "json"), run("doctor")
     agrees = {
-        "status": is_expected(re.findall(r"(?m)^(\w+): ", status)[0], status),
-        "cluster health": is_expected(health.partition(":")[0], health),
-        "top": is_expected(json.loads(top)["state"], top),
-        "doctor": is_expected(re.findall(r" health +(\w+): ", checks)[0], checks),
+        "status": says(r"(?m)^(\w+): ", status),
+        "cluster health": says(r"^(\w+):", health),
+        "top": says(STATE_IN_JSON, top),
+        "doctor": says(r" health +(\w+): ", checks),
     }
     readings = Readings(operator.cluster.get(name, "/metrics")[1].decode(), 0.0)
-    tolerated = max(0, readings.sum("raftkv_failures_tolerated"))
+    tolerated = max(0, readings.sum("raftkv_failures_tolerated") or 0)
     is_set = readings.sum("raftkv_health", state=expected.state) == 1
     agrees["alerts"] = is_set and tolerated == expected.failures_tolerated
     return [tool for tool, agreed in agrees.items() if not agreed]
@@ -197,4 +206,4 @@ def test_all_tools_agree_on_every_node(
             check_console(open_page(cluster.api_url(node), view="cluster"), expected)
     cluster.wait_ready()
     for node in cluster.names:
-        wait_until(lambda node=node: cluster.status(node)["health"]["state"] == "healthy")
+        wait_until(lambda node=node: health_at(operator, node)["state"] == "healthy")
