@@ -224,6 +224,7 @@ class Engine:
             or self.reads.has_reads
             or self.transfer.to is not None
             or self.compaction.running
+            or self.applier.machine.open_history.has_changes_to_free
             or bool(self.catch_up.why_behind())
         )
 

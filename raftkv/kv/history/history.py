@@ -156,6 +156,10 @@ class History(Bounds):
     def note_snapshot_begun(self) -> None:
         self.unsaved_writes = 0
 
+    @property
+    def has_changes_to_free(self) -> bool:
+        return bool(self._dropped)
+
     def free_some(self) -> None:
         """Frees a part of the changes that were dropped. Millions at once would block the loop."""
         del self._dropped[-SEGMENTS_FREED_AT_ONCE:]

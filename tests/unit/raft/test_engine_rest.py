@@ -7,7 +7,9 @@ from unittest import mock
 import pytest
 
 from raftkv.kv.command import encode
-from raftkv.kv.operations import GrantLease, Put
+from raftkv.kv.history import history
+from raftkv.kv.history.bounds import Window
+from raftkv.kv.operations import Compact, GrantLease, Put
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.engine import REST_S_MAX
 from raftkv.raft.requests.lease_deadlines import STEP_S_MAX
@@ -95,4 +97,16 @@ def test_no_rest_while_a_snapshot_is_written() -> None:
     solo.snapshots.request(lambda _: None)
     assert solo.engine.rest() == 0
     solo.settle()
+    assert solo.engine.rest() > 0
+
+
+def test_no_rest_until_the_dropped_history_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "SEGMENT_CHANGES", 1)
+    solo = Solo()
+    solo.engine.machine.keep_history(Window(changes=100, bytes=1 << 20, age_ms=10**9), time_ms=1)
+    solo.write(history.SEGMENTS_FREED_AT_ONCE + 2)
+    solo.run(Compact(solo.engine.machine.revision))
+    assert solo.engine.machine.history.count == 0
+    assert solo.engine.rest() == 0
+    solo.tick()
     assert solo.engine.rest() > 0
