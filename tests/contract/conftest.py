@@ -25,6 +25,7 @@ from raftkv.values.store import ValueStore
 from tests.contract.backends import backend
 from tests.contract.local import LocalConsensus
 from tests.contract.plain import Http, Reply
+from tests.least_privilege import node_for_team
 
 __all__ = ["backend"]
 
@@ -129,6 +130,10 @@ def client_of_new_node() -> Iterator[SyncClient]:
 
 
 @pytest.fixture
-def client() -> Iterator[SyncClient]:
-    with client_of_new_node() as client:
-        yield client
+def client(team_prefixes: tuple[str, ...]) -> Iterator[SyncClient]:
+    if team_prefixes:
+        with node_for_team(team_prefixes, {}) as node:
+            yield node.client
+    else:
+        with client_of_new_node() as client:
+            yield client

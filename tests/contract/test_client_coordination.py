@@ -12,6 +12,7 @@ from raftkv.client import SyncClient
 from raftkv.client.loop_thread import LoopThread
 
 
+@pytest.mark.team("jobs/")
 def test_an_interrupt_does_not_leak_a_lock(client: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the client would renew the lock forever."""
     run = LoopThread.run

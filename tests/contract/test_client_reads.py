@@ -1,6 +1,10 @@
 """The client's reads of one key all take the same options."""
 
+import pytest
+
 from raftkv.client import SyncClient
+
+pytestmark = pytest.mark.team("k")
 
 
 def test_every_read_of_a_key_takes_a_bound_without_stale(client: SyncClient) -> None:

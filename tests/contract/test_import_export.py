@@ -97,6 +97,7 @@ def test_jobs_and_locks_that_were_claimed_at_the_export_are_free_after_an_import
         assert job.value == b"letter"
 
 
+@pytest.mark.team("app/")
 def test_a_dry_run_shows_the_difference_and_writes_nothing(kv, client):
     before = {"app/same": b"1", "app/port": b"80", "app/long": b"x" * 100 + b"old"}
     for key, value in before.items():
@@ -112,9 +113,10 @@ def test_a_dry_run_shows_the_difference_and_writes_nothing(kv, client):
     lines = b'{"op":"delete","key":"app/port"}\n{"key":"app/port","json":[1]}\n'
     result = kv("import", "-", "--dry-run", "-o", "json", stdin=lines)
     assert [json.loads(line)["change"] for line in result.stdout.splitlines()] == ["deleted", "created"]
-    assert stored(client) == before
+    assert stored(client, "app/") == {key.removeprefix("app/"): value for key, value in before.items()}
 
 
+@pytest.mark.team("a")
 def test_a_dry_run_shows_a_content_type_that_the_file_changes(kv, client):
     client.put("a", b"1")
     line = b'{"key":"a","value":"1","content_type":"text/csv"}\n'
@@ -122,6 +124,7 @@ def test_a_dry_run_shows_a_content_type_that_the_file_changes(kv, client):
     assert result.stdout.splitlines()[1:] == ["changed\ta\t<application/octet-stream>\t<text/csv>"]
 
 
+@pytest.mark.team("a")
 def test_a_rejected_record_is_reported_by_its_line_in_the_file(kv):
     result = kv("import", "-", stdin=b"# note\n\nkey,value\na,1\n,2\n")
     assert result.exit_code == 2
@@ -148,10 +151,11 @@ def test_a_file_with_a_key_that_the_cluster_rejects_writes_nothing(kv, client, t
 
 
 @pytest.mark.parametrize(("keys", "revisions"), [(128, 1), (129, 129)])
+@pytest.mark.team("k")
 def test_a_file_that_fits_into_a_transaction_is_written_at_one_revision(kv, client, keys, revisions):
     result = kv("import", "-", stdin="".join(f"k{number}: {number}\n" for number in range(keys)).encode())
     assert (result.exit_code, result.stdout.split()[:2]) == (0, [str(keys), "written"])
-    items = list(client.list(""))
+    items = list(client.list("k"))
     assert {item.key: item.value for item in items} == {f"k{n}": str(n).encode() for n in range(keys)}
     assert len({item.mod_revision for item in items}) == revisions
 
@@ -279,6 +283,7 @@ def test_the_largest_value_that_etcds_api_stores_can_be_imported(kv, client, tmp
 
 
 @pytest.mark.parametrize("is_overwritten", [False, True])
+@pytest.mark.team("big")
 def test_the_largest_value_that_etcds_api_stores_can_be_edited(
     kv, client, monkeypatch, tmp_path, is_overwritten
 ):

@@ -17,6 +17,7 @@ from raftkv.client import Delete, Put, watching
     [({"prefix": "a/"}, 9), ({"start": "a/2", "end": "a/4"}, 5), ({"key": "a/2"}, 3)],
     ids=["prefix", "range", "key"],
 )
+@pytest.mark.team("a/", "b")
 def test_every_cursor_resumes_with_the_next_change(raftkv_node, monkeypatch, keys: dict, count: int) -> None:
     monkeypatch.setattr(watching, "PAGE_ITEMS", 2)
     client = raftkv_node.client

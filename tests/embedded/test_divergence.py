@@ -634,6 +634,7 @@ class Careless(Bag):
 
 
 @pytest.mark.parametrize("culprit", ["writer", "reader", "method"])
+@pytest.mark.team("app/")
 async def test_diverged_replicas_stop_and_keep_the_log(client: Client, monkeypatch, culprit: str) -> None:
     async def truncate_after_the_dispute(log: Log, segment: int) -> None:
         await asyncio.gather(reader.replica.stopped, return_exceptions=True)
@@ -659,6 +660,7 @@ async def test_diverged_replicas_stop_and_keep_the_log(client: Client, monkeypat
     assert (items[0], len(items)) == ("hat", 2 if culprit == "method" else 1)
 
 
+@pytest.mark.team("app/")
 async def test_equal_states_with_different_encodings_are_no_divergence(client: Client) -> None:
     class Upgraded(ReplDict):
         def __init__(self) -> None:

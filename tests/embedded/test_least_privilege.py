@@ -1,17 +1,13 @@
 """The client, the objects and the commands work with a token for one prefix, while its role is being changed.
 
-The role always permits `team/`. It gains and loses another prefix for as long as a test runs.
+These tests run only in that way, and belong to the first group. `tests/least_privilege.py` repeats many more.
 """
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import json
-from collections.abc import AsyncIterator, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from threading import Event
 from typing import Any
 
 import pytest
@@ -19,47 +15,14 @@ from click.testing import CliRunner
 from pysyncobj.batteries import ReplCounter
 
 from cluster.cli import cli
-from raftkv.access.secret import new_token
-from raftkv.client import BadRequest, Client, Compare, Get, QueueEmpty, SyncClient
-from raftkv.embedded import Node
+from raftkv.client import BadRequest, Client, Compare, Get, QueueEmpty
 from raftkv.objects import Replica, replica
 from tests.waiting import HANG_S
 
-ADMIN = new_token().text
-OWN = [("read", "team/"), ("write", "team/")]
-
 
 @pytest.fixture
-def raftkv_settings(tmp_path: Path) -> dict[str, Any]:
-    (tmp_path / "first").write_text(ADMIN)
-    (tmp_path / "first").chmod(0o600)
-    return {"auth": "tokens", "bootstrap_token_file": tmp_path / "first"}
-
-
-@pytest.fixture
-def token(raftkv_node: Node) -> Iterator[str]:
-    with SyncClient(raftkv_node.url, token=ADMIN, timeout_s=100) as admin, ThreadPoolExecutor(1) as pool:
-        admin.set_role("team", OWN)
-        is_over = Event()
-
-        def change_role() -> None:
-            for more in itertools.cycle([[("read", "shared/")], []]):
-                if is_over.is_set():
-                    return
-                admin.set_role("team", OWN + more)
-
-        changing = pool.submit(change_role)
-        try:
-            yield admin.create_token("service", ["team"])["token"]
-        finally:
-            is_over.set()
-        changing.result()
-
-
-@pytest.fixture
-async def client(raftkv_node: Node, token: str) -> AsyncIterator[Client]:
-    async with Client(raftkv_node.url, token=token, timeout_s=100) as client:
-        yield client
+def team_prefixes() -> list[str]:
+    return ["team/"]
 
 
 async def test_reads_and_writes(client: Client) -> None:
@@ -127,10 +90,9 @@ async def test_replicated_objects(client: Client, monkeypatch) -> None:
             assert [await counter.inc() for _ in range(5)][-1] == total
 
 
-def test_commands(raftkv_node: Node, token: str, tmp_path: Path) -> None:
+def test_commands(raftkv_node, tmp_path: Path) -> None:
     def run(*words: str) -> str:
-        variables = {"RAFTKV_ENDPOINTS": raftkv_node.url, "RAFTKV_TOKEN": token}
-        result = CliRunner().invoke(cli, words, env=variables)
+        result = CliRunner().invoke(cli, words, env={"RAFTKV_ENDPOINTS": raftkv_node.url})
         assert result.exit_code == 0, result.output
         return result.stdout
 

@@ -21,6 +21,7 @@ def is_held(client: SyncClient) -> bool:
     return client.lock_holder("jobs")["token"] is not None
 
 
+@pytest.mark.team("jobs/")
 def test_threads_take_turns_at_a_function(blocking) -> None:
     @blocking.lock("jobs")
     def work(_: int) -> int:
@@ -30,6 +31,7 @@ def test_threads_take_turns_at_a_function(blocking) -> None:
         assert len(set(threads.map(work, range(4))) - {None}) == 4
 
 
+@pytest.mark.team("jobs/")
 async def test_coroutines_of_one_loop_take_turns(blocking, client) -> None:
     @blocking.lock("jobs")
     async def work() -> int:
@@ -39,6 +41,7 @@ async def test_coroutines_of_one_loop_take_turns(blocking, client) -> None:
     assert not is_held(blocking)
 
 
+@pytest.mark.team("jobs/")
 async def test_cancelled_coroutines_leave_the_lock_and_its_queue(blocking, client) -> None:
     @blocking.lock("jobs", ttl_s=1000)
     async def work() -> None:
@@ -53,6 +56,7 @@ async def test_cancelled_coroutines_leave_the_lock_and_its_queue(blocking, clien
     assert not is_held(blocking)
 
 
+@pytest.mark.team("jobs/")
 def test_a_generator_holds_the_lock_from_its_first_step_to_its_end(blocking) -> None:
     @blocking.lock("jobs")
     def steps():

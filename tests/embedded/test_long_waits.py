@@ -127,6 +127,7 @@ async def test_a_request_that_never_gets_its_turn_names_the_limit(monkeypatch) -
                 await client.put("second", "", timeout_s=0.05)
 
 
+@pytest.mark.team("jobs/", "done")
 async def test_waiters_in_a_crowd_get_the_lock_one_at_a_time(client, monkeypatch) -> None:
     async def work() -> None:
         async with client.lock("jobs", ttl_s=60) as lock:

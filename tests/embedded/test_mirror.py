@@ -16,7 +16,10 @@ from tests.embedded.addresses import single_node
 from tests.unit.fake_node import FakeNode, Reply
 from tests.waiting import until
 
+pytestmark = pytest.mark.team("app/")
 
+
+@pytest.mark.team("app/", "apple")
 async def test_a_snapshot_is_immutable_and_strips_the_prefix(client: Client) -> None:
     await client.txn([], [Put("app/host", "a"), Put("app/limits", '{"rate": 5}'), Put("apple", "no")])
     async with client.mirror("app/") as mirror:

@@ -29,6 +29,8 @@ from raftkv.objects import CallFailed, Replica, ReplicaError, replica
 from raftkv.objects.log import Log
 from tests.waiting import HANG_S, until
 
+pytestmark = pytest.mark.team("app/")
+
 LOST = Problem(0, "connection_lost", "", "unknown", True)
 
 
@@ -263,6 +265,7 @@ async def test_calls_wait_through_an_outage_and_the_queue_is_bounded(client: Cli
 
 
 @pytest.mark.parametrize("missed_calls", [1, 10], ids=["in the log", "in a checkpoint"])
+@pytest.mark.team
 async def test_a_replica_that_missed_history_catches_up(
     client: Client, monkeypatch, caplog, missed_calls: int
 ) -> None:
@@ -336,6 +339,7 @@ async def test_a_large_state_is_chunked_and_an_unfinished_checkpoint_is_ignored(
         assert restored.rawData() == mapping.rawData()
 
 
+@pytest.mark.team("app/", "copy/")
 async def test_the_order_survives_an_export_and_an_import(client: Client, monkeypatch) -> None:
     monkeypatch.setattr(replica, "SEGMENT_ENTRIES_MAX", 12)
     async with replicated_object(client, ReplList()) as items:
@@ -399,6 +403,7 @@ async def test_a_new_version_is_deployed_first_and_used_later(client: Client) ->
 
 
 @pytest.mark.parametrize("raftkv_settings", [{"auth": "tokens", "bootstrap_token": new_token()[1]}])
+@pytest.mark.team
 async def test_access_control_applies(raftkv_node) -> None:
     def token(role: str) -> str:
         return raftkv_node.client.create_token(role, [(role, "app/")])["token"]

@@ -28,6 +28,8 @@ from raftkv.client import (
 from raftkv.client.queue_backlog import Backlog
 from raftkv.client.transport.requests import Request, requests_of
 
+pytestmark = pytest.mark.team("mail/")
+
 HOUR_S = 3600
 CLAIM = "mail/taken/000000000001"
 
@@ -44,7 +46,7 @@ async def list_jobs(queue: Queue, state=None) -> list[JobStatus]:
 
 
 async def keys(client: Client) -> list[str]:
-    return [item.key async for item in client.list()]
+    return [item.key async for item in client.list("mail/")]
 
 
 async def test_one_worker_gets_the_jobs_in_order(client: Client) -> None:
@@ -78,6 +80,7 @@ async def test_take_gives_up_after_its_timeout(client: Client, monkeypatch, time
         assert job.value == b"ready"
 
 
+@pytest.mark.team("mail/", "result")
 async def test_a_job_fences_the_writes_of_a_worker_that_has_lost_it(client: Client) -> None:
     queue = client.queue("mail")
     await queue.put("slow")
@@ -95,6 +98,7 @@ async def test_a_job_fences_the_writes_of_a_worker_that_has_lost_it(client: Clie
         await block.__aexit__(None, None, None)
 
 
+@pytest.mark.team("mail/", "result")
 async def test_a_deleted_job_fences_its_worker(client: Client) -> None:
     queue = client.queue("mail")
     await queue.put("cancelled")
@@ -270,6 +274,7 @@ async def take_all(queue: Queue) -> list[int]:
 
 
 @pytest.mark.slow
+@pytest.mark.team
 async def test_ten_times_the_delayed_jobs_cost_ten_times_as_much(client: Client, monkeypatch) -> None:
     """The work is the number of keys and changes that the worker receives, while every job fails."""
     monkeypatch.setattr("raftkv.client.queue_backlog.LONG_CLAIMS_MIN", 1)
@@ -322,6 +327,7 @@ async def test_a_first_take_does_not_list_the_delayed_jobs(client: Client, monke
     ],
     ids=["ready", "early import", "late import", "claim without a job", "no counter"],
 )
+@pytest.mark.team
 async def test_a_first_take_gets_the_oldest_free_job(
     client: Client, raftkv_settings: dict, change: Put | Delete, expected: int
 ) -> None:
@@ -331,6 +337,7 @@ async def test_a_first_take_gets_the_oldest_free_job(
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
+@pytest.mark.team
 async def test_a_worker_notices_every_change_among_delayed_jobs(
     client: Client, monkeypatch, is_compacted: bool
 ) -> None:
