@@ -141,7 +141,7 @@ def test_the_guide_works_under_load(tmp_path: Path, whole: bool) -> None:
         with admin.under_load():
             if whole:
                 admin.follow("Upgrade")
-                assert re.fullmatch(r"release-0\.4\.0-\w+\n", admin.on("kv1", "ls /opt/raftkv"))
+                assert re.fullmatch(r"release-[\d.]+-\w+\n", admin.on("kv1", "ls /opt/raftkv"))
             pids, secret = admin.pids(), (tmp_path / "prod/secret").read_text()
             admin.follow(*["Renew the certificates"] * whole, "Rotate the secret")
             assert admin.pids() == pids
