@@ -41,10 +41,11 @@ validation:
   nav: {omitted_files: warn, not_found: warn, absolute_links: warn}
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 
-# Pages go by their own titles, in the order of the table in README.md.
+# Pages go by their own titles, in the groups of the last table in README.md.
 nav:
   - Start: index.md
   - Use it:
+      - tutorial.md
       - http.md
       - coordination.md
       - client.md
@@ -86,6 +87,7 @@ nav:
   - Evaluate it:
       - faq.md
       - guarantees.md
+      - testing.md
       - compare.md
       - benchmarks.md
       - load-testing.md

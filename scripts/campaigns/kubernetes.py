@@ -37,7 +37,7 @@ from tests.campaigns.network import Network
 from tests.chart.rendering import CHART, objects, one
 from tests.docker import running_docker
 from tests.documentation.examples import examples
-from tests.documentation.walk import README, WITH_HELM
+from tests.documentation.walk import section
 from tests.kubernetes import control_plane, machines, missing, program
 from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.machines import PAUSE_IMAGE, Failed, Machines, run, wait_until
@@ -164,9 +164,9 @@ def reinstall(kv: Release) -> None:
     assert kv.raftkv("kv", "get", "counter", ordinal=2) == counter
 
 
-def readme(kubernetes: Machines) -> None:
+def manual(kubernetes: Machines) -> None:
     programs: dict[str, Callable[..., str]] = {"helm": kubernetes.helm, "kubectl": kubernetes.kubectl}
-    for example in examples(README[WITH_HELM]):
+    for example in examples(section("docs/kubernetes.md", "Install")):
         log(example.text)
         name, *arguments = shlex.split(example.text)
         with contextlib.chdir(ROOT):
@@ -280,7 +280,7 @@ SHARED_RELEASE_SCENARIOS: dict[str, Callable[[Release], None]] = {
     "returns": reinstall,
 }
 STANDALONE_SCENARIOS: dict[str, Callable[[Machines], None]] = {
-    "readme": readme,
+    "manual": manual,
     "secured": secured,
     "maintained": maintained,
     "restored": restored,

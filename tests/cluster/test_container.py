@@ -32,7 +32,7 @@ from raftkv.client import SyncClient
 from scripts.image_build import python
 from tests.campaigns.traffic import PatientTraffic
 from tests.docker import ROOT, Docker, running_docker
-from tests.documentation.walk import README, WITH_COMPOSE, Walk
+from tests.documentation.walk import Walk, section
 from tests.waiting import HANG_S
 
 SIZE_BYTES_MAX = 190_000_000
@@ -272,7 +272,7 @@ def test_signal_is_handled_during_startup(docker: Docker, single_node: tuple[str
 
 
 @pytest.mark.needs("compose v2", "curl")
-def test_the_readme_works_with_compose_v2(docker: Docker, image: str, tmp_path: Path) -> None:
+def test_the_manual_works_with_compose_v2(docker: Docker, image: str, tmp_path: Path) -> None:
     (tmp_path / "cli-plugins").symlink_to(ROOT / ".cache/compose/bin")
     for name in ("cluster", "docker-compose.cluster.yml"):
         (tmp_path / name).symlink_to(ROOT / name)
@@ -281,7 +281,7 @@ def test_the_readme_works_with_compose_v2(docker: Docker, image: str, tmp_path: 
     environment = docker.environment | compose.environment
     try:
         with Walk(tmp_path, environment=environment, base_port=compose.ports["n1"]) as walk:
-            assert walk.run_page(README[WITH_COMPOSE]) > 0
+            assert walk.run_page(section("docs/containers.md", "Three nodes with Compose")) > 0
     finally:
         compose.run("down", "--volumes")
 

@@ -11,13 +11,16 @@ from tests.documentation.examples import examples
 from tests.documentation.walk import NODES, PATH, START_CLUSTER, UP, Walk
 
 DOCS = Path(__file__).parents[2] / "docs"
-# Other tests cover these pages. Ceph and k6 need a checkout (test_readme.py). Patroni needs PostgreSQL
-# and its user (tests/etcd/test_patroni.py). Pages that start etcd or Kubernetes need the default ports
-# (tests/etcd/test_moving.py and test_kubernetes.py). Embedded nodes need no cluster
-# (tests/embedded/test_page.py). The production page needs several hosts (test_init_hosts.py).
+# Other tests cover these pages. The tutorial, Ceph and k6 need a checkout (test_readme.py). Patroni needs
+# PostgreSQL and its user (tests/etcd/test_patroni.py). Pages that start etcd or Kubernetes need the default
+# ports (tests/etcd/test_moving.py and test_kubernetes.py). Embedded nodes need no cluster
+# (tests/embedded/test_page.py). The production page needs several hosts (test_init_hosts.py), Compose needs
+# Docker (test_container.py), and Helm a whole Kubernetes (scripts/campaigns/kubernetes.py).
 ELSEWHERE = {
     "ceph.md",
+    "containers.md",
     "embedded.md",
+    "kubernetes.md",
     "kubernetes-on-raftkv.md",
     "load-testing.md",
     "moving-from-etcd.md",
@@ -25,6 +28,7 @@ ELSEWHERE = {
     "objects-reference.md",
     "patroni.md",
     "production.md",
+    "tutorial.md",
 }
 PAGES = [
     page

@@ -12,19 +12,7 @@ import pytest
 
 from cluster.local import find_base_port
 from tests.documentation.examples import DEFAULT_SHELL, Failed, examples
-from tests.documentation.walk import (
-    NODES,
-    PATH,
-    PLAIN,
-    README,
-    ROOT,
-    WITH_CEPH,
-    WITH_COMPOSE,
-    WITH_HELM,
-    WITH_K6,
-    Walk,
-    run_readme,
-)
+from tests.documentation.walk import FIRST_STEPS, NODES, PATH, ROOT, Walk, run_readme, section
 
 
 def pretend_checkout(directory: Path) -> None:
@@ -47,8 +35,16 @@ def walk_in_checkout(directory: Path, shell: str = DEFAULT_SHELL) -> Walk:
 def test_the_examples_that_need_only_python_and_curl(tmp_path: Path) -> None:
     """The test of a fresh clone runs them in zsh."""
     with walk_in_checkout(tmp_path, "bash") as walk:
-        for title in PLAIN:
-            assert walk.run_page(README[title]) > 0
+        assert walk.run_page(FIRST_STEPS) > 0
+
+
+@pytest.mark.slow
+@pytest.mark.needs("curl", "zsh")
+def test_the_tutorial_works_in_zsh(tmp_path: Path) -> None:
+    """Its service runs in a folder beside the checkout."""
+    (checkout := tmp_path / "a checkout").mkdir()
+    with walk_in_checkout(checkout, "zsh") as walk:
+        assert walk.run_page((ROOT / "docs/tutorial.md").read_text()) > 0
 
 
 @pytest.mark.needs("curl", "git history", "chromium", "ceph", "zsh")
@@ -57,12 +53,11 @@ def test_a_fresh_clone_also_shows_the_console_a_k6_report_and_a_restore_from_cep
     assert (tmp_path / "raftkv/build/loadtest/smoke.html").exists()
 
 
-def test_every_section_with_examples_has_a_test() -> None:
-    titles = [title for title, text in README.items() if any(examples(text))]
-    assert titles == [*PLAIN, WITH_K6, WITH_CEPH, WITH_COMPOSE, WITH_HELM]
+def test_readme_has_no_examples_beyond_the_tested_ones() -> None:
+    assert [*examples((ROOT / "README.md").read_text())] == [*examples(FIRST_STEPS)]
 
 
-@pytest.mark.soak  # README has most of these steps.
+@pytest.mark.soak  # The test of a fresh clone has these steps too.
 @pytest.mark.needs("ceph")
 def test_the_ceph_trial_gets_the_keys_back_and_leaves_no_daemon(tmp_path: Path) -> None:
     directory = tmp_path / ("longer-than-the-path-of-a-socket" * 3)
@@ -91,7 +86,7 @@ def test_k6_loads_a_cluster_of_ones_own_with_tls_and_a_token(tmp_path: Path) -> 
         " --endpoints $URLS --ca-file $SSL_CERT_FILE --token-file raftkv-data/admin-token",
         "export RAFTKV_TOKEN=$(cat token)",
     )
-    text = (ROOT / "docs/load-testing.md").read_text().replace("http://", "https://")
+    text = section("docs/load-testing.md", "Against your own cluster").replace("http://", "https://")
     with walk_in_checkout(tmp_path) as walk:
         walk.run_page(secured)
         assert walk.run_page(text) > 0
@@ -99,7 +94,7 @@ def test_k6_loads_a_cluster_of_ones_own_with_tls_and_a_token(tmp_path: Path) -> 
 
 def test_quick_start_has_at_most_eight_steps() -> None:
     """The count includes `git clone` and the console. `scripts/campaigns/walk` times the steps."""
-    assert len([*examples(README["Start"])]) + 2 <= 8
+    assert len([*examples(FIRST_STEPS)]) + 2 <= 8
 
 
 def page(*commands: str, output: str | None = None) -> str:

@@ -6,7 +6,7 @@ substituted in both commands and expected output. A command that cannot run here
 reported. After a command kills a node, the walk continues once `up` has restarted it. Before a command
 deletes the nodes' data, the walk stops `up`, as the reader is told to.
 
-`python -m tests.documentation.walk` runs README in a fresh clone, except for Docker and Helm.
+`python -m tests.documentation.walk` runs README and the trials of k6 and Ceph in a fresh clone.
 `scripts/campaigns/walk` runs only README's first steps.
 """
 
@@ -27,6 +27,7 @@ from pathlib import Path
 from cluster.local import find_base_port, port_is_free, ports_of
 from tests import needs
 from tests.documentation.examples import DEFAULT_SHELL, Example, Failed, Shell, examples, sections
+from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 BASE_PORT = 8400  # as used in the pages
@@ -41,14 +42,12 @@ READY = "ready: 3 of 3"
 START_CLUSTER = "```sh\nraftkv up\n```\n"  # assumed by pages that start no nodes themselves
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # includes `raftkv`
 
-README = sections((ROOT / "README.md").read_text())
 
-# README's sections by what their examples need. The plain ones need only Python and curl.
-PLAIN = ("Start", "Use it", "Administer it")
-WITH_K6 = "Load test with k6"
-WITH_CEPH = "Restore from Ceph"
-WITH_COMPOSE = "Run with Docker Compose"  # tests/cluster/test_container.py
-WITH_HELM = "Install with Helm"  # scripts/campaigns/kubernetes.py
+def section(page: str, title: str) -> str:
+    return sections((ROOT / page).read_text())[title]
+
+
+FIRST_STEPS = section("README.md", "Start")
 
 
 class Walk:
@@ -112,11 +111,15 @@ class Walk:
             self._run_program(example)
         elif (up := UP.match(example.text)) is not None:
             self._start(example, f"{up[1]} --base-port {self.base_port}{up[2]}")
-        else:
+        elif KILLS_A_NODE.match(example.text):
+            # On a busy machine the nodes may be between two leaders, and the file is then empty.
+            leader = self._directory / "raftkv-data" / "leader.pid"
+            wait_until(lambda: leader.read_text().strip(), "a leader")
             before = self._log.read_text().count(READY)
             self._shell.check(example, EXAMPLE_SECONDS)
-            if KILLS_A_NODE.match(example.text):
-                self._wait_ready(example, before + 1)
+            self._wait_ready(example, before + 1)
+        else:
+            self._shell.check(example, EXAMPLE_SECONDS)
 
     def with_ports(self, text: str) -> str:
         """Substitutes this walk's ports. The first node has 8400 and 8401, the second 8410 and 8411, etc."""
@@ -193,9 +196,8 @@ def run_first_steps(walk: Walk, echo: Callable[[str], None]) -> int:
     """
     from tests.console.browser import CHROMIUM, chromium  # Only `scripts/test --all` installs Playwright.
 
-    start = README["Start"]
-    count = walk.run_page(start)
-    page = re.search(r"<(http://\S+)>", walk.with_ports(start))
+    count = walk.run_page(FIRST_STEPS)
+    page = re.search(r"<(http://\S+)>", walk.with_ports(FIRST_STEPS))
     assert page is not None
     if CHROMIUM is None:
         echo(f"chromium is not installed; not opening {page[1]}")
@@ -210,13 +212,12 @@ def run_first_steps(walk: Walk, echo: Callable[[str], None]) -> int:
 
 
 def run_readme(directory: Path, echo: Callable[[str], None]) -> None:
-    """Runs README in a fresh clone, including its section on Ceph if that is installed. Raises Failed."""
+    """Runs README in a fresh clone, and the trials of k6 and, if it is installed, Ceph. Raises Failed."""
     with clone_and_walk(directory, echo) as walk:
         count = run_first_steps(walk, echo)
-        for title in (*PLAIN[1:], WITH_K6):
-            count += walk.run_page(README[title])
+        count += walk.run_page(section("docs/load-testing.md", "Against a temporary cluster"))
         if needs.has("ceph"):
-            count += walk.run_page(README[WITH_CEPH])
+            count += walk.run_page(section("docs/ceph.md", "Try it"))
         echo(f"{count} examples passed")
 
 
