@@ -164,7 +164,7 @@ class Shell:
         self._process = subprocess.Popen(
             _SHELLS[program],
             cwd=directory,
-            env={**os.environ, **environment, "PS1": "", "PS2": ""},
+            env={**os.environ, **environment, "PS1": "", "PS2": "", "VIRTUAL_ENV_DISABLE_PROMPT": "1"},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             start_new_session=True,
