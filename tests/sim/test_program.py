@@ -151,6 +151,16 @@ def test_every_bug_can_be_planted(mutant) -> None:
 
 
 @pytest.mark.soak
+def test_the_planted_bugs_of_a_recovery_are_found() -> None:
+    result = simulate("--program", "--recovery", "--mutant", "all")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert f"{result.stdout.count('(old cluster: ')} found" in result.stdout, (
+        "another violation is a real bug"
+    )
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize(("mutant", "violations"), EXPECTED_VIOLATIONS.items())
 def test_a_planted_bug_is_found_within_500_seeds(mutant: str, violations: str) -> None:
     result = simulate("--program", "--mutant", mutant, "--start", "0", "--seeds", "500")
