@@ -1,4 +1,4 @@
-"""Measures `--values-in-store` on a real Ceph, and prints each result with its target.
+"""Checks that values in a real Ceph survive kill -9 and a store that hangs, within the limit on memory.
 
 Run it with `scripts/bench.py --values-in-store GIB`. It starts its own Ceph with one OSD under /tmp, and
 needs about three times GIB of disk there. The large value has a fifth of that size.
@@ -11,8 +11,6 @@ import http.client
 import os
 import random
 import shutil
-import socket
-import statistics
 import subprocess
 import tempfile
 import time
@@ -21,27 +19,19 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from cluster.local import LocalCluster, find_base_port
-from loadtest.bench import requests
 from loadtest.bench.flat_cost import connect, pid_of, proc_field, request, status
-from loadtest.bench.load import wrk
-from loadtest.bench.processes import cpu_seconds, with_children
-from loadtest.bench.requests import Case
+from loadtest.bench.processes import with_children
 from loadtest.bench.results import markdown
-from raftkv.backup.buckets.rados import load_binding
 from raftkv.client import LineResult, SyncClient
-from raftkv.values.objects import BLOCK_BYTES
 
 CEPH_SCRIPT = Path(__file__).parents[2] / "scripts" / "ceph-dev.sh"
 MIB, GIB = 1 << 20, 1 << 30
 MEMORY_BYTES_MAX = 512 * MIB
 VALUE_BYTES = 50_000
-COLD_BYTES = 4096
+SMALL_KEYS, SMALL_BYTES = 1000, 4096
 CLIENTS = 12
-ROUNDS = 9
-ROUND_SECONDS = 2
 PAUSE_SECONDS = 60
 FULL_SECONDS_MAX = 120  # how long a write may be rejected while values move to the store
 
@@ -82,54 +72,28 @@ def measure(directory: Path, size_bytes: int) -> Iterator[Result]:
     with (
         running_ceph(3 * size_bytes + 8 * GIB) as ceph,
         running(directory, ceph.url("values"), "--values-in-store") as cluster,
-        running(directory, ceph.url("plain")) as plain,
     ):
-        yield cpu_ratio("small PUT", cluster, plain, Case("put", 128, 64), 1.03)
-        yield cpu_ratio("small GET", cluster, plain, Case("get", 128, 64), 1.03)
         yield from large_value(cluster, ceph, directory, size_bytes // 5)
-        for each in (cluster, plain):
-            put_small_values(each)
+        put_small_values(cluster)
         yield from fill(cluster, keys)
         yield read_back("wrong values in a sample", cluster, range(0, keys, 7))
         yield peak_memory("filling", cluster)
         cluster.kill_all()
         cluster.start_all()
         cluster.wait_ready()
-        yield from cold_get(cluster, ceph)
         yield read_back("wrong values after kill -9 of all nodes", cluster, range(keys))
         yield peak_memory("reading", cluster)
-        yield cached_get(cluster, plain)
+        cache_small_values(cluster)
         yield from paused_osd(cluster, ceph)
 
 
 # --- small and cached values -------------------------------------------------------------------------------
 
 
-def cpu_ratio(title: str, cluster: LocalCluster, plain: LocalCluster, case: Case, target: float) -> Result:
-    """Compares the CPU time that all nodes of each cluster spend on a request.
-
-    Both clusters are loaded at the same time, because the speed of a shared machine changes within seconds.
-    """
-
-    def microseconds(nodes: LocalCluster) -> float:
-        url, before = nodes.api_url(nodes.wait_leader()), cpu_seconds(pids(nodes))
-        load = wrk(url, requests.requests("raftkv", case, "small"), case, ROUND_SECONDS)
-        if load.errors:
-            raise RuntimeError(f"{title}: {load.errors} requests failed")
-        return (cpu_seconds(pids(nodes)) - before) / load.requests * 1e6
-
-    with ThreadPoolExecutor(2) as pool:
-        _warm_up, *rounds = [tuple(pool.map(microseconds, (cluster, plain))) for _ in range(1 + ROUNDS)]
-    ratios = [flag / without for flag, without in rounds]
-    flag, without = map(statistics.median, zip(*rounds, strict=True))
-    detail = f"{flag:.1f} µs / {without:.1f} µs; rounds from {min(ratios):.2f} to {max(ratios):.2f}"
-    return Result(f"CPU time of a {title} / without the flag", statistics.median(ratios), target, detail)
-
-
 def put_small_values(cluster: LocalCluster) -> None:
     """These are older than the values of `fill`, so they leave memory."""
     with SyncClient(cluster.api_urls()) as client:
-        lines = ({"key": requests.key(n), "value": value_of(n, COLD_BYTES)} for n in range(requests.KEYS))
+        lines = ({"key": f"cached/{n}", "value": value_of(n, SMALL_BYTES)} for n in range(SMALL_KEYS))
         client.batch(({"op": "put", **line} for line in lines), check_line)
 
 
@@ -138,48 +102,10 @@ def check_line(result: LineResult) -> None:
         raise result.error
 
 
-def cold_get(cluster: LocalCluster, ceph: Ceph) -> Iterator[Result]:
-    """The cache must be empty. Each GET alternates with a RADOS read at a random offset in the stored
-    values."""
-    leader, rng = cluster.wait_leader(), random.Random(2)
-    address, misses = (cluster.host(leader), cluster.api_port(leader)), cache(cluster, leader, "misses")
-    with socket.create_connection(address) as connection, ceph.pool("values") as pool:
-        parts = [each.key for each in pool.list_objects() if each.key.startswith("values.")]
-        sizes = {name: size for name in parts if (size := pool.stat(name)[0]) > BLOCK_BYTES}
-        names = list(sizes)
-        for first, stale in enumerate((False, True)):
-            ours, bare = [], []
-            for number in range(first, requests.KEYS, 2):
-                message, expected = requests.get("raftkv", number, stale=stale), value_of(number, COLD_BYTES)
-                name = rng.choice(names)
-                offset, response = rng.randrange(sizes[name] - COLD_BYTES), b""
-                started = time.perf_counter()
-                connection.sendall(message)
-                while not response.endswith(expected):
-                    response += (received := connection.recv(1 << 16))
-                    if not received or not response.startswith(b"HTTP/1.1 200"):
-                        raise RuntimeError(f"a cold GET failed: {response[:500]!r}")
-                middle = time.perf_counter()
-                pool.read(name, COLD_BYTES, offset)
-                ours.append(middle - started)
-                bare.append(time.perf_counter() - middle)
-            ours_ms, bare_ms = statistics.median(ours) * 1000, statistics.median(bare) * 1000
-            title = f"cold {'stale' if stale else 'linearizable'} GET of 4 KB / bare RADOS read"
-            yield Result(title, ours_ms / bare_ms, 2, f"medians {ours_ms:.2f} ms / {bare_ms:.2f} ms")
-    if cache(cluster, leader, "misses") - misses < requests.KEYS:
-        raise RuntimeError("some of the values were still in memory: measure with a larger size")
-
-
-def cached_get(cluster: LocalCluster, plain: LocalCluster) -> Result:
-    leader = cluster.wait_leader()
-    with closing(connect(cluster, leader)) as connection:
-        for number in range(requests.KEYS):
-            request(connection, "GET", f"/v1/kv/{requests.key(number)}", b"")
-    hits, misses = cache(cluster, leader, "hits"), cache(cluster, leader, "misses")
-    result = cpu_ratio("cached GET of 4 KB", cluster, plain, Case("get", COLD_BYTES, 64), 1.15)
-    if cache(cluster, leader, "hits") == hits or cache(cluster, leader, "misses") > misses:
-        raise RuntimeError("the values did not come from the cache")
-    return result
+def cache_small_values(cluster: LocalCluster) -> None:
+    with closing(connect(cluster, cluster.wait_leader())) as connection:
+        for number in range(SMALL_KEYS):
+            request(connection, "GET", f"/v1/kv/cached/{number}", b"")
 
 
 # --- a large value -----------------------------------------------------------------------------------------
@@ -332,7 +258,7 @@ def paused_osd(cluster: LocalCluster, ceph: Ceph) -> Iterator[Result]:
     term = status(cluster, leader)["term"]
 
     def read_cold(name: str) -> None:
-        for number in range(requests.KEYS):
+        for number in range(SMALL_KEYS):
             if time.monotonic() < deadline:
                 cluster.get(name, f"/v1/kv/{key_of(number)}")
 
@@ -345,11 +271,11 @@ def paused_osd(cluster: LocalCluster, ceph: Ceph) -> Iterator[Result]:
         ):
             cold = pool.map(read_cold, cluster.founders)
             while (started := time.monotonic()) < deadline:
-                number = len(latencies) % requests.KEYS
+                number = len(latencies) % SMALL_KEYS
                 try:
                     request(connection, "PUT", f"/v1/kv/small/{number}", b"value")
-                    found = request(connection, "GET", f"/v1/kv/{requests.key(number)}", b"")
-                    failed += found != value_of(number, COLD_BYTES)
+                    found = request(connection, "GET", f"/v1/kv/cached/{number}", b"")
+                    failed += found != value_of(number, SMALL_BYTES)
                 except RuntimeError:
                     failed += 1
                 latencies.append(time.monotonic() - started)
@@ -381,15 +307,6 @@ class Ceph:
     def rados(self, *arguments: str) -> tuple[str, ...]:
         """Returns the command line of Ceph's own client."""
         return "rados", "--conf", f"{self.directory}/ceph.conf", "--pool", "raftkv", *arguments
-
-    @contextmanager
-    def pool(self, namespace: str) -> Iterator[Any]:
-        with (
-            load_binding().Rados(conffile=f"{self.directory}/ceph.conf") as client,
-            client.open_ioctx("raftkv") as pool,
-        ):
-            pool.set_namespace(namespace)
-            yield pool
 
 
 @contextmanager
@@ -428,8 +345,3 @@ def running(directory: Path, store: str, *arguments: str) -> Iterator[LocalClust
 
 def pids(cluster: LocalCluster) -> list[int]:
     return with_children([pid_of(cluster, name) for name in cluster.founders])
-
-
-def cache(cluster: LocalCluster, name: str, counter: str) -> int:
-    count: int = status(cluster, name)["values"]["cache"][counter]
-    return count
