@@ -1,269 +1,261 @@
 #!/usr/bin/env python3
-"""Benchmarks raftkv and comparable systems under the same load, in alternating rounds.
+"""Benchmarks the compiled build beside etcd, NATS KV and ZooKeeper, in short paired turns.
 
-    scripts/bench.py                 all systems and cases
-    scripts/bench.py --bars          only the cases that have a target ratio
-    scripts/bench.py --quick         the same, with three rounds of two seconds per case
-    scripts/bench.py --matrix        both builds and etcd: rates, CPU time, failover, memory; about 8 minutes
-    scripts/bench.py --jobs [KEYS]   heavy jobs on 500,000 keys, and how long others wait, against etcd
-    scripts/bench.py --release       the CPU time of small requests, against the latest release
-    scripts/bench.py --flat-cost     cost and memory as the data grows: about 3 minutes
+    scripts/bench.py                    measures every published figure, in 22 minutes or more
+    scripts/bench.py --matrix           only idle nodes, failover and small requests
+    scripts/bench.py --jobs [KEYS]      only the heavy jobs
+    scripts/bench.py --prepare          only builds what a run needs, which takes minutes once
+    scripts/bench.py --extend RUN       adds rounds to a saved run, also only of some --parts or --cases
+    scripts/bench.py --agree RUN RUN    tells whether two saved runs agree within their intervals
+    scripts/bench.py --publish RUN      writes the figures of a saved run into README and docs/
+
+These checks publish nothing, and fail beyond a limit:
+
+    scripts/bench.py --release          the CPU time of small requests, against the latest release
+    scripts/bench.py --large-delete     how long other clients wait while 5 million keys are deleted
+    scripts/bench.py --flat-cost        cost and memory as the data grows
     scripts/bench.py --values-in-store GIB   this many GiB of values in a real Ceph
-    scripts/bench.py --write-docs    copies the latest results of --matrix and --jobs into README and docs/
 
-The script starts and stops every system itself, on loopback, with fresh data on the same disk. It skips a
-system that is not installed; --install installs the missing packages and needs root. Results are written to
---output as JSON after every round, and the tables are printed at the end. The exit code is 1 if a sample
-failed, and 2 if nothing could be measured. docs/benchmarks.md explains the cases.
+It starts and stops every system itself, on loopback, and saves each turn as soon as it has ended. The exit
+code is 1 if a check or a turn of raftkv fails, if a whole run can't be published, or if two runs disagree. It
+is 2 if a program is missing. docs/benchmarks.md explains the method.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import platform
-import shlex
+import re
 import signal
 import subprocess
 import sys
-import tempfile
 import time
-from dataclasses import asdict
+import traceback
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 from installed import ROOT
 
-from loadtest.bench import flat_cost, jobs, matrix, pages, regression, results, values_in_store
-from loadtest.bench.builds import Compiled
-from loadtest.bench.campaign import run_round, sync_ms
-from loadtest.bench.requests import Case
-from loadtest.bench.systems import SYSTEMS, System
-from scripts.wheel_build.environment import compiled_packages
+from loadtest.bench import (
+    cases,
+    flat_cost,
+    pages,
+    parts,
+    programs,
+    regression,
+    results,
+    values_in_store,
+    verdicts,
+)
+from loadtest.bench.clusters import Cluster, Etcd, Nats, Raftkv, ZooKeeper
+from loadtest.bench.estimates import SAMPLES_MIN
+from loadtest.bench.results import About, Results
 
-PACKAGES = ("wrk", "etcd-server", "golang-go", "golang-etcd-server-dev")
-CONNECTIONS = (1, 16, 64, 256)
-VALUE_BYTES = (128, 4096)
-START_SECONDS = 8  # per system and round: start, warm-up, fill and stop
-CASE_SECONDS = 1  # overhead per case, excluding the load
+# The parts in their order, and their shares of --minutes. What one leaves over goes to the later ones. The
+# heavy jobs come last, because on a slow machine even their fewest rounds would use up the others' time.
+SHARES = {"idle": 0.01, "failover": 0.02, "requests": 0.21, "jobs": 0.76}
+MINUTES = 22
+SYSTEMS = ("raftkv", "etcd", "nats", "zookeeper")
+LARGE_DELETE_KEYS = 5_000_000
+LARGE_DELETE_WAIT_S_MAX = 1.0
 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--rounds", type=int, help="default: 5, or 3 with --quick or --matrix")
-    parser.add_argument("--seconds", type=int, help="per case; default: 5, or 2 with --quick or --matrix")
-    parser.add_argument("--quick", action="store_true", help="a short trial run of --bars")
-    parser.add_argument("--bars", action="store_true", help="only cases with a target ratio")
-    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="NAME")
-    parser.add_argument(
-        "--operations", nargs="+", choices=["put", "get", "stale", "mix", "batch"], metavar="NAME"
+    mode = parser.add_mutually_exclusive_group().add_argument
+    mode("--matrix", action="store_true", help="short for --parts idle failover requests")
+    mode("--jobs", type=key_count, nargs="?", const=cases.KEYS, metavar="KEYS", help="short for --parts jobs")
+    mode("--prepare", action="store_true", help="build, and measure nothing")
+    mode("--extend", type=Path, metavar="RUN", help="add rounds to it")
+    mode("--agree", type=saved_run, nargs=2, metavar="RUN", help="compare their ratios")
+    mode("--publish", type=saved_run, metavar="RUN", help="write its figures into the pages")
+    mode("--release", type=positive, nargs="?", const=regression.KEYS, metavar="KEYS")
+    mode("--large-delete", type=key_count, nargs="?", const=LARGE_DELETE_KEYS, metavar="KEYS")
+    mode("--flat-cost", nargs="*", choices=flat_cost.PARTS, metavar="PART", help=", ".join(flat_cost.PARTS))
+    mode("--values-in-store", type=float, metavar="GIB")
+    option = parser.add_argument
+    option(
+        "--minutes", type=float, help=f"begin no round that would end later; default: {MINUTES} for all parts"
     )
-    parser.add_argument("--connections", nargs="+", type=int, default=CONNECTIONS, metavar="N")
-    parser.add_argument("--value-bytes", nargs="+", type=int, default=VALUE_BYTES, metavar="N")
-    parser.add_argument(
-        "--directory", type=Path, default=ROOT / "build" / "bench", help="directory for data and results"
-    )
-    parser.add_argument("--output", type=Path, help="results file; default: results.json in --directory")
-    parser.add_argument(
-        "--matrix",
-        nargs="?",
-        const="",
-        metavar="TEXT",
-        help="run the cases of matrix.py, or only those whose name contains TEXT",
-    )
-    parser.add_argument(
-        "--jobs",
-        nargs="?",
-        type=int,
-        const=jobs.KEYS,
-        metavar="KEYS",
-        help="run heavy jobs, without etcd if --systems is raftkv; writes jobs-KEYS.json",
-    )
-    parser.add_argument(
-        "--release",
-        type=int,
-        nargs="?",
-        const=regression.KEYS,
-        metavar="KEYS",
-        help="compare small requests on random keys with the latest release",
-    )
-    parser.add_argument(
-        "--flat-cost",
-        nargs="*",
-        choices=flat_cost.PARTS,
-        metavar="PART",
-        help=f"measure cost and memory as data grows; the parts are {', '.join(flat_cost.PARTS)}",
-    )
-    parser.add_argument("--values-in-store", type=float, metavar="GIB", help="store values in a real Ceph")
-    parser.add_argument("--write-docs", action="store_true", help="copy the latest results into the manual")
-    parser.add_argument("--install", action="store_true", help=f"first apt-get install {' '.join(PACKAGES)}")
+    option("--rounds", type=positive, default=SAMPLES_MIN, help="but take this many; default: %(default)s")
+    option("--parts", nargs="+", choices=SHARES, default=list(SHARES), help="default: all")
+    option("--cases", default="", metavar="TEXT", help="only the small requests whose name contains this")
+    option("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS, help="raftkv always runs; default: all")
+    option("--keys", type=key_count, default=cases.KEYS, help="in the heavy jobs; default: %(default)s")
+    option("--python", nargs="+", default=[], metavar="VERSION", help="also compile for these, such as 3.14")
+    option("--install", action="store_true", help="first install ZooKeeper and Java, as root on Debian")
+    option("--directory", type=Path, default=ROOT / "build" / "bench", help="for the nodes' data")
+    option("--output", type=Path, help="a new file for the run; default: one in --directory")
     options = parser.parse_args()
-    if options.jobs is not None and (options.jobs <= 0 or options.jobs % 100):
-        parser.error("--jobs takes a positive multiple of 100")
-    options.bars = options.bars or options.quick
-    short = options.quick or options.matrix is not None
-    options.rounds = options.rounds or (3 if short else 5)
-    options.seconds = options.seconds or (2 if short else 5)
-    options.output = options.output or options.directory / "results.json"
+    if options.matrix:
+        options.parts = [part for part in SHARES if part != "jobs"]
+    if options.jobs:
+        options.parts, options.keys = ["jobs"], options.jobs
+    options.is_whole = bool(options.extend) or (
+        {*options.parts} == {*SHARES} and {*options.systems, "raftkv"} == {*SYSTEMS} and not options.cases
+    )
+    options.output = options.output or options.directory / time.strftime("%Y%m%d-%H%M%S.jsonl")
+    if options.output.exists():
+        parser.error(f"{options.output} exists already")
+    try:
+        options.saved = options.extend and saved_run(options.extend)
+    except argparse.ArgumentTypeError as error:
+        parser.error(str(error))
+    options.cases = [case for case in (*cases.RATE_CASES, *cases.CPU_CASES) if options.cases in case.name]
+    if not options.cases:
+        parser.error("--cases matches no name, such as 'put, 64 clients'")
     return options
+
+
+def positive(text: str) -> int:
+    if int(text) <= 0:
+        raise argparse.ArgumentTypeError("must be positive")
+    return int(text)
+
+
+def key_count(text: str) -> int:
+    if positive(text) % cases.KEYS_STEP:
+        raise argparse.ArgumentTypeError(f"must be a multiple of {cases.KEYS_STEP}")
+    return int(text)
+
+
+def saved_run(path: str | Path) -> Results:
+    try:
+        return results.read(Path(path))
+    except (OSError, ValueError) as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
 
 
 def main() -> int:
     options = parse_options()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
+    if options.publish:
+        return report_objections(pages.publish(options.publish, ROOT), "The pages have the new figures.")
+    if options.agree:
+        return report_agreement(*options.agree)
     if options.install:
-        install()
+        programs.install_zookeeper()
     options.directory.mkdir(parents=True, exist_ok=True)
-    if options.write_docs:
-        written = pages.write(options.directory, ROOT)
-        print(f"wrote {', '.join(written)}" if written else f"{options.directory} has no results")
-        return 0 if written else 2
-    if options.matrix is not None:
-        return matrix.run(
-            compiled(options), options.rounds, options.seconds, options.directory, options.matrix
-        )
+    if options.flat_cost is not None:
+        return flat_cost.run(options.directory, options.flat_cost or flat_cost.PARTS)
+    if options.values_in_store is not None:
+        return values_in_store.run(options.directory, options.values_in_store)
     if options.release:
         return regression.run(options.release, options.rounds, options.directory)
-    if options.jobs:
-        with_etcd = any(name.startswith("etcd") for name in options.systems)
-        return jobs.run(compiled(options), options.jobs, options.directory, with_etcd=with_etcd)
-    if options.flat_cost is not None:
-        return flat_cost.run(options.directory, options.flat_cost or flat_cost.PARTS, quick=options.quick)
-    if options.values_in_store:
-        return values_in_store.run(options.directory, options.values_in_store)
-    plan = make_plan(options)
-    if not plan:
-        print("nothing to measure", file=sys.stderr)
-        return 2
-    samples, metadata = run(options, plan)
-    return report(samples, metadata)
+    if options.large_delete:
+        return large_delete(options)
+    return measure(options)
 
 
-def compiled(options: argparse.Namespace) -> Compiled:
-    return Compiled(options.directory / "programs", compiled_packages())
-
-
-def install() -> None:
-    # Do not start services.
-    environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "RUNLEVEL": "1"}
-    command = ["apt-get", "install", "-y", "--no-install-recommends", *PACKAGES]
-    subprocess.run(["apt-get", "update", "-qq"], check=True, timeout=600)
-    subprocess.run(command, check=True, timeout=1800, env=environment)
-
-
-def make_plan(options: argparse.Namespace) -> list[tuple[System, list[Case]]]:
-    plan: list[tuple[System, list[Case]]] = []
-    for name in options.systems:
-        system = SYSTEMS[name](options.directory / "programs")
-        missing = system.missing()
-        if missing is not None:
-            print(f"skipping {name}: {missing}", file=sys.stderr)
-        elif cases := select_cases(system, options):
-            plan.append((system, cases))
-    return plan
-
-
-def select_cases(system: System, options: argparse.Namespace) -> list[Case]:
-    operations = [each for each in system.operations if each in (options.operations or system.operations)]
-    cases = [
-        Case(operation, size, connections)
-        for operation in operations
-        for size in options.value_bytes
-        for connections in (options.connections if operation != "batch" else [results.BATCH_CONNECTIONS])
-    ]
-    if not options.bars:
-        return cases
-    wanted = {side for bar in results.BARS for side in (bar.over, bar.under)}
-    return [case for case in cases if (system.name, case) in wanted]
-
-
-def run(
-    options: argparse.Namespace, plan: list[tuple[System, list[Case]]]
-) -> tuple[list[results.Sample], dict[str, Any]]:
-    count = sum(len(cases) for _, cases in plan)
-    estimate = options.rounds * (count * (options.seconds + CASE_SECONDS) + len(plan) * START_SECONDS)
-    print(
-        f"{len(plan)} systems, {count} cases, {options.rounds} rounds: about {estimate / 60:.0f} minutes",
-        flush=True,
-    )
-    metadata = describe_run(options, [system for system, _ in plan])
-    samples: list[results.Sample] = []
-    with tempfile.TemporaryDirectory(prefix="data-", dir=options.directory) as directory:
-        for number in range(1, options.rounds + 1):
-            median, p99 = sync_ms(Path(directory))
-            metadata["sync_ms"].append({"round": number, "median": median, "p99": p99})
-            print(f"{number}  fdatasync of 4 KiB: median {median:.2f} ms, p99 {p99:.2f} ms", flush=True)
-            samples += run_round(
-                number, plan, Path(directory), options.seconds, lambda text: print(text, flush=True)
-            )
-            save(options.output, samples, metadata)
-    return samples, metadata
-
-
-def describe_run(options: argparse.Namespace, systems: list[System]) -> dict[str, Any]:
-    memory = Path("/proc/meminfo").read_text().split()[1]
-    models = [
-        line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")
-    ]
-    file_system = subprocess.run(
-        ["findmnt", "-no", "FSTYPE", "-T", str(options.directory)],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    return {
-        "date": time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime()),
-        "command": shlex.join(["scripts/bench.py", *sys.argv[1:]]),
-        "cores": os.cpu_count(),
-        "processor": models[0].partition(":")[2].strip() if models else platform.machine(),
-        "memory_gib": round(int(memory) / 2**20),
-        "kernel": platform.release(),
-        "file_system": file_system.stdout.strip(),
-        "python": platform.python_version(),
-        "load_average_before": os.getloadavg()[0],
-        "systems": {system.name: {"about": system.about, "version": system.version()} for system in systems},
-        "sync_ms": [],
+def measure(options: argparse.Namespace) -> int:
+    print("Building what is missing, which does not count towards --minutes.", flush=True)
+    programs.go_program("load")
+    etcd = [Etcd()] if "etcd" in options.systems else []
+    others: list[Cluster] = []
+    if {"idle", "requests"} & {*options.parts}:
+        others = [
+            new() for name, new in (("nats", Nats), ("zookeeper", ZooKeeper)) if name in options.systems
+        ]
+    ours, builds = Raftkv(cases.GRPC, programs.compiled()), other_builds(options.python)
+    if options.prepare:
+        return 0
+    run = begin(options, options.keys, options.rounds, ours, *etcd, *others)
+    steps: dict[str, Callable[[float], None]] = {
+        "idle": partial(parts.idle, run, [ours, *etcd, *others]),
+        "failover": partial(parts.failover, run, [ours, *etcd]),
+        "requests": partial(parts.requests, run, [ours, *etcd, *others, *builds], selected=options.cases),
+        "jobs": partial(parts.heavy_jobs, run, [ours, *etcd]),
     }
-
-
-def save(path: Path, samples: list[results.Sample], metadata: dict[str, Any]) -> None:
-    document = {
-        "about": metadata,
-        "bars": [asdict(each) for each in results.verdicts(samples)],
-        "samples": [each.document() for each in samples],
-    }
-    scratch = path.with_suffix(".new")
-    scratch.write_text(json.dumps(document, indent=1) + "\n")
-    scratch.replace(path)
-
-
-def report(samples: list[results.Sample], metadata: dict[str, Any]) -> int:
-    date, cores = metadata["date"], metadata["cores"]
-    print(f"\n{date}, {cores} cores ({metadata['processor']}), {metadata['file_system']}")
-    print(f"{metadata['command']}\n")
-    print(results.table(samples), "\n\nCPU seconds are per 1,000 operations.\n", sep="")
-    print(results.bars_table(samples))
-    neighbours = sorted(each.neighbours_cpu_share for each in samples if not each.problem)
-    if neighbours:
-        print(f"\nother processes used {neighbours[len(neighbours) // 2]:.0%} of the machine (median)")
-    return report_failures(samples)
-
-
-def report_failures(samples: list[results.Sample]) -> int:
-    failed = results.problems(samples)
-    print(
-        "\n".join(["", "FAILED", *failed])
-        if failed
-        else "every request succeeded and every sampled key was correct"
+    shares = {part: share for part, share in SHARES.items() if part in options.parts}
+    minutes = MINUTES if options.minutes is None else options.minutes / sum(shares.values())
+    deadline, has_crashed = run.began, False
+    for part, share in shares.items():
+        deadline += minutes * 60 * share
+        try:
+            steps[part](deadline)
+        except Exception:  # noqa: BLE001 - The other parts are still worth their time.
+            traceback.print_exc()
+            has_crashed = True
+    run.say("done")
+    report(run.results)
+    has_failed = has_crashed or any(turn.side not in cases.PEERS for turn in run.results.failed())
+    if not options.is_whole:
+        print(*verdicts.failed_controls(run.results), "Only a whole run can be published.", sep="\n")
+        return int(has_failed)
+    objections = list(verdicts.objections(run.results))
+    return report_objections(objections, f"To publish: scripts/bench.py --publish {run.path}") or int(
+        has_failed
     )
-    return 1 if failed else 0
+
+
+def other_builds(pythons: list[str]) -> list[Raftkv]:
+    return [
+        Raftkv(cases.CONTROL, programs.compiled()),
+        Raftkv(cases.INTERPRETED, str(ROOT / ".venv" / "bin" / "python")),
+        *(Raftkv(f"Python {each}", programs.compiled(programs.conda_python(each))) for each in pythons),
+    ]
+
+
+def begin(options: argparse.Namespace, keys: int, rounds: int, ours: Raftkv, *peers: Cluster) -> parts.Run:
+    versions = {"raftkv": ours.version()} | {peer.name: peer.version() for peer in peers}
+    commit = subprocess.check_output(["git", "describe", "--always", "--dirty"], cwd=ROOT, text=True).strip()
+    model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    cores = f"{len(os.sched_getaffinity(0))} cores ({model[1] if model else platform.machine()})"
+    about = About(time.strftime("%Y-%m-%d"), commit, f"Nodes and clients shared {cores}", versions, keys)
+    if saved := options.saved:
+        is_same = (saved.about.commit, saved.about.machine) == (commit, about.machine)
+        if not is_same or not versions.items() <= saved.about.versions.items():
+            sys.exit(f"{options.extend} has measured other programs or another machine: {saved.about}")
+        return parts.Run(saved, options.extend, options.directory, rounds, saved.next_round())
+    options.output.parent.mkdir(parents=True, exist_ok=True)
+    results.append(options.output, about)
+    print(f"Saving the turns in {options.output}", flush=True)
+    return parts.Run(Results(about), options.output, options.directory, rounds)
+
+
+def large_delete(options: argparse.Namespace) -> int:
+    ours = Raftkv(cases.GRPC, programs.compiled())
+    run = begin(options, options.large_delete, 1, ours)
+    jobs = [job for job in cases.jobs(options.large_delete) if job.name in ("fill", "delete")]
+    parts.heavy_jobs(run, [ours], run.began, jobs)
+    (turn,) = run.results.turns("delete", ours.name)
+    run.say(f"delete: {turn.figures}")
+    if run.results.failed() or turn.figures[cases.FAILURES] or turn.figures[cases.ELECTIONS]:
+        return 1
+    return int(turn.figures[cases.WAIT] > LARGE_DELETE_WAIT_S_MAX)
+
+
+def report(run: Results) -> None:
+    print("", *(text for name, text in pages.texts(run).items() if name != "headlines"), "", sep="\n\n")
+    for target, is_met in verdicts.targets(run):
+        print(f"{'met   ' if is_met else 'MISSED'} {target}")
+    for turn in run.failed():
+        print(f"FAILED {turn.case}, {turn.side}, round {turn.round + 1}: {turn.error}")
+
+
+def report_objections(objections: list[str], otherwise: str) -> int:
+    print("\n  ".join(["This run can't be published:", *objections]) if objections else otherwise)
+    return int(bool(objections))
+
+
+def report_agreement(first: Results, second: Results) -> int:
+    pairs = list(verdicts.paired_ratios(first, second))
+    for comparison, one, other in pairs:
+        print(f"{'agree ' if verdicts.agree(one, other) else 'DIFFER'} {comparison}: {one} and {other}")
+    agreeing = sum(verdicts.agree(one, other) for _, one, other in pairs)
+    print(f"{agreeing} of the {len(pairs)} ratios that both runs have agree within their intervals.")
+    return int(not pairs or agreeing < len(pairs))
 
 
 if __name__ == "__main__":
     try:
         sys.exit(main())
+    except programs.Unavailable as error:
+        print(error, file=sys.stderr)
+        sys.exit(2)
     except KeyboardInterrupt:
         sys.exit(130)

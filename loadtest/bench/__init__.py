@@ -1,20 +1,24 @@
-"""Benchmarks of raftkv and comparable systems. The entry points are `scripts/bench.py` and `loadtest/run`.
+"""Benchmarks of raftkv and its peers. The entry points are `scripts/bench.py` and `loadtest/run`.
 
-requests.py          the requests in each system's HTTP dialect (pure)
-results.py           samples, medians, ratios, targets and tables (pure)
-processes.py         starts and stops child processes, and reads their CPU time
-systems.py           starts, loads and verifies each system
-load.py              the load generators: wrk, and Go clients that are built on first use
-campaign.py          runs rounds of systems and cases
-ceiling.py           constant responses: the upper bound for one Python process
-builds.py            the compiled build, the interpreted one, and the latest release
+A machine's speed changes from one second to the next. So all systems stay up and take short *turns*. A
+*round* has one turn of each, and a ratio is the median of the rounds' ratios.
+
+cases.py        what is measured, and which sides are compared (pure)
+estimates.py    medians and their intervals (pure)
+results.py      the turns of a run, and their file
+verdicts.py     whether a run may be published, agrees with another, and meets the targets (pure)
+pages.py        writes a run's figures into README and the manual
+programs.py     builds or installs the peers, the load generator and the compiled build
+processes.py    starts and stops child processes, and reads their CPU time
+clusters.py     three nodes of each system
+load.py         drives the load generator in go/load
+parts.py        takes the turns: idle nodes, failover, small requests and heavy jobs
+loadtest.py     runs the k6 scripts against a local cluster
+
+These checks publish nothing, and fail beyond a limit:
+
 regression.py        the CPU time of small requests, against the latest release
-matrix.py            the compiled build against the interpreted one and etcd, on both APIs
-jobs.py              heavy jobs on a large store, and how long other clients wait, against etcd
-pages.py             copies the results of those two into the manual, with chart.py
-flat_cost.py         cost and memory as the data grows
-values_in_store.py   values in a real Ceph
-loadtest.py          runs the k6 scripts against a local cluster
-
-clients.py, flood.py and publishing.py are standalone: run them with `python -m`.
+flat_cost.py         the cost of writes and restarts as the data grows, and the limit on memory
+values_in_store.py   more values than fit into memory, in a real Ceph
+clients.py           thousands of watches and new connections at the leader
 """

@@ -1,8 +1,7 @@
 """Checks that a write's cost does not grow with the data, and that a node stays within its memory limit.
 
 Run it with `scripts/bench.py --flat-cost`, or name some of the `PARTS` after that flag. All of them need
-Linux, 1 GB of memory, 2 GB of disk and about 5 minutes. `--quick` runs the write and restart parts with a
-quarter of the data. The other parts always fill their limit.
+Linux, 1 GB of memory, 2 GB of disk and about 5 minutes.
 """
 
 from __future__ import annotations
@@ -53,12 +52,11 @@ class Row(NamedTuple):
     limit: float
 
 
-def run(directory: Path, parts: Sequence[str], *, quick: bool) -> int:
+def run(directory: Path, parts: Sequence[str]) -> int:
     """Prints the results, and returns 1 if a target was missed."""
-    divisor = 4 if quick else 1
     measurements = {
-        "writes": write_costs(directory, divisor),
-        "restart": restart_costs(directory, divisor),
+        "writes": write_costs(directory),
+        "restart": restart_costs(directory),
         "small-values": memory_peaks(directory, 10),  # memory runs out before the quota does
         "large-values": memory_peaks(directory, VALUE_BYTES),
         "batch-lines": unfinished_lines(directory),
@@ -69,11 +67,11 @@ def run(directory: Path, parts: Sequence[str], *, quick: bool) -> int:
     return int(any(row.measured > row.limit for row in rows))
 
 
-def write_costs(directory: Path, divisor: int) -> Iterator[Row]:
+def write_costs(directory: Path) -> Iterator[Row]:
     cpu_us = []
     for keys in KEY_COUNTS:
-        amplification, microseconds = write_cost(directory, keys // divisor)
-        size = f"{keys // divisor * VALUE_BYTES // 10**6} MB"
+        amplification, microseconds = write_cost(directory, keys)
+        size = f"{keys * VALUE_BYTES // 10**6} MB"
         print(f"{size}: {microseconds:.0f} µs of CPU time per overwrite", flush=True)
         yield Row(f"bytes written per byte put, with {size}", amplification, AMPLIFICATION_MAX)
         cpu_us.append(microseconds)
@@ -115,12 +113,12 @@ def write_cost(directory: Path, keys: int) -> tuple[float, float]:
         return amplification, (cpu_seconds([pid]) - cpu_s) / writes * 1e6
 
 
-def restart_costs(directory: Path, divisor: int) -> Iterator[Row]:
+def restart_costs(directory: Path) -> Iterator[Row]:
     """Compares a restart just before a snapshot is due with one just after a snapshot."""
     for value_bytes, keys in RESTART_KEYS.items():
         with running(directory, nodes=1) as cluster:
             (name,) = cluster.names
-            written = put_batches(cluster, name, value_bytes, keys // divisor)
+            written = put_batches(cluster, name, value_bytes, keys)
             take_snapshot(cluster, name)
             shortest_s = restart_cpu_seconds(cluster, name)
             latest = snapshot_id(cluster, name)

@@ -1,154 +1,88 @@
-"""The load generators: wrk for HTTP, and Go programs, built on first use, for other protocols.
-
-Each runs for a given time, on one core where that is configurable, and reports its request count, latencies
-and own CPU time.
-"""
+"""Drives the load generator, a Go program that uses each system's usual client."""
 
 from __future__ import annotations
 
 import json
 import os
-import shutil
+import select
 import subprocess
-import tempfile
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
+from typing import Final
 
-from loadtest.bench.processes import die_with_parent
-from loadtest.bench.requests import Case, pack
+from loadtest.bench import programs
+from loadtest.bench.cases import Job, Requests
+from loadtest.bench.processes import Failed, die_with_parent
 
-HERE = Path(__file__).resolve().parent
-GO_SYSTEM_PATHS = Path("/usr/share/gocode")
-OVERRUN_SECONDS = 30  # after which a load generator is killed
-GRPC_CONNECTIONS = 16
-BUILD_SECONDS_MAX = 600
-
-
-class LoadFailed(Exception):
-    """The load generator itself failed, which says nothing about the server."""
+TURN_OVERRUN_S_MAX: Final = 60.0  # Its own timeout is shorter, but ZooKeeper's client ignores that.
+JOB_S_MAX: Final = 1800.0
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
-    """A load generator's results. `errors` counts every failure that it can detect."""
-
+class Report:
     requests: int
-    errors: int
+    failures: int
+    failure: str  # the latest
     seconds: float
-    p50_ms: float
-    p99_ms: float
-    max_ms: float
-    client_cpu_seconds: float
-    bytes_per_response: float | None = None  # headers and body; None if not reported
+    p99_s: float
+    longest_s: float
 
 
-def parse(document: Mapping[str, float], client_cpu_seconds: float) -> Load:
-    """Parses the JSON that wrk.lua and the Go programs print as their last line."""
-    failures = ("errors", "connect", "read", "write", "status", "timeout")
-    requests = int(document["requests"])
-    return Load(
-        requests=requests,
-        errors=int(sum(document.get(name, 0) for name in failures)),
-        seconds=document["duration_us"] / 1e6,
-        p50_ms=document["p50_us"] / 1e3,
-        p99_ms=document["p99_us"] / 1e3,
-        max_ms=document["max_us"] / 1e3,
-        client_cpu_seconds=client_cpu_seconds,
-        bytes_per_response=document["bytes"] / requests if "bytes" in document and requests else None,
-    )
+class Generator:
+    """One process, which keeps its connections until it is closed. Each method may raise Failed."""
 
-
-def wrk(base_url: str, requests: Sequence[bytes], case: Case, seconds: int) -> Load:
-    """Runs wrk on one thread, which sends over 100,000 requests per second and leaves a core to the
-    servers."""
-    with tempfile.NamedTemporaryFile(prefix="raftkv-wrk-") as file:
-        file.write(pack(requests))
-        file.flush()
-        command = [
-            *("wrk", "-t1", f"-c{case.connections}", f"-d{seconds}s", "--timeout", "10s"),
-            *("-s", str(HERE / "wrk.lua"), base_url, "--", file.name),
-        ]
-        return measured(command, seconds)
-
-
-def go_client(program: Path, endpoint: str, case: Case, tag: str, seconds: int) -> Load:
-    command = [
-        *(str(program), "-endpoint", endpoint, "-clients", str(case.connections)),
-        *("-seconds", str(seconds), "-operation", case.operation),
-        *("-value-bytes", str(case.value_bytes), "-tag", tag),
-    ]
-    if program.name == "etcd":
-        command += ["-conns", str(GRPC_CONNECTIONS)]
-    return measured(command, seconds)
-
-
-def measured(command: Sequence[str], seconds: int) -> Load:
-    return parse(*output(command, seconds))
-
-
-def output(command: Sequence[str], seconds: int) -> tuple[dict[str, float], float]:
-    """Runs the command, and returns the JSON of its last line and its CPU seconds."""
-    before = os.times()
-    process = subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, preexec_fn=die_with_parent(os.getpid())
-    )
-    try:
-        stdout, _ = process.communicate(timeout=seconds + OVERRUN_SECONDS)
-    except subprocess.TimeoutExpired as error:
-        raise LoadFailed(f"{command[0]} overran its duration by {OVERRUN_SECONDS} s") from error
-    finally:
-        if process.poll() is None:
-            process.kill()
-            process.communicate()
-    after = os.times()
-    cpu = after.children_user + after.children_system - before.children_user - before.children_system
-    lines = stdout.decode(errors="replace").strip().splitlines()
-    if process.returncode != 0 or not lines or not lines[-1].startswith("{"):
-        raise LoadFailed(f"{command[0]} exited with {process.returncode}:\n" + "\n".join(lines[-10:]))
-    return json.loads(lines[-1]), cpu
-
-
-# --- the Go programs -------------------------------------------------------------------------------------
-
-
-def go_tool() -> str | None:
-    return shutil.which("go") or next(
-        (str(path) for path in sorted(Path("/usr/lib").glob("go-*/bin/go"), reverse=True)), None
-    )
-
-
-def build(name: str, programs: Path) -> None:
-    """Builds go/<name> into `programs` unless it is up to date. Needs the network if it has a go.mod, and
-    Debian's packages otherwise. Raises LoadFailed with the compiler's output."""
-    source, target = HERE / "go" / name / "main.go", programs / name
-    if target.exists() and target.stat().st_mtime > max(
-        file.stat().st_mtime for file in source.parent.iterdir()
-    ):
-        return
-    go = go_tool()
-    if go is None:
-        raise LoadFailed("no Go compiler: apt-get install golang-go")
-    with tempfile.TemporaryDirectory(prefix="raftkv-go-") as scratch:
-        package = Path(scratch) / "src" / name
-        package.mkdir(parents=True)
-        shutil.copytree(source.parent, package, dirs_exist_ok=True)
-        programs.mkdir(parents=True, exist_ok=True)
-        environment = {**os.environ, "GOCACHE": str(programs.absolute() / "cache"), "GOFLAGS": ""}
-        if not (package / "go.mod").exists():
-            environment |= {"GO111MODULE": "off", "GOPATH": f"{scratch}:{GO_SYSTEM_PATHS}"}
-        started = time.monotonic()
-        result = subprocess.run(
-            [go, "build", "-o", str(target.absolute()), "."],
-            cwd=package,
-            env=environment,
-            capture_output=True,
-            text=True,
-            timeout=BUILD_SECONDS_MAX,
-            check=False,
+    def __init__(self, *arguments: str) -> None:
+        self._process = subprocess.Popen(
+            [programs.go_program("load"), *arguments],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            bufsize=0,
+            preexec_fn=die_with_parent(os.getpid()),
         )
-        if result.returncode != 0:
-            raise LoadFailed(
-                f"building {source} failed after {time.monotonic() - started:.0f} s:\n{result.stderr}"
-            )
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._orders, self._reports = self._process.stdin, self._process.stdout
+
+    @classmethod
+    def for_job(cls, job: Job, address: str, keys: int) -> Generator:
+        """Returns once the job is prepared. `finish` then runs it, or ends it if it is the probe."""
+        generator = cls(f"-job={job.name}", f"-endpoint={address}", f"-keys={keys}", f"-count={job.count}")
+        generator._read_line(JOB_S_MAX)
+        return generator
+
+    @property
+    def is_closed(self) -> bool:
+        return self._reports.closed
+
+    def run(self, case: Requests, protocol: str, addresses: Sequence[str], seconds: float) -> Report:
+        """The first run of a load also connects and writes the keys, before its clock starts."""
+        order = {
+            "protocol": protocol,
+            "endpoints": addresses,
+            "operation": case.operation,
+            "value_bytes": case.value_bytes,
+            "clients": case.clients,
+            "seconds": seconds,
+        }
+        with suppress(BrokenPipeError):  # Reading reports that.
+            self._orders.write(json.dumps(order).encode() + b"\n")
+        return Report(**json.loads(self._read_line(seconds + TURN_OVERRUN_S_MAX)))
+
+    def finish(self) -> Report:
+        self._orders.close()
+        return Report(**json.loads(self._read_line(JOB_S_MAX)))
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.wait()
+        self._orders.close()
+        self._reports.close()
+
+    def _read_line(self, timeout_s: float) -> bytes:
+        has_output = bool(select.select([self._reports], [], [], timeout_s)[0])
+        if has_output and (line := self._reports.readline()):
+            return line
+        self.close()
+        reason = "gave up, and has printed why" if has_output else f"took over {timeout_s:.0f} s"
+        raise Failed(f"the load generator {reason}")

@@ -13,7 +13,6 @@ import argparse
 import json
 import os
 import resource
-import shutil
 import signal
 import subprocess
 import sys
@@ -27,9 +26,9 @@ from statistics import median
 from typing import Any
 
 from cluster.local import LocalCluster, find_base_port
-from loadtest.bench.campaign import warm_up
+from loadtest.bench.clusters import Cluster, Etcd, Raftkv, running
 from loadtest.bench.processes import CAN_MEASURE, cpu_seconds, die_with_parent, memory_bytes
-from loadtest.bench.systems import EtcdGateway, Raftkv, System
+from loadtest.bench.programs import Unavailable
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "loadtest"
@@ -45,6 +44,7 @@ DURATIONS = {
 }
 OVERRUN_SECONDS = 120  # for setup, teardown and graceful stop; then k6 is killed
 K6_BOTTLENECK_CORES = 0.8  # above this, k6 (one process, many threads) is probably the bottleneck
+WARM_UP = "1s"
 RATE_RATIO_MAX = 0.8
 DROPPED_SHARE_MAX = 0.01  # if more iterations are dropped, the target rate was not reached
 TREND = "avg,min,med,max,p(90),p(95),p(99)"
@@ -248,11 +248,11 @@ def compare(rate: int, rounds: int, duration: str, output: Path, directory: Path
     """Compares the p99 of PUT at `rate` per second. Returns 0 if raftkv kept up that rate, and its p99 is at
     most RATE_RATIO_MAX of etcd's.
     """
-    systems: list[System] = [Raftkv(directory), EtcdGateway(directory)]
-    for system in systems:
-        if (missing := system.missing()) is not None:
-            print(missing, file=sys.stderr)
-            return 2
+    try:
+        systems = [Raftkv("raftkv"), Etcd()]
+    except Unavailable as error:
+        print(error, file=sys.stderr)
+        return 2
     runs: dict[str, list[Run]] = {system.name: [] for system in systems}
     for number in range(1, rounds + 1):
         for system in systems:
@@ -278,21 +278,12 @@ def compare(rate: int, rounds: int, duration: str, output: Path, directory: Path
     return 1 if failed or systems[0].name in slow or ours / theirs > RATE_RATIO_MAX else 0
 
 
-def run_at_rate(system: System, rate: int, duration: str, output: Path, directory: Path) -> Run:
-    data_directory = Path(tempfile.mkdtemp(prefix=f"{system.name}-", dir=directory))
-    system.start(data_directory)
-    try:
-        warm_up(system)
-        system.find_leader()
-        variables = {
-            "KIND": "etcd" if isinstance(system, EtcdGateway) else "raftkv",
-            "RATE": str(rate),
-            "URLS": f"http://{system.address}",
-        }
+def run_at_rate(system: Cluster, rate: int, duration: str, output: Path, directory: Path) -> Run:
+    with running([system], directory):
+        url = f"http://{system.addresses[system.leader()]}"
+        variables = {"KIND": system.name, "RATE": str(rate), "URLS": url}
+        run_k6("rate", variables, output, WARM_UP, [], quiet=True)
         return run_k6("rate", variables, output, duration, system.pids if CAN_MEASURE else [], quiet=True)
-    finally:
-        system.stop()
-        shutil.rmtree(data_directory, ignore_errors=True)
 
 
 def main() -> int:

@@ -1,154 +1,180 @@
-"""Copies the latest results into the manual and README: `scripts/bench.py --write-docs`.
+"""Writes a run's figures into README and the manual: `scripts/bench.py --publish`.
 
-A page marks each place with `<!-- measured: NAME -->` and `<!-- end -->`. A place whose benchmark has left no
-results stays as it is.
+A page marks each place with `<!-- measured: NAME -->` and `<!-- end -->`. All places are written together, so
+that no page mixes two runs.
 """
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from statistics import median
-from typing import Any, Final
+from typing import Final
 
-from loadtest.bench import jobs, matrix
-from loadtest.bench.chart import durations_svg
+from loadtest.bench import cases, verdicts
+from loadtest.bench.cases import CPU, DURATION, ETCD, GRPC, HTTP, MEMORY, PEERS, RATE, Requests
+from loadtest.bench.results import Comparison, Results, markdown
 
-PAGES: Final = ("README.md", "docs/benchmarks.md")
-CHART: Final = "images/jobs.svg"  # in docs/
-SIDES: Final = ("compiled", "interpreted", "etcd")
-REQUESTS: Final = {
-    "put": "put, {}",
-    "get": "linearizable get, {}",
-    "update": "compare-and-put, {}",
-    "list": "list of 500 values of {}",
-}
-HEADLINES: Final = {
-    "put of 128 B, one client": matrix.etcd_case_name("put", 128, 1, "leader"),
-    "put at the leader, 64 clients": matrix.etcd_case_name("put", 128, 64, "leader"),
-    "put through a follower, 64 clients": matrix.etcd_case_name("put", 128, 64, "follower"),
-    "transaction (compare-and-put of 2 KB), 64 clients": matrix.etcd_case_name("update", 2000, 64, "leader"),
-    "linearizable get, 64 clients": matrix.etcd_case_name("get", 128, 64, "leader"),
-    "list of 500 values of 2 KB, 8 clients": matrix.etcd_case_name("list", 2000, 8, "leader"),
-}
-_PLACE: Final = re.compile(r"(<!-- measured: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
+PLACE: Final = re.compile(r"(<!-- measured: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
-def write(directory: Path, root: Path) -> list[str]:
-    """Reads the results in `directory`, and returns the names of the places that it has filled."""
-    texts: dict[str, str] = {}
-    if (path := directory / matrix.RESULTS).exists():
-        results = json.loads(path.read_text())
-        texts |= _etcd_api(results) | {"own-api": _own_api(results), "failover": _failover(results)}
-    run = jobs.saved(directory, jobs.KEYS)
-    if run is not None and run.etcd:
-        texts["jobs"] = _jobs(run, jobs.saved(directory, 10 * jobs.KEYS))
-        durations = {
-            job.about: (run.raftkv[name].seconds, run.etcd[name].seconds) for name, job in jobs.JOBS.items()
-        }
-        (root / "docs" / CHART).write_text(durations_svg(durations))
-
-    def filled(place: re.Match[str]) -> str:
-        begin, name, end = place.groups()
-        return f"{begin}\n{texts[name]}\n\n{end}" if name in texts else place[0]
-
-    for page in PAGES:
-        (root / page).write_text(_PLACE.sub(filled, (root / page).read_text()))
-    return list(texts)
+def pages(root: Path) -> list[Path]:
+    return [root / "README.md", *sorted((root / "docs").rglob("*.md"))]
 
 
-def _etcd_api(results: Mapping[str, Any]) -> dict[str, str]:
-    rates, cpu = [], []
-    for operation, size, clients, node, *_ in matrix.ETCD_CASES:
-        case = results[matrix.etcd_case_name(operation, size, clients, node)]
-        request = REQUESTS[operation].format(f"{size} B" if size < 1000 else f"{size // 1000} KB")
-        rate, us = _medians(case, "per_second"), _medians(case, "busiest_cpu_us")
-        p99 = ", ".join(f"{ms:.1f}" if ms < 10 else f"{ms:.0f}" for ms in _medians(case, "p99_ms").values())
-        rates.append(
-            [request, str(clients), node, *_whole(rate), f"{rate['compiled'] / rate['etcd']:.2f}", p99]
-        )
-        cpu.append(
-            [
-                request,
-                str(clients),
-                node,
-                *_whole(us),
-                *(f"{us[side] / us['compiled']:.2f}" for side in SIDES[1:]),
-            ]
-        )
-    headlines = [[text, *_whole(_medians(results[name], "per_second"))] for text, name in HEADLINES.items()]
-    headings = ("request", "clients", "node", *SIDES)
-    compiled = "raftkv, [compiled](docs/installing.md#the-compiled-build)"
-    return {
-        "rates": _table([*headings, "compiled against etcd", "p99 ms, in the same order"], rates),
-        "cpu": _table([*headings, "against interpreted", "against etcd"], cpu),
-        "headlines": _table(["", compiled, "raftkv, interpreted", "etcd"], headlines),
-    }
+def publish(results: Results, root: Path) -> list[str]:
+    """Writes nothing if there are objections to the run, and returns those."""
+    if objections := list(verdicts.objections(results)):
+        return objections
+    filled = texts(results)
+    for page in pages(root):
+        page.write_text(PLACE.sub(lambda at: f"{at[1]}\n{filled[at[2]]}\n\n{at[3]}", page.read_text()))
+    return []
 
 
-def _own_api(results: Mapping[str, Any]) -> str:
+def texts(results: Results) -> dict[str, str]:
+    """Returns the text of each place. A figure that the run lacks is left empty."""
+    return {name: write(results) for name, write in PLACES.items()}
+
+
+def _run(results: Results) -> str:
+    about = results.about
+    return f"Measured on {about.date} at commit {about.commit}, with {_versions(results)}.\n{about.machine}."
+
+
+def _headlines(results: Results) -> str:
     rows = []
-    for name, case in results.items():
-        if name.startswith(matrix.OWN_API):
-            rate, us = _medians(case, "per_second"), _medians(case, "busiest_cpu_us")
-            request, node = name.removeprefix(matrix.OWN_API).split(", ")
-            rows.append(
-                [request, node, *_whole(rate), *_whole(us), f"{us['interpreted'] / us['compiled']:.2f}"]
-            )
-    figures = ("requests/s, compiled", "interpreted", "busiest node's µs, compiled", "interpreted")
-    return _table(["request", "node", *figures, "ratio of those"], rows)
-
-
-def _failover(results: Mapping[str, Any]) -> str:
-    case = dict(zip(("compiled", "etcd"), zip(*results["failover"], strict=True), strict=True))
-    outages = [f"{seconds:.2f} s" for seconds in _medians(case, "outage_s").values()]
-    memory = [f"{size / (1 << 20):.0f} MiB" for size in _medians(case, "idle_bytes").values()]
-    rows = [
-        ["time without writes through a follower, after kill -9 of the leader", *outages],
-        ["memory of an idle, empty node", *memory],
-    ]
-    return _table(["", "raftkv, compiled", "etcd"], rows)
-
-
-def _jobs(run: jobs.Run, large: jobs.Run | None) -> str:
-    columns = {"raftkv": run.raftkv, "etcd": run.etcd}
-    if large is not None:
-        columns[f"raftkv with {large.keys:,} keys"] = large.raftkv
-
-    def cell(outcome: jobs.Outcome) -> str:
-        return f"{jobs.duration(outcome.seconds)} ({outcome.longest_wait_s * 1000:,.0f} ms)"
-
-    rows = [[job.about, *(cell(each[name]) for each in columns.values())] for name, job in jobs.JOBS.items()]
-    outcomes = [list(each.values()) for each in columns.values()]
-    rows += [
-        [
-            "the leader's memory after the first job",
-            *(f"{each[0].memory_bytes >> 20:,} MiB" for each in outcomes),
-        ],
-        [
-            "failed small requests in all jobs",
-            *(f"{sum(job.failed_requests for job in each):,}" for each in outcomes),
-        ],
-        ["elections in all jobs", *(str(sum(job.elections for job in each)) for each in outcomes)],
-    ]
+    for case in (*cases.HEADLINES, cases.GET):
+        comparison = cases.against_fastest_peer(results, case)
+        rows.append(
+            [case.name, *_rates(results, case, (comparison.side, *PEERS)), _ratio(results, comparison)]
+        )
+    table = markdown(["requests a second", "raftkv", *PEERS, "raftkv against the fastest peer"], rows)
     return (
-        f"![The duration of each job with raftkv and with etcd]({CHART})\n\n"
-        "Each job ran once. The other client's longest wait is in parentheses.\n\n"
-        + _table(["job", *columns], rows)
+        f"{table}\n\nEach system has three nodes and syncs every write. {results.about.machine}.\n"
+        "Values have 128 B, raftkv uses its faster API, and each ratio has its 95% interval.\n"
+        f"The versions are {_versions(results)}."
     )
 
 
-def _medians(case: Mapping[str, Sequence[Mapping[str, float]]], figure: str) -> dict[str, float]:
-    return {side: median(sample[figure] for sample in case[side]) for side in SIDES if side in case}
+def _requests(results: Results) -> str:
+    sides = (HTTP, GRPC, *PEERS)
+    rows = [
+        [case.name, *_rates(results, case, sides), _ratio(results, cases.against_fastest_peer(results, case))]
+        for case in cases.RATE_CASES
+    ]
+    latencies = [
+        [case.name, *(_median(results, case.name, cases.P99, side, _time) for side in sides)]
+        for case in cases.RATE_CASES
+    ]
+    rates = markdown(["requests a second", *sides, "raftkv against the fastest peer"], rows)
+    return f"{rates}\n\n{markdown(['p99 latency', *sides], latencies)}"
 
 
-def _whole(figures: Mapping[str, float]) -> list[str]:
-    return [f"{figure:,.0f}" for figure in figures.values()]
+def _cpu(results: Results) -> str:
+    rows = [[case.name, *_beside_etcd(results, case.name, CPU)] for case in cases.CPU_CASES]
+    return markdown(["CPU time for a request", "raftkv", ETCD, "raftkv against etcd"], rows)
 
 
-def _table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Its cells are not padded, so that a new figure changes only its own line."""
-    first, *rest = (f"| {' | '.join(cells)} |" for cells in (headings, *rows))
-    return "\n".join([first, "|---" * len(headings) + "|", *rest])
+def _builds(results: Results) -> str:
+    rows = [
+        [build, *(_ratio(results, cases.against_compiled(case, RATE, build)) for case in cases.HEADLINES)]
+        for build in cases.other_builds(results, cases.PUT)
+    ]
+    return markdown(["rate against the compiled build", *(case.name for case in cases.HEADLINES)], rows)
+
+
+def _jobs(results: Results) -> str:
+    jobs, sides = cases.jobs(results.about.keys), (GRPC, ETCD)
+    rows = [
+        [
+            job.about,
+            *_beside_etcd(results, job.name, DURATION),
+            *(_median(results, job.name, cases.WAIT, side, _time) for side in sides),
+        ]
+        for job in jobs
+    ]
+
+    def totals(figure: str) -> list[str]:
+        counts = (
+            sum(sum(results.by_round(job.name, figure, side).values()) for job in jobs) for side in sides
+        )
+        return [f"{count:,.0f}" for count in counts]
+
+    memory = [_median(results, "fill", MEMORY, side, _mebibytes) for side in sides]
+    overall = [
+        ["memory of the largest node after the first job", *memory],
+        ["small requests that failed, in all rounds", *totals(cases.FAILURES)],
+        ["elections, in all rounds", *totals(cases.ELECTIONS)],
+    ]
+    waits = ("others' longest wait, raftkv", "others' longest wait, etcd")
+    headings = [f"with {results.about.keys:,} keys", "raftkv", ETCD, "raftkv against etcd", *waits]
+    return f"{markdown(headings, rows)}\n\n{markdown(['', 'raftkv', ETCD], overall)}"
+
+
+def _idle(results: Results) -> str:
+    rows = [
+        [about, *(_median(results, cases.IDLE, figure, side, show) for side in (GRPC, *PEERS))]
+        for about, figure, show in (("share of a core", CPU, _percent), ("memory", MEMORY, _mebibytes))
+    ]
+    return markdown(["an idle, empty node", "raftkv", *PEERS], rows)
+
+
+def _failover(results: Results) -> str:
+    row = ["time without writes", *_beside_etcd(results, cases.FAILOVER, DURATION)]
+    return markdown(["after kill -9 of the leader", "raftkv", ETCD, "raftkv against etcd"], [row])
+
+
+PLACES: Final[Mapping[str, Callable[[Results], str]]] = {
+    "run": _run,
+    "headlines": _headlines,
+    "requests": _requests,
+    "cpu": _cpu,
+    "builds": _builds,
+    "jobs": _jobs,
+    "idle": _idle,
+    "failover": _failover,
+}
+
+
+def _versions(results: Results) -> str:
+    return ", ".join(f"{system} {version}" for system, version in results.about.versions.items())
+
+
+def _rates(results: Results, case: Requests, sides: Sequence[str]) -> list[str]:
+    """Shows the highest in bold."""
+    cells = {side: _median(results, case.name, RATE, side, "{:,.0f}".format) for side in sides}
+    best = cases.fastest(results, case, tuple(sides))
+    return [f"**{cell}**" if cell and side == best else cell for side, cell in cells.items()]
+
+
+def _beside_etcd(results: Results, case: str, figure: str) -> list[str]:
+    medians = (_median(results, case, figure, side, _time) for side in (GRPC, ETCD))
+    return [*medians, _ratio(results, cases.against_etcd(case, figure))]
+
+
+def _median(results: Results, case: str, figure: str, side: str, show: Callable[[float], str]) -> str:
+    turns, value = results.turns(case, side), results.median(case, figure, side)
+    failed = sum(figure not in turn.figures for turn in turns)
+    parts = [] if value is None else [show(value)]
+    return ", ".join([*parts, f"failed in {failed} of {len(turns)} turns"] if failed else parts)
+
+
+def _ratio(results: Results, comparison: Comparison) -> str:
+    if (ratio := results.ratio(comparison)) is None:
+        return ""
+    return str(ratio) if verdicts.is_clear(ratio) else f"unclear ({ratio.low:.2f} to {ratio.high:.2f})"
+
+
+def _time(seconds: float) -> str:
+    if seconds < 0.001:
+        return f"{seconds * 1e6:.0f} µs"
+    return f"{seconds * 1e3:.{int(seconds < 0.01)}f} ms" if seconds < 1 else f"{seconds:.2f} s"
+
+
+def _mebibytes(size: float) -> str:
+    return f"{size / 2**20:,.0f} MiB"
+
+
+def _percent(share: float) -> str:
+    return f"{share:.1%}"

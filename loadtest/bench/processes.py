@@ -15,18 +15,18 @@ import subprocess
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import cast
+from typing import TypeVar
 
-POLL_SECONDS = 0.05
-END_TIMEOUT_SECONDS = 10.0
+POLL_SECONDS = 0.02
 PR_SET_PDEATHSIG = 1
-TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 libc = ctypes.CDLL(None, use_errno=True)
 CAN_MEASURE = hasattr(libc, "prctl")  # which only Linux has
 
+T = TypeVar("T")
 
-class StartFailed(Exception):
-    """A process exited or timed out during startup."""
+
+class Failed(Exception):
+    """A process has exited or timed out, or a request has failed."""
 
 
 class Children:
@@ -35,12 +35,14 @@ class Children:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._commands: dict[str, tuple[Sequence[str], Mapping[str, str]]] = {}
 
     @property
     def pids(self) -> list[int]:
         return [process.pid for process in self._processes.values()]
 
-    def start(self, name: str, command: Sequence[str], env: Mapping[str, str] | None = None) -> None:
+    def start(self, name: str, command: Sequence[str], env: Mapping[str, str]) -> None:
+        self._commands[name] = command, env
         with self.log_path(name).open("ab") as log:
             self._processes[name] = subprocess.Popen(
                 command,
@@ -48,44 +50,36 @@ class Children:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 cwd=self.directory,
-                env={**os.environ, **(env or {})},
+                env={**os.environ, **env},
                 start_new_session=True,
                 preexec_fn=die_with_parent(os.getpid()),
             )
 
     def restart(self, name: str) -> None:
-        """Kills a child that has no environment of its own, and starts it again."""
         process = self._processes[name]
         process.kill()
         process.wait()
-        self.start(name, cast(Sequence[str], process.args))
+        self.start(name, *self._commands[name])
 
     def log_path(self, name: str) -> Path:
         return self.directory / f"{name}.log"
 
-    def wait_until(self, ready: Callable[[], bool], what: str, timeout_s: float = 30) -> None:
-        """Raises StartFailed, with the tail of the logs, if a child exits or `ready` stays false."""
+    def wait_for(self, find: Callable[[], T | None], what: str, timeout_s: float = 60) -> T:
+        """Raises Failed, with the tail of the logs, if a child exits or `find` keeps returning None."""
         deadline = time.monotonic() + timeout_s
-        while not ready():
+        while (found := find()) is None:
             dead = [name for name, process in self._processes.items() if process.poll() is not None]
             if dead or time.monotonic() > deadline:
-                reason = f"{', '.join(dead)} exited" if dead else f"not {what} after {timeout_s:g} s"
-                raise StartFailed(f"{reason}\n{self._log_tails(dead or list(self._processes))}")
+                reason = f"{', '.join(dead)} exited" if dead else f"waited {timeout_s:g} s for {what}"
+                raise Failed(f"{reason}\n{self._log_tails(dead or list(self._processes))}")
             time.sleep(POLL_SECONDS)
+        return found
 
-    def end(self) -> None:
-        """Sends SIGTERM to all children, then SIGKILL to those that do not exit in time."""
+    def kill(self) -> None:
         for process in self._processes.values():
-            if process.poll() is None:
-                process.send_signal(signal.SIGTERM)
-        deadline = time.monotonic() + END_TIMEOUT_SECONDS
+            process.kill()
         for process in self._processes.values():
-            try:
-                process.wait(max(0.0, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-        self._processes.clear()
+            process.wait()
 
     def _log_tails(self, names: Iterable[str]) -> str:
         tails = []
@@ -132,14 +126,6 @@ def memory_bytes(pids: Iterable[int]) -> list[int]:
     """Returns each process's resident memory."""
     pages = (int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids)
     return [count * os.sysconf("SC_PAGE_SIZE") for count in pages]
-
-
-def machine_busy_seconds() -> float:
-    """Returns the busy time of all cores since boot."""
-    user, nice, system, _idle, _iowait, irq, softirq, steal = (
-        int(word) for word in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]
-    )
-    return (user + nice + system + irq + softirq + steal) / TICKS_PER_SECOND
 
 
 def listens(port: int) -> bool:

@@ -21,21 +21,22 @@ from pathlib import Path
 from statistics import median
 from typing import Final, Literal, NamedTuple
 
-from loadtest.bench import requests
-from loadtest.bench.builds import Interpreted, Release, running
-from loadtest.bench.processes import cpu_seconds
+from loadtest.bench.clusters import TIMEOUT_S, Raftkv, request, running
+from loadtest.bench.processes import Failed, cpu_seconds
+from loadtest.bench.programs import ROOT
 from loadtest.bench.results import markdown
-from loadtest.bench.systems import TIMEOUT_SECONDS, Raftkv, Refused, http_request
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.wire import grpc
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.header_blocks import encoded
 from raftkv.wire.http2.streams import GRPC_OK
+from tests.releases.history import RELEASES, checkout
 
 KEYS: Final = 1000
 RATIO_MAX: Final = 1.03
 TURNS: Final = 40  # of each cluster, in each case and round
-VALUE_BYTES: Final = 128
+VALUE: Final = "v" * 128
+BATCH_LINES: Final = 1000
 CLIENTS_PER_CHANNEL: Final = 8
 IDLE_CHECK_S: Final = 7.0  # longer than the lull that starts a snapshot
 IDLE_CHECKS_MAX: Final = 100
@@ -72,8 +73,8 @@ def cases() -> Iterator[Case]:
 
 def run(keys: int, rounds: int, directory: Path) -> int:
     """Returns 1 if a case has become slower."""
-    programs = directory / "programs"
-    return compare(Interpreted(programs), Release(programs), keys, rounds, directory)
+    ours, release = Raftkv("checkout", source=ROOT), Raftkv("release", source=checkout(RELEASES[-1]).root)
+    return compare(ours, release, keys, rounds, directory)
 
 
 def compare(ours: Raftkv, release: Raftkv, keys: int, rounds: int, directory: Path) -> int:
@@ -85,12 +86,16 @@ def compare(ours: Raftkv, release: Raftkv, keys: int, rounds: int, directory: Pa
             _fill(release, keys)
             _wait_until_idle([*ours.pids, *release.pids])
             for case, pairs in turns.items():
+                leaders = ours.leader(), release.leader()
                 with (
                     _on_one_core([0, *ours.pids, *release.pids]),
                     _connected(ours, case, keys) as new,
                     _connected(release, case, keys) as old,
                 ):
-                    pairs += [(_turn(ours, new, case), _turn(release, old, case)) for _ in range(TURNS)]
+                    pairs += [
+                        (_turn(ours, leaders[0], new, case), _turn(release, leaders[1], old, case))
+                        for _ in range(TURNS)
+                    ]
     rows, worst = [], 0.0
     for case, pairs in turns.items():
         leader = median(new.leader_us / old.leader_us for new, old in pairs)
@@ -103,14 +108,15 @@ def compare(ours: Raftkv, release: Raftkv, keys: int, rounds: int, directory: Pa
 
 
 def _fill(cluster: Raftkv, keys: int) -> None:
-    for first in range(0, keys, requests.BATCH_LINES_MAX):
+    leader = cluster.addresses[cluster.leader()]
+    for first in range(0, keys, BATCH_LINES):
         lines = [
-            json.dumps({"key": requests.key(number), "value": requests.value(number, "r", VALUE_BYTES)})
-            for number in range(first, min(first + requests.BATCH_LINES_MAX, keys))
+            json.dumps({"key": _key(number), "value": VALUE})
+            for number in range(first, min(first + BATCH_LINES, keys))
         ]
-        results = http_request(cluster.address, "POST", "/v1/batch", "\n".join(lines), "application/x-ndjson")
+        results = request(leader, "POST", "/v1/batch", "\n".join(lines), content_type="application/x-ndjson")
         if results.count(b'"revision"') != len(lines):
-            raise Refused(f"a batch ended with {results[-300:]!r}")
+            raise Failed(f"a batch ended with {results[-300:]!r}")
 
 
 def _wait_until_idle(pids: Sequence[int]) -> None:
@@ -120,7 +126,7 @@ def _wait_until_idle(pids: Sequence[int]) -> None:
         time.sleep(IDLE_CHECK_S)
         if all(cpu_seconds([pid]) - before[pid] < IDLE_CHECK_S * IDLE_CPU_SHARE_MAX for pid in pids):
             return
-    raise Refused("the nodes stay busy, although they get no requests")
+    raise Failed("the nodes stay busy, although they get no requests")
 
 
 @contextmanager
@@ -135,7 +141,7 @@ def _on_one_core(pids: Sequence[int]) -> Iterator[None]:
         os.sched_setaffinity(0, cores)
 
 
-def _turn(cluster: Raftkv, connections: Sequence[_Http | _Grpc], case: Case) -> Cost:
+def _turn(cluster: Raftkv, leader: int, connections: Sequence[_Http | _Grpc], case: Case) -> Cost:
     pids = cluster.pids
     before = [cpu_seconds([pid]) for pid in pids]
     for _ in range(case.steps_per_turn):
@@ -145,18 +151,17 @@ def _turn(cluster: Raftkv, connections: Sequence[_Http | _Grpc], case: Case) -> 
             connection.receive()
     scale = 1e6 / (case.steps_per_turn * case.clients)
     nodes_us = [(cpu_seconds([pid]) - start) * scale for pid, start in zip(pids, before, strict=True)]
-    return Cost(nodes_us[cluster.addresses.index(cluster.address)], sum(nodes_us))
+    return Cost(nodes_us[leader], sum(nodes_us))
 
 
 @contextmanager
 def _connected(cluster: Raftkv, case: Case, keys: int) -> Iterator[Sequence[_Http | _Grpc]]:
-    cluster.find_leader()
-    addresses = [cluster.address] if case.node == "leader" else cluster.addresses
+    addresses = [cluster.addresses[cluster.leader()]] if case.node == "leader" else cluster.addresses
     with ExitStack() as stack:
 
         def connect(number: int) -> socket.socket:
             host, _, port = addresses[number % len(addresses)].rpartition(":")
-            return stack.enter_context(socket.create_connection((host, int(port)), TIMEOUT_SECONDS))
+            return stack.enter_context(socket.create_connection((host, int(port)), TIMEOUT_S))
 
         rng = random.Random(str(case))  # Both clusters get the same keys.
         numbers = (rng.randrange(keys) for _ in count())
@@ -188,7 +193,7 @@ class _Http:
                 length = int(line.split()[1])
         body = self._responses.read(length)
         if not status.startswith(b"HTTP/1.1 20"):
-            raise Refused(f"{status!r}: {body!r}")
+            raise Failed(f"{status!r}: {body!r}")
 
 
 class _Grpc:
@@ -222,23 +227,36 @@ class _Grpc:
             payload = self._responses.read(size)
             if kind == frames.HEADERS and flags & frames.END_STREAM:
                 if payload != encoded(GRPC_OK):
-                    raise Refused(f"a call ended with {payload!r}")
+                    raise Failed(f"a call ended with {payload!r}")
                 remaining -= 1
 
 
+def _key(number: int) -> str:
+    return f"bench/{number:05d}"
+
+
 def _request(operation: Operation, number: int) -> bytes:
+    key = _key(number)
     match operation:
         case "put":
-            return requests.put("raftkv", number, "r", VALUE_BYTES)
+            return _http(f"PUT /v1/kv/{key}", VALUE)
         case "get":
-            return requests.get("raftkv", number, stale=False)
+            return _http(f"GET /v1/kv/{key}")
         case "compare-and-put":
-            return requests.compare_and_put(number, "r", VALUE_BYTES)
+            exists = {"key": key, "target": "mod_revision", "op": ">", "value": 0}
+            body = json.dumps({"compare": [exists], "success": [{"put": {"key": key, "value": VALUE}}]})
+            return _http("POST /v1/txn", body, "Content-Type: application/json\r\n")
+
+
+def _http(target: str, body: str = "", headers: str = "") -> bytes:
+    if body:
+        headers += f"Content-Length: {len(body)}\r\n"
+    return f"{target} HTTP/1.1\r\nHost: 127.0.0.1\r\n{headers}\r\n{body}".encode()
 
 
 def _message(operation: Operation, number: int) -> bytes:
-    key = requests.key(number).encode()
-    put, get = pb.PutRequest(key=key, value=bytes(VALUE_BYTES)), pb.RangeRequest(key=key)
+    key = _key(number).encode()
+    put, get = pb.PutRequest(key=key, value=VALUE.encode()), pb.RangeRequest(key=key)
     transaction = pb.TxnRequest(
         compare=[pb.Compare(key=key, target=pb.Compare.MOD, result=pb.Compare.GREATER, mod_revision=0)],
         success=[pb.RequestOp(request_put=put)],

@@ -1,7 +1,4 @@
-"""A real node bounds idle and slow connections, over HTTP and TLS, without harming other clients.
-
-`loadtest/bench/flood.py` does the same with thousands of connections, and measures when they are closed.
-"""
+"""A real node bounds idle and slow connections, over HTTP and TLS, without harming other clients."""
 
 from __future__ import annotations
 

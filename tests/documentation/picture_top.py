@@ -1,4 +1,4 @@
-"""Generates docs/images/top.svg: `raftkv top` on a new three-node cluster under load from wrk.
+"""Generates docs/images/top.svg: `raftkv top` on a new three-node cluster under the benchmark's load.
 
 .venv/bin/python -m tests.documentation.picture_top [FILE]
 """
@@ -11,6 +11,7 @@ import os
 import re
 import sys
 import tempfile
+from contextlib import closing
 from pathlib import Path
 
 from rich.console import Console
@@ -18,8 +19,9 @@ from rich.console import Console
 from cluster.commands.diagnosis.top import render
 from cluster.diagnosis.activity import Sampler
 from cluster.local import LocalCluster, find_base_port
-from loadtest.bench.load import wrk
-from loadtest.bench.requests import Case, requests
+from loadtest.bench.cases import Requests
+from loadtest.bench.load import Generator
+from loadtest.bench.programs import go_program
 from raftkv.client import Client
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -27,18 +29,19 @@ OUTPUT = ROOT / "docs" / "images" / "top.svg"
 COLUMNS = 104
 SAMPLES = 20
 SECONDS = SAMPLES + 4
-WRITES = Case("put", 128, 64)
-READS = Case("get", 128, 16)
+WRITES = Requests("put", 64, ())
+READS = Requests("get", 16, ())
+
+
+def send_load(url: str, case: Requests) -> None:
+    with closing(Generator()) as generator:
+        generator.run(case, "http", [url.removeprefix("http://")], SECONDS)
 
 
 async def render_svg(cluster: LocalCluster) -> str:
     leader = cluster.wait_leader()
-    cases = [(name, WRITES if name == leader else READS) for name in cluster.names]
-    load = [
-        asyncio.to_thread(wrk, cluster.api_url(name), requests("raftkv", case, "picture"), case, SECONDS)
-        for name, case in cases
-    ]
-    loads = asyncio.gather(*load)
+    cases = [(cluster.api_url(name), WRITES if name == leader else READS) for name in cluster.names]
+    loads = asyncio.gather(*(asyncio.to_thread(send_load, url, case) for url, case in cases))
     async with Client(cluster.api_urls()) as client:
         watch = Sampler(client, 2.0)
         await watch.sample()
@@ -60,6 +63,7 @@ def self_contained(svg: str) -> str:
 
 def main() -> None:
     path = Path(sys.argv[1]) if len(sys.argv) > 1 else OUTPUT
+    go_program("load")  # The first samples must not wait for its build.
     os.environ["COLUMNS"] = str(COLUMNS)
     with (
         tempfile.TemporaryDirectory() as directory,

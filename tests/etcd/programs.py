@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.bench.load import go_tool
+from loadtest.bench.programs import go_tool
 
 RELEASE = "v3.7.4"
 MODULES = {"etcd": "server", "etcdctl": "etcdctl", "etcdutl": "etcdutl"}

@@ -21,7 +21,7 @@ import click
 import msgspec
 
 from cluster.local import LocalCluster, find_base_port
-from loadtest.bench.load import go_tool
+from loadtest.bench.programs import go_tool
 from raftkv.etcd.conversions import signed
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal

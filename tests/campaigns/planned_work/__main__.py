@@ -23,7 +23,7 @@ from typing import Any
 import click
 
 from cluster.local import LocalCluster, find_base_port
-from loadtest.bench.load import go_tool
+from loadtest.bench.programs import go_tool
 from raftkv.client import SyncClient
 from tests.campaigns.planned_work.haproxy import NOTICES_WITHIN_S, Haproxy, haproxy_for
 from tests.campaigns.planned_work.http_load import HttpLoad

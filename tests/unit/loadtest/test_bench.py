@@ -1,271 +1,203 @@
-"""The pure parts of the benchmarks: building requests and evaluating results."""
+"""The benchmark's arithmetic, its verdicts and its pages, on made-up runs."""
 
 from __future__ import annotations
 
-import base64
-import dataclasses
-import json
-from collections.abc import Iterator
+import re
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
-from xml.etree import ElementTree
 
 import pytest
+from msgspec.structs import replace
 
-from loadtest.bench import campaign, jobs, pages, results
-from loadtest.bench.load import Load, parse
-from loadtest.bench.loadtest import DURATIONS
-from loadtest.bench.requests import (
-    KEYS,
-    OPERATION_NAMES,
-    Case,
-    Dialect,
-    Operation,
-    key,
-    operations_per_request,
-    pack,
-    requests,
-    value,
-    writes_expected,
-    written,
-)
-from loadtest.bench.results import BARS, Bar, Sample, bars_table, from_document, summaries, table, verdicts
-from loadtest.bench.systems import SYSTEMS, Raftkv
+from loadtest.bench import cases, pages, parts, results, verdicts
+from loadtest.bench.cases import CONTROL, CPU, DURATION, ETCD, GRPC, HTTP, NATS, PUT, RATE, ZOOKEEPER
+from loadtest.bench.estimates import SAMPLES_MIN, Estimate, estimate
+from loadtest.bench.processes import Failed
+from loadtest.bench.results import About, Comparison, Results, Turn
 
-PUT = Case("put", 128, 64)
-GET = Case("get", 128, 64)
+ROOT = Path(__file__).parents[3]
+ABOUT = About("2026-01-02", "abc123", "Two cores", {"raftkv": "9.9", ETCD: "8.8"}, cases.KEYS)
+SPEEDS = {HTTP: 5, GRPC: 4, CONTROL: 4, cases.INTERPRETED: 3, ETCD: 1, NATS: 2, ZOOKEEPER: 2.5}
 
 
-def parsed(request: bytes) -> tuple[str, str, bytes]:
-    """Returns (method, target, body); the body must have the length in its header."""
-    head, _, body = request.partition(b"\r\n\r\n")
-    lines = head.decode().split("\r\n")
-    method, target, version = lines[0].split()
-    headers = dict(line.split(": ") for line in lines[1:])
-    assert version == "HTTP/1.1"
-    assert int(headers.get("Content-Length", 0)) == len(body)
-    return method, target, body
+def complete_turns() -> Iterator[Turn]:
+    """In round n, the whole machine is n + 1 times as fast."""
+    sides = {case.name: case.sides for case in (*cases.RATE_CASES, *cases.CPU_CASES)}
+    sides |= {job.name: (GRPC, ETCD) for job in cases.jobs(ABOUT.keys)}
+    sides |= {cases.FAILOVER: (GRPC, ETCD), cases.IDLE: (GRPC, *cases.PEERS)}
+    for case, its_sides in sides.items():
+        for side in its_sides:
+            for number in range(SAMPLES_MIN):
+                speed = SPEEDS[side] * (number + 1)
+                figures = dict.fromkeys((CPU, DURATION, cases.P99, cases.WAIT), 0.01 / speed)
+                figures |= {RATE: 1000 * speed, cases.MEMORY: 2**20, cases.FAILURES: 0, cases.ELECTIONS: 0}
+                yield Turn(case, side, number, figures)
 
 
-def stored(dialect: Dialect, request: bytes) -> tuple[str, str] | None:
-    """Returns the key and value that a request puts, or None for a read."""
-    method, target, body = parsed(request)
-    if dialect == "etcd":
-        document = json.loads(body)
-        if target != "/v3/kv/put":
-            return None
-        return base64.b64decode(document["key"]).decode(), base64.b64decode(document["value"]).decode()
-    if method == "GET":
-        return None
-    return target.removeprefix("/v1/kv/"), body.decode()
+def run_with(
+    case: str = "", side: str = "", change: Callable[[Turn], Turn | None] = lambda _: None
+) -> Results:
+    """Returns a complete run, in which `change` has replaced or dropped the turns of one side in one case."""
+    turns = (change(turn) if (turn.case, turn.side) == (case, side) else turn for turn in complete_turns())
+    return Results(ABOUT, filter(None, turns))
 
 
-@pytest.mark.parametrize("size", [128, 4096])
-@pytest.mark.parametrize("dialect", ["raftkv", "etcd"])
-def test_every_dialect_puts_the_same_keys_and_values(dialect: Dialect, size: int) -> None:
-    puts = [stored(dialect, request) for request in requests(dialect, Case("put", size, 1), "tag")]
-    assert puts == [(key(number), value(number, "tag", size)) for number in range(KEYS)]
+def scaled(*factors: float) -> Callable[[Turn], Turn]:
+    def change(turn: Turn) -> Turn:
+        factor = factors[turn.round % len(factors)]
+        return replace(turn, figures={name: value * factor for name, value in turn.figures.items()})
+
+    return change
 
 
-@pytest.mark.parametrize("dialect", ["raftkv", "etcd"])
-def test_mixed_load_is_ten_percent_puts(dialect: Dialect) -> None:
-    puts = [stored(dialect, request) for request in requests(dialect, Case("mix", 128, 1), "tag")]
-    assert sum(request is not None for request in puts) == len(puts) / 10
+def failing(turn: Turn) -> Turn:
+    return replace(turn, figures={}, error="timeout")
 
 
-def test_only_stale_reads_request_stale_consistency() -> None:
-    for dialect, word in (("raftkv", b"consistency=stale"), ("etcd", b'"serializable": true')):
-        assert all(word in request for request in requests(dialect, Case("stale", 128, 1), ""))  # type: ignore[arg-type]
-        assert not any(word in request for request in requests(dialect, GET, ""))  # type: ignore[arg-type]
+@pytest.mark.parametrize(("count", "low", "high"), [(6, 1, 6), (9, 2, 8), (20, 6, 15), (100, 40, 61)])
+def test_the_interval_has_the_ranks_of_the_sign_test(count: int, low: int, high: int) -> None:
+    assert estimate(range(count, 0, -1)) == Estimate((count + 1) / 2, low, high)
 
 
-@pytest.mark.parametrize(("size", "count"), [(128, 1000), (4096, 256)])
-def test_a_batch_is_one_body_of_bounded_size(size: int, count: int) -> None:
-    case = Case("batch", size, 4)
-    (request,) = requests("raftkv", case, "tag")
-    lines = [json.loads(line) for line in parsed(request)[2].splitlines()]
-    assert len(lines) == operations_per_request(case) == count
-    assert writes_expected(case, 3) == 3 * count
-    assert lines[7] == {"op": "put", "key": key(7), "value": value(7, "tag", size)}
+@pytest.mark.parametrize("count", range(SAMPLES_MIN))
+def test_too_few_samples_give_no_estimate(count: int) -> None:
+    assert estimate([1.0] * count) is None
 
 
-def test_values_have_their_size_and_differ_by_key_and_tag() -> None:
-    values = {value(number, tag, 128) for number in range(KEYS) for tag in ("a", "b")}
-    assert len(values) == 2 * KEYS
-    assert {len(value) for value in values} == {128}
+def test_pairing_cancels_the_speed_of_the_machine() -> None:
+    assert run_with().ratio(Comparison(PUT.name, RATE, GRPC, ETCD)) == Estimate(4, 4, 4)
 
 
-@pytest.mark.parametrize("operation", ["put", "mix"])
-@pytest.mark.parametrize("completed", [0, 1, 11, 5000])
-def test_only_keys_known_to_be_written_are_verified(operation: Operation, completed: int) -> None:
-    case = Case(operation, 128, 1)
-    sent = requests("raftkv", case, "tag")[:completed]
-    puts = {pair for request in sent if (pair := stored("raftkv", request)) is not None}
-    assert {(key(number), value(number, "tag", 128)) for number in written(case, completed)} <= puts
-    assert len(written(case, 5000)) == 5
-    assert writes_expected(case, completed) <= completed * len(puts) / max(1, len(sent)) + 1
+def test_a_round_that_one_side_has_failed_is_no_pair() -> None:
+    run = run_with(PUT.name, ETCD, lambda turn: turn if turn.round else failing(turn))
+    assert run.ratio(Comparison(PUT.name, RATE, GRPC, ETCD)) is None
 
 
-def test_packed_requests_can_be_separated() -> None:
-    items = [b"GET / HTTP/1.1\r\n\r\n", b"12\n34\n", b""]
-    packed, unpacked = pack(items), []
-    while packed:
-        size, _, rest = packed.partition(b"\n")
-        unpacked.append(rest[: int(size)])
-        packed = rest[int(size) :]
-    assert unpacked == items
-
-
-# --- results ---------------------------------------------------------------------------------------------
-
-
-def sample(system: str, number: int, rate: float, case: Case = PUT, problem: str = "") -> Sample:
-    return Sample(system, number, case, 1000, rate, 1.0, 2.0, 3.0, 0.5, 0.1, 0, 0.02, problem)
-
-
-def test_medians_and_ratios_exclude_failed_runs() -> None:
-    samples = [
-        *(sample("raftkv", number, rate) for number, rate in enumerate((900.0, 3000.0, 1100.0))),
-        sample("raftkv", 3, 9e9, problem="7 requests failed"),
-        *(sample("etcd-json", number, rate) for number, rate in enumerate((300.0, 200.0, 310.0))),
-    ]
-    summary = summaries(samples)["raftkv", PUT]
-    assert (summary.operations_per_second, summary.rounds, summary.failed_rounds) == (1100.0, 3, 1)
-    assert summary.server_cpu_per_1000 == 0.5
-    (verdict,) = verdicts(samples, [Bar("", ("raftkv", PUT), ("etcd-json", PUT), 3.6)])
-    assert verdict.ratio == pytest.approx(1100 / 300)
-    assert verdict.lowest == pytest.approx(3.0)
-    assert verdict.highest == pytest.approx(15.0)
-    assert verdict.cpu_ratio == 1.0
-    assert verdict.met
-    assert "7 requests failed" in results.problems(samples)[0]
-
-
-def test_side_without_valid_samples_has_no_ratio() -> None:
-    samples = [sample("raftkv", 1, 5.0), sample("etcd-json", 1, 0.0, problem="it did not start")]
-    (verdict,) = verdicts(samples, [Bar("", ("raftkv", PUT), ("etcd-json", PUT), 3)])
-    assert verdict.ratio is None
-    assert verdict.met is None
-    assert "not measured" in bars_table(samples)
-
-
-def test_missed_target_is_reported() -> None:
-    samples = [sample("raftkv", 1, 100.0), sample("etcd-json", 1, 100.0)]
-    assert "| NO" in bars_table(samples).splitlines()[2]
-    assert "1.00" in bars_table(samples).splitlines()[2]
-
-
-def test_samples_round_trip_through_a_file() -> None:
-    before = sample("raftkv", 1, 5.0)
-    assert from_document(json.loads(json.dumps(before.document()))) == before
-    assert "PUT, 128 B, 64 connections" in table([before])
-
-
-def test_every_target_names_a_case_that_its_systems_run() -> None:
-    for system, case in {side for bar in BARS for side in (bar.over, bar.under)}:
-        assert case.operation in SYSTEMS[system].operations
-
-
-def test_the_documentation_names_every_system_case_and_script() -> None:
-    root = Path(__file__).parents[3]
-    files = ("docs/benchmarks.md", "docs/load-testing.md", "loadtest/README.md")
-    page = "".join((root / file).read_text() for file in files)
-    rows = {*(f"`{name}`" for name in (*SYSTEMS, *DURATIONS)), *OPERATION_NAMES.values()}
-    assert {row for row in rows if f"| {row} |" not in page} == set()
-
-
-def test_load_counts_every_kind_of_failure() -> None:
-    document = {
-        "requests": 10, "bytes": 1000, "duration_us": 2_000_000,
-        "p50_us": 1500, "p99_us": 2500, "max_us": 9000,
-        "connect": 1, "read": 2, "write": 3, "status": 4, "timeout": 5,
-    }  # fmt: skip
-    load = parse(document, 0.25)
-    assert (load.errors, load.seconds, load.p50_ms, load.bytes_per_response) == (15, 2.0, 1.5, 100.0)
-
-
-# --- checks on a system ----------------------------------------------------------------------------------
-
-
-class FakeSystem(Raftkv):
-    """Returns canned responses, which `check` must detect as wrong."""
-
-    def __init__(self, writes: int, stored: str) -> None:
-        super().__init__(Path("/nonexistent"))
-        self.writes, self.stored = writes, stored
-
-    def writes_made(self) -> int:
-        return self.writes
-
-    def fetch(self, number: int) -> str:
-        return self.stored
-
-
-def make_load(**changes: Any) -> Load:
-    return dataclasses.replace(Load(1, 0, 1.0, 1.0, 1.0, 1.0, 0.0, 500.0), **changes)
-
-
-def wrong_results() -> Iterator[tuple[str, Case, Load, FakeSystem]]:
-    correct = value(0, "tag", 128)
-    yield "3 requests failed", PUT, make_load(errors=3), FakeSystem(11, correct)
-    yield "no request", PUT, make_load(requests=0), FakeSystem(11, correct)
-    yield "1 writes were acknowledged, 0 were applied", PUT, make_load(), FakeSystem(10, correct)
-    yield "holds 'other", PUT, make_load(), FakeSystem(11, "other")
-    yield "a response has 90 bytes", GET, make_load(bytes_per_response=90.0), FakeSystem(10, correct)
-
-
-@pytest.mark.parametrize(("words", "case", "load", "system"), list(wrong_results()))
-def test_wrong_response_is_detected(words: str, case: Case, load: Load, system: FakeSystem) -> None:
-    assert words in campaign.check(system, case, "tag", load, writes_before=10)
-
-
-def test_correct_responses_pass() -> None:
-    system = FakeSystem(11, value(0, "tag", 128))
-    assert campaign.check(system, PUT, "tag", make_load(), writes_before=10) == ""
-    assert campaign.check(system, GET, "tag", make_load(), writes_before=10) == ""
+def test_the_faster_protocol_meets_the_fastest_peer() -> None:
+    assert cases.against_fastest_peer(run_with(), PUT) == Comparison(PUT.name, RATE, HTTP, ZOOKEEPER)
+    assert cases.against_fastest_peer(run_with(PUT.name, NATS, scaled(2)), PUT).other == NATS
 
 
 @pytest.mark.parametrize(
-    ("name", "ours", "expected"),
+    ("factors", "passes"),
+    [((1.02,), True), ((0.9, 1.1), True), ((1.05,), False), ((0.95,), False), ((0.8, 1.2), False)],
+)
+def test_a_control_that_is_off_or_wide_blocks_the_run(factors: tuple[float, ...], passes: bool) -> None:
+    objections = list(verdicts.objections(run_with(PUT.name, CONTROL, scaled(*factors))))
+    assert [text.partition(" gives")[0] for text in objections] == (
+        [] if passes else [f"{PUT.name}: raftkv against itself"]
+    )
+
+
+@pytest.mark.parametrize(
+    ("side", "factors", "goes_on"),
+    [(ZOOKEEPER, (1, 1.1), False), (ZOOKEEPER, (1, 1.2), True), (CONTROL, (1.05,), True)],
+)
+def test_a_case_goes_on_until_it_is_settled(side: str, factors: tuple[float, ...], goes_on: bool) -> None:
+    assert verdicts.needs_more_rounds(run_with(PUT.name, side, scaled(*factors)), PUT) == goes_on
+
+
+@pytest.mark.parametrize(
+    ("case", "side"),
     [
-        ("keys", {}, []),
-        ("keys", {"seconds": 2.1}, ["duration"]),
-        ("keys", {"seconds": None}, ["duration"]),
-        ("snapshot", {"seconds": 2.9}, []),
-        ("restart", {"seconds": 1.1}, ["duration"]),
-        ("delete", {"longest_wait_s": 0.11}, ["wait"]),
-        ("delete", {"longest_wait_s": 0.1}, []),
-        ("keys", {"failed_requests": 1, "elections": 1}, ["failed requests", "election"]),
+        (PUT.name, CONTROL),
+        (PUT.name, NATS),
+        (cases.CPU_CASES[0].name, ETCD),
+        ("hash", ETCD),
+        (cases.FAILOVER, GRPC),
+        (cases.IDLE, GRPC),
     ],
 )
-def test_a_heavy_job_is_judged_against_etcd(name: str, ours: dict[str, Any], expected: list[str]) -> None:
-    theirs = jobs.Outcome(2.0, 1.0, 1 << 20, longest_wait_s=0.5, failed_requests=0, elections=0)
-    assert jobs.misses(jobs.JOBS[name], dataclasses.replace(theirs, **ours), theirs) == expected
+def test_a_run_that_lacks_a_side_is_not_published(case: str, side: str) -> None:
+    assert {text.partition(":")[0] for text in verdicts.objections(run_with(case, side))} == {case}
 
 
-def test_a_job_without_etcd_is_judged_by_its_failures_and_its_growth() -> None:
-    small = jobs.Outcome(2.0, 1.0, 1 << 20, longest_wait_s=9.0, failed_requests=0, elections=0)
-    assert jobs.misses(jobs.JOBS["keys"], small, None) == []
-    failing = dataclasses.replace(small, seconds=None, failed_requests=1, elections=1)
-    assert jobs.misses(jobs.JOBS["keys"], failing, None) == ["duration", "failed requests", "election"]
-    assert not jobs.grows_too_fast(dataclasses.replace(small, seconds=23.0), small, 10)
-    assert jobs.grows_too_fast(dataclasses.replace(small, seconds=25.0), small, 10)
+def test_a_job_that_a_system_fails_is_published_as_such() -> None:
+    run = run_with("delete", ETCD, failing)
+    assert list(verdicts.objections(run)) == []
+    assert "| delete all keys | 729 µs | failed in 6 of 6 turns |  |" in pages.texts(run)["jobs"]
 
 
-def test_results_replace_only_their_own_place_in_the_manual(tmp_path: Path) -> None:
-    (tmp_path / "docs/images").mkdir(parents=True)
-    other = "<!-- measured: rates -->\nkept\n<!-- end -->\n"
-    for page in pages.PAGES:
-        (tmp_path / page).write_text(f"{other}<!-- measured: jobs -->\noutdated\n<!-- end -->\n{other}")
-    ours = jobs.Outcome(2.0, 1.0, 1 << 20, longest_wait_s=0.05, failed_requests=0, elections=0)
-    theirs = dataclasses.replace(ours, seconds=None, elections=1)
-    jobs.save(tmp_path, jobs.Run(jobs.KEYS, dict.fromkeys(jobs.JOBS, ours), dict.fromkeys(jobs.JOBS, theirs)))
+@pytest.mark.parametrize(("factors", "differing"), [((0.9, 1.5), []), ((1.1, 1.5), ["hash"])])
+def test_runs_agree_where_their_intervals_overlap(factors: tuple[float, ...], differing: list[str]) -> None:
+    pairs = list(verdicts.paired_ratios(run_with(), run_with("hash", GRPC, scaled(*factors))))
+    assert len(pairs) == len(cases.all_comparisons(run_with()))
+    assert [each.case for each, one, other in pairs if not verdicts.agree(one, other)] == differing
 
-    assert pages.write(tmp_path, tmp_path) == ["jobs"]
 
-    text = (tmp_path / "docs/benchmarks.md").read_text()
-    assert (text.count(other), text.count("outdated")) == (2, 0)
-    assert "| list all keys | 2.00 s (50 ms) | failed (50 ms) |" in text
-    assert f"| elections in all jobs | 0 | {len(jobs.JOBS)} |" in text
-    chart = list(ElementTree.parse(tmp_path / "docs" / pages.CHART).getroot().itertext())
-    assert chart.count("2.00 s") == chart.count("failed") == len(jobs.JOBS)
+@pytest.mark.parametrize(
+    ("case", "side", "meeting", "missing"),
+    [
+        (PUT.name, ZOOKEEPER, 1.8, 1.9),
+        (cases.STALE_GET.name, ZOOKEEPER, 1.9, 2.1),
+        (cases.CPU_CASES[0].name, GRPC, 1.9, 2.1),
+        ("hash", GRPC, 3.9, 4.1),
+        (cases.IDLE, GRPC, 13, 14),
+    ],
+)
+def test_each_kind_of_target_is_judged(case: str, side: str, meeting: float, missing: float) -> None:
+    def missed(factor: float) -> list[str]:
+        return [text for text, is_met in verdicts.targets(run_with(case, side, scaled(factor))) if not is_met]
+
+    assert missed(meeting) == []
+    assert [case in text for text in missed(missing)] == [True]
+
+
+def test_the_headlines_show_whichever_system_wins() -> None:
+    ahead, behind = (pages.texts(run_with(PUT.name, NATS, scaled(by)))["headlines"] for by in (1, 5))
+    assert f"| {PUT.name} | **17,500** | 3,500 | 7,000 | 8,750 | 2.00 (2.00 to 2.00) |" in ahead
+    assert f"| {PUT.name} | 17,500 | 3,500 | **35,000** | 8,750 | 0.50 (0.50 to 0.50) |" in behind
+
+
+@pytest.mark.parametrize(
+    ("factors", "cell"), [((1, 2), "0.38 (0.25 to 0.50)"), ((2, 8), "unclear (0.50 to 2.00)")]
+)
+def test_a_wide_ratio_is_shown_only_if_it_tells_who_is_ahead(factors: tuple[float, ...], cell: str) -> None:
+    assert f"| {cell} |" in pages.texts(run_with(cases.FAILOVER, GRPC, scaled(*factors)))["failover"]
+
+
+def test_publishing_rewrites_every_place_or_none(tmp_path: Path) -> None:
+    (tmp_path / "docs").mkdir()
+    files = {"headlines": tmp_path / "README.md", "jobs": tmp_path / "docs" / "any.md"}
+    page = "above\n<!-- measured: {} -->\n{}<!-- end -->\nbelow\n"
+    for name, file in files.items():
+        file.write_text(page.format(name, "outdated\n"))
+
+    assert pages.publish(run_with(PUT.name, CONTROL, scaled(2)), tmp_path)
+    assert all("outdated" in file.read_text() for file in files.values())
+
+    assert pages.publish(run_with(), tmp_path) == []
+    for name, file in files.items():
+        assert file.read_text() == page.format(name, f"\n{pages.texts(run_with())[name]}\n\n")
+
+
+def test_the_pages_have_each_place_once() -> None:
+    found = [place[2] for page in pages.pages(ROOT) for place in pages.PLACE.finditer(page.read_text())]
+    assert sorted(found) == sorted(pages.PLACES)
+
+
+def test_the_load_generator_has_every_job_but_the_restart() -> None:
+    source = (ROOT / "loadtest/bench/go/load/jobs.go").read_text()
+    assert {*re.findall(r'case "(.+)":', source), "restart"} == {job.name for job in cases.jobs(cases.KEYS)}
+
+
+def test_a_saved_run_keeps_its_failed_turns_and_can_be_extended(tmp_path: Path) -> None:
+    def fail_midway(figures: parts.Figures) -> None:
+        figures[cases.WAIT] = 2.0
+        raise Failed("timeout")
+
+    path = tmp_path / "run.jsonl"
+    results.append(path, ABOUT)
+    for _ in range(2):
+        saved = results.read(path)
+        parts.Run(saved, path, tmp_path, 1, saved.next_round()).take_turn("hash", ETCD, 0, fail_midway)
+    saved = results.read(path)
+    assert saved.about == ABOUT
+    assert saved.failed() == [Turn("hash", ETCD, number, {cases.WAIT: 2.0}, "timeout") for number in (0, 1)]
+
+
+@pytest.mark.parametrize("content", ["", "{", '{"samples": []}'])
+def test_another_file_is_not_taken_for_a_run(content: str, tmp_path: Path) -> None:
+    (tmp_path / "other").write_text(content)
+    with pytest.raises(ValueError, match="other is not the file of a run"):
+        results.read(tmp_path / "other")

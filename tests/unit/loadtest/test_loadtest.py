@@ -54,3 +54,8 @@ def test_every_script_has_thresholds_and_a_duration_of_its_own() -> None:
     for name in scripts:
         assert "thresholds: {" in (SCRIPTS / f"{name}.js").read_text(), name
         assert seconds_of(DURATIONS[name]) >= 10
+
+
+def test_the_manual_names_every_script() -> None:
+    page = (SCRIPTS.parent / "docs" / "load-testing.md").read_text()
+    assert [name for name in DURATIONS if f"| `{name}` |" not in page] == []

@@ -1,10 +1,9 @@
-// The heavy jobs of loadtest/bench/jobs.py, and the small requests that run beside them.
+// The heavy jobs of loadtest/bench/cases.py, and the small requests that run beside them.
 
 package main
 
 import (
 	"context"
-	"encoding/json"
 	"flag"
 	"fmt"
 	"io"
@@ -16,7 +15,6 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 )
 
 const (
@@ -25,11 +23,9 @@ const (
 	putsPerTxn     = 100
 	txnReadBytes   = 63 << 20 // just below the 64 MiB that raftkv lets a transaction read by default
 	keyOverhead    = 49       // the bytes of a key and its revisions, which count towards that limit
-	leaseCount     = 10_000
+	valueBytes     = 200
+	writers        = 64
 	pageKeys       = 500
-	rewrittenKeys  = 20_000 // between a past revision and the job that reads it
-	fewWatches     = 2_000
-	manyWatches    = 20_000
 	watchClients   = 50
 	fanOutChanges  = 50
 	probeInterval  = 10 * time.Millisecond
@@ -37,20 +33,15 @@ const (
 )
 
 var (
-	jobName = flag.String("job", "", "run this heavy job instead of an operation, or 'probe'")
-	jobKeys = flag.Int("keys", 500_000, "keys in the store, a multiple of 100")
+	jobName  = flag.String("job", "", "run this heavy job, or 'probe'")
+	endpoint = flag.String("endpoint", "", "the host:port of the job's node")
+	jobCount = flag.Int("count", 0, "the number of watches, leases or requests, in jobs that have those")
+	jobKeys  = flag.Int("keys", 500_000, "keys in the store, a multiple of 2500")
 )
 
 type jobs struct {
 	*clientv3.Client
 	ctx context.Context
-}
-
-func must[T any](result T, err error) T {
-	if err != nil {
-		log.Fatal(err)
-	}
-	return result
 }
 
 func expect[T comparable](got, want T) {
@@ -59,26 +50,9 @@ func expect[T comparable](got, want T) {
 	}
 }
 
-func connect() *clientv3.Client {
-	return must(clientv3.New(clientv3.Config{Endpoints: []string{*endpoint}, Logger: zap.NewNop()}))
-}
-
-// parallel calls work for each number below count.
-func parallel(count, workers int, work func(int)) {
-	var group sync.WaitGroup
-	for first := range workers {
-		group.Go(func() {
-			for number := first; number < count; number += workers {
-				work(number)
-			}
-		})
-	}
-	group.Wait()
-}
-
 // fill scatters the keys, because keys that arrive in order are the easy case for both systems.
 func (j jobs) fill(keys int) {
-	value := strings.Repeat("v", *size)
+	value := strings.Repeat("v", valueBytes)
 	parallel(keys/putsPerTxn, 4, func(txn int) {
 		puts := make([]clientv3.Op, putsPerTxn)
 		for at := range puts {
@@ -95,10 +69,10 @@ func (j jobs) list(want int, options ...clientv3.OpOption) func() {
 	}
 }
 
-// pastRevision writes some of the keys again, and returns the revision before that.
+// pastRevision writes one in 25 of the keys again, and returns the revision before that.
 func (j jobs) pastRevision() int64 {
 	revision := must(j.Get(j.ctx, "/probe")).Header.Revision
-	j.fill(min(rewrittenKeys, *jobKeys))
+	j.fill(*jobKeys / 25)
 	return revision
 }
 
@@ -127,7 +101,7 @@ func (j jobs) watch(watches, prefixes, changes int, revision int64) *sync.WaitGr
 	var received sync.WaitGroup
 	options := []clientv3.OpOption{clientv3.WithPrefix(), clientv3.WithRev(revision), clientv3.WithCreatedNotify()}
 	parallel(watchClients, watchClients, func(first int) {
-		watcher := connect()
+		watcher := dialEtcd(*endpoint)
 		for number := first; number < watches; number += watchClients {
 			responses := watcher.Watch(j.ctx, watchedPrefix(number%prefixes), options...)
 			expect((<-responses).Created, true)
@@ -147,8 +121,8 @@ func (j jobs) watch(watches, prefixes, changes int, revision int64) *sync.WaitGr
 
 // change writes one key under each of the first prefixes.
 func (j jobs) change(prefixes int) {
-	value := strings.Repeat("v", *size)
-	parallel(prefixes, *clients, func(number int) { must(j.Put(j.ctx, watchedPrefix(number)+"key", value)) })
+	value := strings.Repeat("v", valueBytes)
+	parallel(prefixes, writers, func(number int) { must(j.Put(j.ctx, watchedPrefix(number)+"key", value)) })
 }
 
 // prepare does the part of the job that is not measured, and returns the rest.
@@ -157,6 +131,13 @@ func (j jobs) prepare() func() {
 	switch *jobName {
 	case "fill":
 		return func() { j.fill(*jobKeys) }
+	case "small":
+		return func() {
+			for range *jobCount {
+				must(j.Do(j.ctx, write))
+				expect(len(must(j.Get(j.ctx, "/written")).Kvs), 1)
+			}
+		}
 	case "count":
 		return j.list(0, clientv3.WithCountOnly())
 	case "keys":
@@ -173,7 +154,7 @@ func (j jobs) prepare() func() {
 		exist := clientv3.Compare(clientv3.Version(dataPrefix), ">", 0).WithPrefix()
 		return func() { expect(must(j.Txn(j.ctx).If(exist).Then(write).Commit()).Succeeded, true) }
 	case "write-and-read":
-		keys := min(*jobKeys/4, txnReadBytes/(*size+keyOverhead))
+		keys := min(*jobKeys/4, txnReadBytes/(valueBytes+keyOverhead))
 		read := clientv3.OpGet(quarterPrefix, whole, clientv3.WithLimit(int64(keys)))
 		return func() {
 			response := must(j.Txn(j.ctx).Then(write, read).Commit())
@@ -183,11 +164,11 @@ func (j jobs) prepare() func() {
 		revision := j.pastRevision()
 		return func() { j.listInPages(revision) }
 	case "snapshot":
-		return func() { expect(must(io.Copy(io.Discard, must(j.Snapshot(j.ctx)))) > int64(*jobKeys**size), true) }
+		return func() { expect(must(io.Copy(io.Discard, must(j.Snapshot(j.ctx)))) > int64(*jobKeys*valueBytes), true) }
 	case "hash":
 		return func() { must(j.HashKV(j.ctx, *endpoint, 0)) }
 	case "fan-out":
-		received := j.watch(fewWatches, 1, fanOutChanges, 0)
+		received := j.watch(*jobCount, 1, fanOutChanges, 0)
 		return func() {
 			for range fanOutChanges {
 				j.change(1)
@@ -196,18 +177,18 @@ func (j jobs) prepare() func() {
 		}
 	case "watches":
 		return func() {
-			received := j.watch(manyWatches, manyWatches, 1, 0)
-			j.change(manyWatches)
+			received := j.watch(*jobCount, *jobCount, 1, 0)
+			j.change(*jobCount)
 			received.Wait()
 		}
 	case "resume":
 		revision := j.pastRevision()
-		j.change(fewWatches)
-		return func() { j.watch(fewWatches, fewWatches, 1, revision).Wait() }
+		j.change(*jobCount)
+		return func() { j.watch(*jobCount, *jobCount, 1, revision).Wait() }
 	case "keepalive":
-		leases := make([]clientv3.LeaseID, leaseCount)
-		parallel(len(leases), *clients, func(at int) { leases[at] = must(j.Grant(j.ctx, 3600)).ID })
-		return func() { parallel(len(leases), *clients, func(at int) { must(j.KeepAliveOnce(j.ctx, leases[at])) }) }
+		leases := make([]clientv3.LeaseID, *jobCount)
+		parallel(len(leases), writers, func(at int) { leases[at] = must(j.Grant(j.ctx, 3600)).ID })
+		return func() { parallel(len(leases), writers, func(at int) { must(j.KeepAliveOnce(j.ctx, leases[at])) }) }
 	case "delete":
 		return func() { expect(must(j.Delete(j.ctx, dataPrefix, whole)).Deleted, int64(*jobKeys)) }
 	case "compact":
@@ -225,33 +206,29 @@ func (j jobs) probe() {
 		io.Copy(io.Discard, os.Stdin)
 		ended.Store(true)
 	}()
-	var results client
-	var lock sync.Mutex
+	var seen tally
 	var group sync.WaitGroup
 	began := time.Now()
-	for ; !ended.Load(); time.Sleep(probeInterval) {
-		for _, request := range []clientv3.Op{clientv3.OpPut("/probe", "1"), clientv3.OpGet("/probe")} {
+	for again := true; again; again = !ended.Load() {
+		for _, operation := range []clientv3.Op{clientv3.OpPut("/probe", "1"), clientv3.OpGet("/probe")} {
 			group.Go(func() {
-				start := time.Now()
-				_, err := j.Do(j.ctx, request)
-				lock.Lock()
-				defer lock.Unlock()
-				results.times = append(results.times, time.Since(start))
-				if err != nil {
-					results.failures++
-				}
+				seen.send(j.ctx, func(ctx context.Context) error {
+					_, err := j.Do(ctx, operation)
+					return err
+				})
 			})
 		}
+		time.Sleep(probeInterval)
 	}
 	group.Wait()
-	report([]*client{&results}, time.Since(began))
+	seen.report(time.Since(began))
 }
 
 // runJob prints a line when it is ready. A job then starts when its input ends, and the probe at once.
 func runJob() {
 	ctx, cancel := context.WithTimeout(context.Background(), jobDurationMax)
 	defer cancel()
-	j := jobs{connect(), ctx}
+	j := jobs{dialEtcd(*endpoint), ctx}
 	must(j.Get(ctx, "/probe")) // opens the connection
 	if *jobName == "probe" {
 		fmt.Println("ready")
@@ -261,7 +238,11 @@ func runJob() {
 	run := j.prepare()
 	fmt.Println("ready")
 	io.Copy(io.Discard, os.Stdin)
+	var seen tally
 	began := time.Now()
-	run()
-	json.NewEncoder(os.Stdout).Encode(map[string]int64{"duration_us": time.Since(began).Microseconds()})
+	seen.send(ctx, func(context.Context) error {
+		run()
+		return nil
+	})
+	seen.report(time.Since(began))
 }

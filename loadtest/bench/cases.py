@@ -1,0 +1,155 @@
+"""What the benchmark measures, and which sides it compares. PURE.
+
+A *side* is a cluster and the protocol through which it gets its load.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from loadtest.bench.results import Comparison, Results
+
+# The compiled build, through each of its APIs.
+HTTP: Final = "raftkv, HTTP"
+GRPC: Final = "raftkv, gRPC"
+# A second cluster of that build. It and all other builds of raftkv are compared with `GRPC`.
+CONTROL: Final = "control"
+INTERPRETED: Final = "interpreted"
+ETCD: Final = "etcd"
+NATS: Final = "NATS KV"
+ZOOKEEPER: Final = "ZooKeeper"
+PEERS: Final = (ETCD, NATS, ZOOKEEPER)
+
+# The figures of a turn.
+RATE: Final = "rate"  # requests a second
+P99: Final = "p99_s"
+CPU: Final = "cpu_s"  # of the busiest node: for each request, or in each second if it is idle
+DURATION: Final = "duration_s"
+WAIT: Final = "longest_wait_s"  # of the small requests beside a heavy job
+FAILURES: Final = "failures"  # of those requests
+ELECTIONS: Final = "elections"
+MEMORY: Final = "memory_bytes"  # of the largest node
+
+IDLE: Final = "idle"
+FAILOVER: Final = "failover"
+
+
+@dataclass(frozen=True, slots=True)
+class Requests:
+    """Clients that each keep one small request in flight."""
+
+    operation: Literal["put", "get", "stale", "update"]
+    clients: int
+    sides: tuple[str, ...]
+    value_bytes: int = 128
+    at_all_nodes: bool = False  # or else at the leader
+    turn_s: float = 0.2
+
+    @property
+    def name(self) -> str:
+        request = {
+            "put": "put",
+            "get": "linearizable get",
+            "stale": "stale get",
+            "update": f"compare-and-put of {self.value_bytes // 1000} KB",
+        }[self.operation]
+        clients = "1 client" if self.clients == 1 else f"{self.clients} clients"
+        return f"{request}, {clients}{' on all nodes' if self.at_all_nodes else ''}"
+
+
+PUT_ALONE: Final = Requests("put", 1, (HTTP, GRPC, *PEERS, CONTROL, INTERPRETED))
+PUT: Final = Requests("put", 64, (HTTP, GRPC, *PEERS, CONTROL, INTERPRETED), turn_s=0.3)
+STALE_GET: Final = Requests("stale", 64, (HTTP, GRPC, *PEERS, CONTROL, INTERPRETED))
+HEADLINES: Final = (PUT_ALONE, PUT, STALE_GET)  # Only these are measured with other builds too.
+GET: Final = Requests("get", 64, (HTTP, GRPC, ETCD))
+RATE_CASES: Final = (
+    PUT_ALONE,
+    PUT,
+    Requests("stale", 1, (HTTP, GRPC, *PEERS), turn_s=0.1),
+    STALE_GET,
+    Requests("get", 1, (HTTP, GRPC, ETCD), turn_s=0.1),
+    GET,
+)
+# This many clients fill the batches, which shows the least CPU time that a request needs.
+CPU_CASES: Final = (
+    Requests("put", 192, (GRPC, ETCD), turn_s=0.3),
+    Requests("put", 192, (GRPC, ETCD), at_all_nodes=True, turn_s=0.3),
+    Requests("update", 192, (GRPC, ETCD), value_bytes=2000, turn_s=0.3),
+    Requests("get", 192, (GRPC, ETCD)),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    name: str  # in go/load/jobs.go
+    about: str
+    count: int = 0  # of its watches, leases or requests
+
+
+KEYS: Final = 500_000
+KEYS_STEP: Final = 2500  # Some jobs write one in 25 of the keys again, in transactions of 100.
+
+
+def jobs(keys: int) -> list[Job]:
+    """Returns the heavy jobs in the order in which they run, which begins and ends with an empty store."""
+    few, many = min(2000, keys // 50), keys // 25
+    return [
+        Job("fill", "write all keys, 100 in each transaction"),
+        Job("small", "put and get one key, 50 times", 50),
+        Job("count", "count the keys"),
+        Job("keys", "list all keys"),
+        Job("range", "list all keys with their values"),
+        Job("newest", "find the ten newest keys"),
+        Job("changed", "find the keys that changed since a revision"),
+        Job("compare", "compare all keys in a transaction"),
+        Job("write-and-read", "write a key and read a quarter of them in a transaction"),
+        Job("pages", "list a quarter of the keys at a past revision, in pages of 500"),
+        Job("snapshot", "`etcdctl snapshot save`"),
+        Job("hash", "hash all keys"),
+        Job("fan-out", f"send 50 changes to each of {few:,} watches", few),
+        Job("watches", f"open {many:,} watches, and send one change to each", many),
+        Job("resume", f"resume {few:,} watches from {keys // 25:,} changes ago", few),
+        Job("keepalive", f"renew {keys // 50:,} leases, one in each call", keys // 50),
+        Job("restart", "restart a follower after kill -9"),
+        Job("delete", "delete all keys"),
+        Job("compact", "compact the history"),
+    ]
+
+
+def fastest(results: Results, case: Requests, sides: tuple[str, ...]) -> str:
+    return max(sides, key=lambda side: results.median(case.name, RATE, side) or 0)
+
+
+def against_fastest_peer(results: Results, case: Requests) -> Comparison:
+    """Compares raftkv's faster protocol."""
+    return Comparison(case.name, RATE, fastest(results, case, (HTTP, GRPC)), fastest(results, case, PEERS))
+
+
+def against_etcd(case: str, figure: str) -> Comparison:
+    return Comparison(case, figure, GRPC, ETCD)
+
+
+def against_compiled(case: Requests, figure: str, build: str) -> Comparison:
+    return Comparison(case.name, figure, build, GRPC)
+
+
+def other_builds(results: Results, case: Requests) -> list[str]:
+    """Returns the control, the interpreted build, and those for other versions of Python."""
+    return [side for side in results.sides(case.name) if side not in (HTTP, GRPC, *PEERS)]
+
+
+def comparisons(results: Results, case: Requests) -> list[Comparison]:
+    """Returns the ratios that the manual shows for this case."""
+    if case in CPU_CASES:
+        return [against_etcd(case.name, CPU)]
+    builds = [against_compiled(case, RATE, build) for build in other_builds(results, case)]
+    return [against_fastest_peer(results, case), *builds]
+
+
+def all_comparisons(results: Results) -> list[Comparison]:
+    return [
+        *(each for case in (*RATE_CASES, *CPU_CASES) for each in comparisons(results, case)),
+        *(against_etcd(job.name, DURATION) for job in jobs(results.about.keys)),
+        against_etcd(FAILOVER, DURATION),
+    ]

@@ -1,0 +1,292 @@
+"""Three nodes of each system, on loopback and with fresh data.
+
+Each has its default settings, except where those would acknowledge a write before it is synced, or would
+limit the data.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import secrets
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+from cluster.local import PORTS_PER_NODE, find_base_port
+from loadtest.bench import cases, programs
+from loadtest.bench.cases import Requests
+from loadtest.bench.load import Generator, Report
+from loadtest.bench.processes import Children, Failed, cpu_seconds, listens, memory_bytes, with_children
+
+HOST: Final = "127.0.0.1"
+NODES: Final = range(3)
+TIMEOUT_S: Final = 10.0
+
+
+class Cluster(ABC):
+    """It can be started and stopped repeatedly. Each method may raise Failed.
+
+    A node has its port for clients, and the next ones for its peers.
+    """
+
+    warm_up_s = 0.0  # of load, before it reaches its full speed
+
+    def __init__(self, name: str, protocols: Mapping[str, str]) -> None:
+        self.name = name
+        self.protocols = protocols  # by side
+        self.environment: Mapping[str, str] = {}
+        base = find_base_port(len(NODES))
+        self.ports = [base + PORTS_PER_NODE * node for node in NODES]
+        self.addresses = [f"{HOST}:{port}" for port in self.ports]
+        self._generator: Generator | None = None
+        self._prepared: set[object] = set()
+
+    @abstractmethod
+    def version(self) -> str: ...
+
+    @abstractmethod
+    def _command(self, node: int, data: Path) -> Sequence[str]:
+        """Returns the node's command line, and writes the files that it needs."""
+
+    @abstractmethod
+    def _leads(self, node: int) -> bool:
+        """May raise Failed or OSError if the node does not respond."""
+
+    def start(self, parent: Path) -> None:
+        """Does not wait for the nodes: `leader` does."""
+        self._children = Children(Path(tempfile.mkdtemp(prefix="data-", dir=parent)).absolute())
+        for node in NODES:
+            (data := self._children.directory / str(node)).mkdir()
+            self._children.start(str(node), self._command(node, data), self.environment)
+
+    def stop(self) -> None:
+        """Kills the nodes and deletes their data."""
+        if self._generator is not None:
+            self._generator.close()
+        self._children.kill()
+        shutil.rmtree(self._children.directory, ignore_errors=True)
+
+    def kill(self, node: int) -> None:
+        os.kill(self.pids[node], signal.SIGKILL)
+
+    def restart(self, node: int) -> None:
+        """Kills the node if it runs, and does not wait for the new process."""
+        self._children.restart(str(node))
+
+    def leader(self) -> int:
+        def find() -> int | None:
+            for node in NODES:
+                with suppress(Failed, OSError):
+                    if self._leads(node):
+                        return node
+            return None
+
+        return self._children.wait_for(find, f"a leader of {self.name}")
+
+    def is_taking_snapshot(self) -> bool:
+        """False if the system does not tell."""
+        return False
+
+    @property
+    def pids(self) -> list[int]:
+        return self._children.pids
+
+    def cpu_seconds(self) -> list[float]:
+        return [cpu_seconds(with_children([pid])) for pid in self.pids]
+
+    def memory_bytes(self) -> int:
+        """Returns that of the largest node."""
+        return max(memory_bytes(self.pids))
+
+    def prepare(self, case: Requests, side: str) -> list[str]:
+        """Opens the connections and writes the keys, unless that is done. Returns the addresses to load."""
+        addresses = self.addresses if case.at_all_nodes else [self.addresses[self.leader()]]
+        if self._generator is None or self._generator.is_closed:
+            self._generator, self._prepared = Generator(), set()
+        if (load := (case, side, *addresses)) not in self._prepared:
+            self.run(case, side, addresses, 0)
+            self._prepared.add(load)
+        return addresses
+
+    def run(self, case: Requests, side: str, addresses: Sequence[str], seconds: float) -> Report:
+        assert self._generator is not None
+        return self._generator.run(case, self.protocols[side], addresses, seconds)
+
+
+class EtcdApi(Cluster):
+    """A system that serves etcd's API, and its JSON gateway."""
+
+    def post(self, node: int, path: str, timeout_s: float = TIMEOUT_S, **fields: str) -> Any:
+        return json.loads(request(self.addresses[node], "POST", f"/v3/{path}", json.dumps(fields), timeout_s))
+
+    def term(self) -> int:
+        return int(self.post(self.leader(), "maintenance/status")["raftTerm"])
+
+    def wait_until_serving(self, node: int, timeout_s: float = 60) -> None:
+        """Waits until the node serves a linearizable read."""
+
+        def read() -> Any:
+            with suppress(Failed):
+                return self.post(node, "kv/range", key="AA==")
+
+        self._children.wait_for(read, f"a read from {self.name}", timeout_s)
+
+    def _leads(self, node: int) -> bool:
+        status = self.post(node, "maintenance/status")
+        return bool(status.get("leader", "0") == status["header"]["member_id"])
+
+
+class Raftkv(EtcdApi):
+    """Runs the build that `python` imports, or the source in the directory `source`."""
+
+    def __init__(self, name: str, python: str = sys.executable, source: Path | None = None) -> None:
+        super().__init__(name, {name: "grpc"} | ({cases.HTTP: "http"} if name == cases.GRPC else {}))
+        self._python = python
+        self.environment = {
+            "RAFTKV_SECRET": secrets.token_hex(32),
+            "PYTHONPATH": str(source or ""),
+            "PYTHONDONTWRITEBYTECODE": "",  # Otherwise each restart would compile the source again.
+        }
+
+    def version(self) -> str:
+        program = (
+            "import importlib.metadata as m, platform; from raftkv.system.build import BUILD;"
+            "print(m.version('raftkv'), f'({BUILD}, on Python {platform.python_version()})')"
+        )
+        return _output(self._python, "-I", "-c", program)
+
+    def is_taking_snapshot(self) -> bool:
+        statuses = (json.loads(request(address, "GET", "/v1/status")) for address in self.addresses)
+        return any(status["snapshot"]["state"] != "idle" for status in statuses)
+
+    def _command(self, node: int, data: Path) -> Sequence[str]:
+        return [
+            *(self._python, "-P", "-m", "raftkv", "serve", f"--name=n{node}", f"--data-dir={data}"),
+            *(f"--api={self.addresses[node]}", f"--raft={HOST}:{self.ports[node] + 1}"),
+            *(f"--member=n{at}={HOST}:{port + 1},http://{HOST}:{port}" for at, port in enumerate(self.ports)),
+        ]
+
+
+class Etcd(EtcdApi):
+    def __init__(self) -> None:
+        super().__init__(cases.ETCD, {cases.ETCD: "grpc"})
+        self._program = programs.etcd()
+
+    def version(self) -> str:
+        return _output(self._program, "--version").split()[2]
+
+    def _command(self, node: int, data: Path) -> Sequence[str]:
+        client, peers = f"http://{self.addresses[node]}", [f"http://{HOST}:{port + 1}" for port in self.ports]
+        return [
+            *(self._program, f"--name=n{node}", f"--data-dir={data}", "--log-level=error"),
+            *(f"--listen-client-urls={client}", f"--advertise-client-urls={client}"),
+            *(f"--listen-peer-urls={peers[node]}", f"--initial-advertise-peer-urls={peers[node]}"),
+            "--initial-cluster=" + ",".join(f"n{at}={url}" for at, url in enumerate(peers)),
+            f"--quota-backend-bytes={8 << 30}",
+        ]
+
+
+class Nats(Cluster):
+    warm_up_s = 1.0
+
+    def __init__(self) -> None:
+        super().__init__(cases.NATS, {cases.NATS: "nats"})
+        self._program = programs.go_program("nats-server")
+
+    def version(self) -> str:
+        return _output(self._program, "--version").rpartition("v")[2]
+
+    def _command(self, node: int, data: Path) -> Sequence[str]:
+        routes = [f"nats://{HOST}:{port + 1}" for port in self.ports]
+        settings = {
+            "server_name": self.addresses[node],
+            "listen": self.addresses[node],
+            "jetstream": {"store_dir": str(data), "sync_interval": "always"},
+            "cluster": {"name": "bench", "listen": f"{HOST}:{self.ports[node] + 1}", "routes": routes},
+        }
+        (data / "settings").write_text(json.dumps(settings, indent=1))
+        return [self._program, "--config", str(data / "settings")]
+
+    def _leads(self, node: int) -> bool:
+        """Each bucket has its own leader, which the load generator finds through the first node."""
+        return all(map(listens, self.ports))
+
+
+class ZooKeeper(Cluster):
+    warm_up_s = 24.0  # The JVM compiles only what has run many times.
+
+    def __init__(self) -> None:
+        super().__init__(cases.ZOOKEEPER, {cases.ZOOKEEPER: "zookeeper"})
+        self._java = programs.zookeeper()
+
+    def version(self) -> str:
+        text = _output(*self._java, "org.apache.zookeeper.version.VersionInfoMain")
+        return text.partition("version ")[2].split()[0]
+
+    def _command(self, node: int, data: Path) -> Sequence[str]:
+        settings = [
+            *("tickTime=2000", "initLimit=10", "syncLimit=5"),  # as in its sample file
+            *(f"dataDir={data}", f"clientPort={self.ports[node]}", f"clientPortAddress={HOST}"),
+            "admin.enableServer=false",
+            *(f"server.{at + 1}={HOST}:{port + 1}:{port + 2}" for at, port in enumerate(self.ports)),
+        ]
+        (data / "myid").write_text(str(node + 1))
+        (data / "settings").write_text("\n".join(settings))
+        return [*self._java, "org.apache.zookeeper.server.quorum.QuorumPeerMain", str(data / "settings")]
+
+    def _leads(self, node: int) -> bool:
+        with socket.create_connection((HOST, self.ports[node]), TIMEOUT_S) as connection:
+            connection.sendall(b"srvr")
+            with connection.makefile("rb") as response:
+                return b"Mode: leader" in response.read()
+
+
+@contextmanager
+def running(clusters: Sequence[Cluster], directory: Path) -> Iterator[None]:
+    with ExitStack() as stack:
+        for cluster in clusters:
+            cluster.start(directory)
+            stack.callback(cluster.stop)
+        for cluster in clusters:
+            cluster.leader()
+            if isinstance(cluster, EtcdApi):
+                for node in NODES:
+                    cluster.wait_until_serving(node)
+        yield
+
+
+def request(
+    address: str,
+    method: str,
+    target: str,
+    body: str = "",
+    timeout_s: float = TIMEOUT_S,
+    content_type: str = "application/json",
+) -> bytes:
+    """Sends one request on a new connection. Raises Failed unless the status is 2xx."""
+    connection = http.client.HTTPConnection(address, timeout=timeout_s)
+    try:
+        connection.request(method, target, body or None, {"Content-Type": content_type})
+        response = connection.getresponse()
+        content = response.read()
+    except (OSError, http.client.HTTPException) as error:
+        raise Failed(f"{method} {target}: {error!r}") from error
+    finally:
+        connection.close()
+    if response.status // 100 != 2:
+        raise Failed(f"{method} {target}: {response.status} {content[:200]!r}")
+    return content
+
+
+def _output(*command: str) -> str:
+    return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()

@@ -1,0 +1,192 @@
+// The benchmark's load generator.
+//
+// It reads one order from each line of its input, carries it out, and prints a report as one line of JSON.
+// Connections stay open between orders, so that a turn of a fraction of a second measures only requests.
+// With -job, it runs one heavy job instead: see jobs.go.
+package main
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"io"
+	"log"
+	"os"
+	"slices"
+	"sync"
+	"time"
+)
+
+const (
+	connections = 8    // to each endpoint, for protocols that carry many requests on one connection
+	storedKeys  = 1000 // which puts and gets visit in turn
+	timeout     = 20 * time.Second
+)
+
+// A load is a number of clients that each keep one request in flight.
+type load struct {
+	Protocol   string   `json:"protocol"`
+	Endpoints  []string `json:"endpoints"`
+	Operation  string   `json:"operation"`
+	ValueBytes int      `json:"value_bytes"`
+	Clients    int      `json:"clients"`
+}
+
+// The first order for a load also connects, and writes the keys. An order of zero seconds does only that,
+// and sends one request from each client.
+type order struct {
+	load
+	Seconds float64 `json:"seconds"`
+}
+
+type request func(context.Context) error
+
+// A tally is what some clients have seen.
+type tally struct {
+	sync.Mutex
+	latencies []time.Duration
+	failures  int
+	failure   string // the latest
+}
+
+func (t *tally) send(ctx context.Context, r request) {
+	began := time.Now()
+	err := r(ctx)
+	took := time.Since(began)
+	t.Lock()
+	defer t.Unlock()
+	t.latencies = append(t.latencies, took)
+	if err != nil {
+		t.failures++
+		t.failure = err.Error()
+	}
+}
+
+func (t *tally) report(took time.Duration) {
+	slices.Sort(t.latencies)
+	last := len(t.latencies) - 1
+	json.NewEncoder(os.Stdout).Encode(map[string]any{
+		"requests": len(t.latencies), "failures": t.failures, "failure": t.failure, "seconds": took.Seconds(),
+		"p99_s": t.latencies[last*99/100].Seconds(), "longest_s": t.latencies[last].Seconds(),
+	})
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
+
+func must[T any](result T, err error) T {
+	check(err)
+	return result
+}
+
+// parallel calls work for each number below count.
+func parallel(count, workers int, work func(int)) {
+	var group sync.WaitGroup
+	for first := range workers {
+		group.Go(func() {
+			for number := first; number < count; number += workers {
+				work(number)
+			}
+		})
+	}
+	group.Wait()
+}
+
+func storedKey(number int) string { return fmt.Sprintf("key-%04d", number%storedKeys) }
+
+type generator struct {
+	stores   map[string][]store   // by protocol and endpoint
+	requests map[string][]request // by load, one for each client
+	stored   int                  // the size of the stored keys' values
+}
+
+func (g *generator) connect(protocol, endpoint string) []store {
+	name := protocol + " " + endpoint
+	for len(g.stores[name]) < connections {
+		g.stores[name] = append(g.stores[name], dial(protocol, endpoint))
+	}
+	return g.stores[name]
+}
+
+func (g *generator) prepare(l load) []request {
+	name := fmt.Sprint(l)
+	if g.requests[name] != nil {
+		return g.requests[name]
+	}
+	value := make([]byte, l.ValueBytes)
+	rand.Read(value)
+	if l.Operation != "update" && g.stored != len(value) {
+		stores := g.connect(l.Protocol, l.Endpoints[0])
+		parallel(storedKeys, 64, func(number int) {
+			check(stores[number%connections].put(context.Background(), storedKey(number), value))
+		})
+		g.stored = len(value)
+	}
+	for client := range l.Clients {
+		stores := g.connect(l.Protocol, l.Endpoints[client%len(l.Endpoints)])
+		own := stores[client/len(l.Endpoints)%connections]
+		g.requests[name] = append(g.requests[name], requestOf(l, client, own, value))
+	}
+	return g.requests[name]
+}
+
+func requestOf(l load, client int, s store, value []byte) request {
+	number := client * storedKeys / l.Clients
+	switch l.Operation {
+	case "put":
+		return func(ctx context.Context) error {
+			number++
+			return s.put(ctx, storedKey(number), value)
+		}
+	case "get", "stale":
+		return func(ctx context.Context) error {
+			number++
+			found, err := s.get(ctx, storedKey(number), l.Operation == "stale")
+			if err == nil && len(found) != len(value) {
+				return fmt.Errorf("%s has %d bytes instead of %d", storedKey(number), len(found), len(value))
+			}
+			return err
+		}
+	case "update":
+		return s.(etcdStore).updater(fmt.Sprintf("own-%04d", client), value)
+	}
+	log.Fatalf("there is no operation %q", l.Operation)
+	return nil
+}
+
+func run(requests []request, duration time.Duration) {
+	// Every call has a deadline, as in real use. Its header changes with each call, which costs the server.
+	ctx, cancel := context.WithTimeout(context.Background(), duration+timeout)
+	defer cancel()
+	var seen tally
+	began := time.Now()
+	parallel(len(requests), len(requests), func(client int) {
+		for again := true; again; again = time.Since(began) < duration {
+			seen.send(ctx, requests[client])
+		}
+	})
+	seen.report(time.Since(began))
+}
+
+func main() {
+	flag.Parse()
+	if *jobName != "" {
+		runJob()
+		return
+	}
+	g := generator{stores: map[string][]store{}, requests: map[string][]request{}}
+	for orders := json.NewDecoder(os.Stdin); ; {
+		var next order
+		err := orders.Decode(&next)
+		if err == io.EOF {
+			return
+		}
+		check(err)
+		run(g.prepare(next.load), time.Duration(next.Seconds*float64(time.Second)))
+	}
+}

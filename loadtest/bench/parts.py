@@ -1,0 +1,250 @@
+"""Takes the turns of a run's four parts: idle nodes, failover, small requests and heavy jobs.
+
+A turn that fails is recorded with its error, and the others go on.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Final, TypeVar
+
+from loadtest.bench import cases, verdicts
+from loadtest.bench.cases import Job, Requests
+from loadtest.bench.clusters import Cluster, EtcdApi, Raftkv, running
+from loadtest.bench.load import JOB_S_MAX, Generator
+from loadtest.bench.processes import POLL_SECONDS, Failed
+from loadtest.bench.results import Results, Turn, append
+
+# A node is busy if it takes more than this share of a core. Heartbeats take much less.
+BUSY_CORES: Final = 0.15
+QUIET_S: Final = 0.04  # No node may be busy for this long before a turn begins.
+SETTLE_S_MAX: Final = 10.0  # A node that stays busy must not use up the run's time.
+SETTLE_S_PER_KEY_MAX: Final = 1e-4  # A snapshot of a large store takes longer.
+IDLE_TURN_S: Final = 1.0
+# A write that went to the dead leader may get no response. A short timeout keeps that out of the result.
+WRITE_TIMEOUT_S: Final = 0.1
+OUTAGE_S_MAX: Final = 30.0
+AFTERMATH_S_PER_KEY: Final = 1e-6  # Small requests go on after a job, since it may leave work behind.
+# Clusters are replaced after this many rounds. A process keeps the luck of its memory layout, which more
+# rounds would not average out, and its history would grow without end.
+ROUNDS_PER_CLUSTER: Final = 6
+ROUNDS_ENOUGH: Final = 3 * ROUNDS_PER_CLUSTER  # A case may end after these, if its intervals are narrow.
+RESERVE_SHARE: Final = 0.2  # The end of the requests' time is only for cases whose control is off.
+PROBE: Final = Job("probe", "send 200 small requests a second")
+
+Figures = dict[str, float]
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class Run:
+    results: Results
+    path: Path  # of the results
+    directory: Path  # for the nodes' data
+    rounds_min: int
+    first_round: int = 0  # Rounds that extend a saved run must not replace its own.
+    began: float = field(default_factory=time.monotonic)
+
+    def say(self, text: str) -> None:
+        minutes, seconds = divmod(round(time.monotonic() - self.began), 60)
+        print(f"{minutes:2}:{seconds:02}  {text}", flush=True)
+
+    def rounds(self, part: str, deadline: float) -> Iterator[int]:
+        """Yields the numbers of `rounds_min` rounds, and of as many more as should end by the deadline."""
+        began = time.monotonic()
+        for number in count():
+            now = time.monotonic()
+            if number >= self.rounds_min and now + (now - began) / number > deadline:
+                return
+            self.say(f"{part}, round {number + 1}")
+            yield number
+
+    def take_turn(self, case: str, side: str, number: int, measure: Callable[[Figures], None]) -> None:
+        """Keeps the figures that `measure` has added, even if it then fails."""
+        figures: Figures = {}
+        error = ""
+        try:
+            measure(figures)
+        except Failed as failure:
+            error = str(failure)
+            self.say(f"FAILED {case}, {side}: {error}")
+        turn = Turn(case, side, self.first_round + number, figures, error)
+        self.results.add(turn)
+        append(self.path, turn)
+
+
+def idle(run: Run, clusters: Sequence[Cluster], deadline: float) -> None:
+    """Idle nodes don't compete, so all take their turns at once."""
+    with running(clusters, run.directory):
+        settle(clusters)
+        for number in run.rounds(cases.IDLE, deadline):
+            for cluster, cores in zip(clusters, _busiest_cores(clusters, IDLE_TURN_S), strict=True):
+                run.take_turn(cases.IDLE, cluster.name, number, partial(_idle_figures, cluster, cores))
+
+
+def _idle_figures(cluster: Cluster, cores: float, figures: Figures) -> None:
+    figures |= {cases.CPU: cores, cases.MEMORY: cluster.memory_bytes()}
+
+
+def failover(run: Run, clusters: Sequence[EtcdApi], deadline: float) -> None:
+    with running(clusters, run.directory):
+        for number in run.rounds(cases.FAILOVER, deadline):
+            for cluster in _shuffled(clusters):
+                settle(clusters)
+                run.take_turn(cases.FAILOVER, cluster.name, number, partial(_fail_over, cluster))
+
+
+def _fail_over(cluster: EtcdApi, figures: Figures) -> None:
+    """Measures from the kill of the leader to the next acknowledged write through a follower."""
+    leader = cluster.leader()
+    _write_until_acknowledged(cluster, leader - 1)
+    killed_at = time.monotonic()
+    cluster.kill(leader)
+    try:
+        _write_until_acknowledged(cluster, leader - 1)
+        figures[cases.DURATION] = time.monotonic() - killed_at
+    finally:
+        cluster.restart(leader)
+        cluster.wait_until_serving(leader)
+
+
+def _write_until_acknowledged(cluster: EtcdApi, node: int) -> None:
+    deadline = time.monotonic() + OUTAGE_S_MAX
+    while time.monotonic() < deadline:
+        with suppress(Failed):
+            cluster.post(node, "kv/put", WRITE_TIMEOUT_S, key="AA==")
+            return
+    raise Failed(f"no write was acknowledged for {OUTAGE_S_MAX:.0f} s")
+
+
+def heavy_jobs(run: Run, clusters: Sequence[EtcdApi], deadline: float, jobs: Sequence[Job] = ()) -> None:
+    """Each round has new clusters, which take turns at each of `jobs`, or at all of them."""
+    keys = run.results.about.keys
+    for number in run.rounds("heavy jobs", deadline):
+        with running(clusters, run.directory):
+            for job in jobs or cases.jobs(keys):
+                for cluster in _shuffled(clusters):
+                    run.take_turn(job.name, cluster.name, number, partial(_job, job, keys, cluster, clusters))
+
+
+def _job(job: Job, keys: int, cluster: EtcdApi, clusters: Sequence[Cluster], figures: Figures) -> None:
+    term, leader = cluster.term(), cluster.leader()
+    with ExitStack() as stack:
+
+        def start(job: Job) -> Generator:
+            return stack.enter_context(closing(Generator.for_job(job, cluster.addresses[leader], keys)))
+
+        prepared = None if job.name == "restart" else start(job)
+        settle(clusters, max(SETTLE_S_MAX, keys * SETTLE_S_PER_KEY_MAX))
+        probe = start(PROBE)
+        try:
+            follower = (leader + 1) % len(cluster.addresses)
+            figures[cases.DURATION] = prepared.finish().seconds if prepared else _restart(cluster, follower)
+        finally:
+            time.sleep(keys * AFTERMATH_S_PER_KEY)
+            others = probe.finish()
+            figures |= {cases.WAIT: others.longest_s, cases.FAILURES: others.failures}
+            figures |= {cases.MEMORY: cluster.memory_bytes(), cases.ELECTIONS: cluster.term() - term}
+
+
+def _restart(cluster: EtcdApi, node: int) -> float:
+    began = time.monotonic()
+    cluster.restart(node)
+    cluster.wait_until_serving(node, JOB_S_MAX)
+    return time.monotonic() - began
+
+
+def requests(run: Run, clusters: Sequence[Cluster], deadline: float, selected: Sequence[Requests]) -> None:
+    """A round goes through all cases, so that each of them meets the machine's slow and fast minutes."""
+    reserve_begins = deadline - RESERVE_SHARE * (deadline - time.monotonic())
+    # Only clusters that need no warm-up are cheap enough to replace.
+    lasting = [cluster for cluster in clusters if cluster.warm_up_s]
+    replaced = [cluster for cluster in clusters if not cluster.warm_up_s]
+    with running(lasting, run.directory), ExitStack() as current:
+        for cluster in lasting:
+            run.say(f"warming up {cluster.name}")
+            _warm_up(cluster)
+        for number in run.rounds("requests", deadline):
+            if number >= max(ROUNDS_ENOUGH, run.rounds_min):
+                selected = [case for case in selected if verdicts.needs_more_rounds(run.results, case)]
+            if number >= run.rounds_min and time.monotonic() > reserve_begins:
+                selected = [case for case in selected if verdicts.control_is_off(run.results, case)]
+            if not selected:
+                return
+            if number % ROUNDS_PER_CLUSTER == 0:
+                current.close()
+                current.enter_context(running(replaced, run.directory))
+            for case in selected:
+                for side, cluster in _shuffled(list(_sides(case, clusters))):
+                    run.take_turn(case.name, side, number, partial(_load, case, side, cluster, clusters))
+
+
+def _sides(case: Requests, clusters: Sequence[Cluster]) -> Iterator[tuple[str, Cluster]]:
+    for cluster in clusters:
+        for side in cluster.protocols:
+            if side in case.sides or (isinstance(cluster, Raftkv) and case in cases.HEADLINES):
+                yield side, cluster
+
+
+def _warm_up(cluster: Cluster) -> None:
+    for case, share in ((cases.PUT, 0.75), (cases.STALE_GET, 0.25)):
+        cluster.run(case, cluster.name, cluster.prepare(case, cluster.name), cluster.warm_up_s * share)
+
+
+def _load(case: Requests, side: str, cluster: Cluster, clusters: Sequence[Cluster], figures: Figures) -> None:
+    """The CPU time includes the work that the turn leaves behind, such as a snapshot."""
+    addresses = cluster.prepare(case, side)
+    settle(clusters, snapshots_of=[cluster])
+    before = cluster.cpu_seconds()
+    report = cluster.run(case, side, addresses, case.turn_s)
+    if report.failures:
+        raise Failed(f"{report.failures} requests failed: {report.failure}")
+    if case in cases.CPU_CASES:
+        settle([cluster], snapshots_of=[])
+    cpu_s = max(end - start for start, end in zip(before, cluster.cpu_seconds(), strict=True))
+    figures |= {
+        cases.RATE: report.requests / report.seconds,
+        cases.P99: report.p99_s,
+        cases.CPU: cpu_s / report.requests,
+    }
+
+
+def settle(
+    clusters: Sequence[Cluster],
+    timeout_s: float = SETTLE_S_MAX,
+    snapshots_of: Sequence[Cluster] | None = None,
+) -> None:
+    """Waits until no node is busy, and none is taking a snapshot, which may be waiting for the disk.
+
+    Asking about snapshots takes CPU time, so `snapshots_of` can limit that to some of the clusters.
+    """
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
+        if any(each.is_taking_snapshot() for each in (clusters if snapshots_of is None else snapshots_of)):
+            time.sleep(POLL_SECONDS)
+        elif max(_busiest_cores(clusters, QUIET_S)) < BUSY_CORES:
+            return
+    print(f"a node without load is still busy after {timeout_s:.0f} s", flush=True)
+
+
+def _busiest_cores(clusters: Sequence[Cluster], seconds: float) -> list[float]:
+    """Returns the share of a core that the busiest node of each cluster takes in the next seconds."""
+    began, before = time.monotonic(), [cluster.cpu_seconds() for cluster in clusters]
+    time.sleep(seconds)
+    took_s = time.monotonic() - began
+    return [
+        max(end - start for start, end in zip(starts, cluster.cpu_seconds(), strict=True)) / took_s
+        for cluster, starts in zip(clusters, before, strict=True)
+    ]
+
+
+def _shuffled(items: Sequence[T]) -> list[T]:
+    """No side may always follow the same other one, whose aftermath would then be its handicap."""
+    return random.sample(items, len(items))
