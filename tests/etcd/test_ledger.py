@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from grpc import StatusCode
 from grpc.aio import AioRpcError
 
 from raftkv.api.ledger import COUNTED_OWNERS_MAX, WATCH_BYTES, Ledger, Usage, WatchCharge
@@ -118,12 +119,17 @@ async def test_a_leak_of_watches_is_refused_and_makes_way_for_others(node: Node,
     node.api.ledger.watch_memory.capacity = 4 * WATCH_BYTES
     leaker, other = team(node, b"a/"), team(node, b"b/")
     leaking = watch_stream(caller, leaker)
-    assert [await is_accepted(leaking, b"a/%d" % n) for n in range(4)] == [True, True, True, False]
+    assert all([await is_accepted(leaking, b"a/%d" % n) for n in range(3)])
+    blame = f"client {leaker.record.id} holds the most"
+    await leaking.write(etcd.WatchRequest(create_request={"key": b"a/3"}))
+    assert blame in (await leaking.read()).cancel_reason
     reply = await node.http("GET", "/v1/watch?prefix=a/", None, leaker.headers)
-    assert (reply.status, leaker.record.id in reply.json["detail"]) == (429, True)
+    assert (reply.status, blame in reply.json["detail"]) == (429, True)
     assert await is_accepted(watch_stream(caller, other), b"b/1")
-    with pytest.raises(AioRpcError):
+    with pytest.raises(AioRpcError, match=blame) as evicted:
         await leaking.read()
+    assert evicted.value.code() is StatusCode.RESOURCE_EXHAUSTED
+    await until(lambda: held(node, leaker.record.id) == Usage())
 
 
 @pytest.mark.parametrize("limits", [Limits(connections_max=4)])

@@ -522,13 +522,15 @@ class WatchQueue:
 
     def add_rejected(self, error: RaftkvError) -> None:
         """etcd reports a rejected watch as one that was created and cancelled at once."""
+        # etcd's "too many requests" would send the client looking for a flood instead of its leak.
+        reason = str(error) if isinstance(error, Overloaded) else grpc_status(error.code, str(error)).message
         self._add(
             WatchResponse(
                 header=header(self._service),
                 watch_id=ALL_WATCHES,
                 created=True,
                 canceled=True,
-                cancel_reason=grpc_status(error.code, str(error)).message,
+                cancel_reason=reason,
             )
         )
 

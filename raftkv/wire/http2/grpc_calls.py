@@ -29,10 +29,9 @@ from raftkv.wire.http2.frames import (
     frame,
 )
 from raftkv.wire.http2.header_blocks import Headers, RequestHeaders, encoded
-from raftkv.wire.http2.streams import GRPC_HEADERS, GRPC_OK, Link, Stream
+from raftkv.wire.http2.streams import GRPC_HEADERS, GRPC_OK, GRPC_RESOURCE_EXHAUSTED, Link, Stream
 from raftkv.wire.parsing import body_too_large
 
-GRPC_RESOURCE_EXHAUSTED: Final[Headers] = (("grpc-status", "8"),)
 GRPC_UNIMPLEMENTED: Final[Headers] = (("grpc-status", "12"),)
 GRPC_INTERNAL: Final[Headers] = (("grpc-status", "13"),)
 GRPC_UNAVAILABLE: Final[Headers] = (("grpc-status", "14"),)

@@ -31,6 +31,7 @@ from raftkv.wire.http2.frames import (
     DATA,
     END_STREAM,
     ENHANCE_YOUR_CALM,
+    NO_ERROR,
     PAYLOAD_BYTES_MAX,
     WINDOW_MAX,
     data_frames,
@@ -44,6 +45,7 @@ from raftkv.wire.problems import StreamEnded
 GRPC_CONTENT_HEADERS: Final[Headers] = (("content-type", "application/grpc"),)
 GRPC_HEADERS: Final[Headers] = ((":status", "200"), *GRPC_CONTENT_HEADERS)
 GRPC_OK: Final[Headers] = (("grpc-status", "0"),)
+GRPC_RESOURCE_EXHAUSTED: Final[Headers] = (("grpc-status", "8"),)
 
 STREAM_WINDOW_BYTES: Final = 128 << 10  # the receive window of a stream
 _NOTHING: Final = memoryview(b"")
@@ -434,6 +436,18 @@ class Stream:
         return self.has_unsent and monotonic() - self.moved_at > EVICTION_GRACE_S
 
     def evict(self) -> bool:
-        """A budget calls this to make room for another client. A stream never refuses."""
-        self.reset_and_notify(ENHANCE_YOUR_CALM)
+        """A budget calls this to make room for another client. A stream never refuses.
+
+        gRPC clients turn ENHANCE_YOUR_CALM into RESOURCE_EXHAUSTED, and etcd's then give up their watches.
+        So a stream that is between two messages sends that status itself, with the reason."""
+        if self.received.grpc and self.state is OPEN and not self._unsent:
+            reason = (
+                f"raftkv: this node has run out of room for streams and watches, and client {self.who} holds "
+                "the most; close those that it no longer needs"
+            )
+            trailers = encoded_once((*GRPC_RESOURCE_EXHAUSTED, ("grpc-message", reason)))
+            self.link.send(header_frames(self.number, trailers, ends=True))
+            self.reset_and_notify(NO_ERROR)
+        else:
+            self.reset_and_notify(ENHANCE_YOUR_CALM)
         return True
