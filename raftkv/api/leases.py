@@ -82,12 +82,14 @@ def _may_see(request: Request, lease: Lease) -> bool:
     """A lease is visible to those who may read its first key.
 
     Anyone who knows the id of an empty lease can revoke it, or attach keys so that its owner can no longer
-    renew it. So only callers that may read everything see such a lease.
+    renew it. So only callers that may read everything see such a lease, and the token that it was granted to,
+    which needs to find the leases that it has leaked.
     """
-    keys = request.service.machine.leases.keys_of(lease.id, 1)
+    leases, caller = request.service.machine.leases, request.caller
+    keys = leases.keys_of(lease.id, 1)
     if not keys:
-        return request.caller.may_all("read", b"")
-    return request.caller.may("read", keys[0])
+        return caller.may_all("read", b"") or leases.owner_of(lease.id) == caller.id
+    return caller.may("read", keys[0])
 
 
 async def visible_keys(request: Request, lease: int) -> list[Key]:

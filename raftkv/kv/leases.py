@@ -11,10 +11,10 @@ each lease's last renewal. The leader's timers (`raft/requests/lease_deadlines.p
 `granted` is the index of the log entry that created the lease. An `own` lease was made for a key with a time
 to live, and is deleted with its last key.
 
-A lease's *owner* is the token that it was granted to. That is only for accounting, and gives no rights. If
-the token has a quota of leases, the lease is *charged* to it, which is replicated. Otherwise the owner is
-only *noted* in memory, so that a cluster without quotas has the same state as under earlier releases. A node
-does not know the noted owners of the leases that it has loaded from a snapshot.
+A lease's *owner* is the token that it was granted to. That is for accounting and listings, and gives no
+rights. If the token has a quota of leases, the lease is *charged* to it, which is replicated. Otherwise the
+owner is only *noted* in memory, so that a cluster without quotas has the same state as under earlier
+releases. A node does not know the noted owners of the leases that it has loaded from a snapshot.
 
 A lock is a prefix. Each client that wants it creates a *claim*: a key with that prefix and a lease. The
 oldest claim holds the lock, and its create revision is the *fencing token*.
@@ -194,6 +194,12 @@ class LeaseTable:
         if self.charged.table.get(packed_id) is None:
             self.noted.discard(packed_id)
             (self.charged if charged else self.noted).add(packed_id, token_id)
+
+    def owner_of(self, lease: int) -> str | None:
+        """Returns the id of the lease's token, as far as this node knows."""
+        packed_id = _ID.pack(lease)
+        owner = self.charged.table.get(packed_id) or self.noted.table.get(packed_id)
+        return None if owner is None else owner.decode()
 
     def counts_by_owner(self) -> Counter[str]:
         """Returns the number of leases of each token, as far as this node knows."""

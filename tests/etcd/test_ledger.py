@@ -21,6 +21,8 @@ from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
 from raftkv.etcd.methods import WATCH
+from raftkv.kv.quotas import TokenQuota
+from raftkv.levels import WITH_QUOTAS
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
@@ -113,6 +115,19 @@ async def test_native_watches_waiters_and_requests_are_counted(node: Node) -> No
         poll.send(request("GET", f"/v1/kv/a/k?after={node.service.machine.revision}&timeout=50s", headers))
         lock.send(request("POST", "/v1/locks/a%2Fjob", headers, b'{"wait": "50s"}'))
         await until(lambda: held(node, owner) == Usage(connections=3, watches=1, waiters=2))
+
+
+@pytest.mark.parametrize("has_quota", [False, True])
+async def test_a_token_lists_its_own_empty_leases_and_no_others(node: Node, has_quota: bool) -> None:
+    node.consensus.leadership = replace(node.consensus.leadership, level=WITH_QUOTAS)
+    granted = []
+    for token in (team(node, b"a/"), team(node, b"a/")):
+        if has_quota:
+            node.service.machine.quotas.set_token(token.record.id, TokenQuota(leases=1))
+        granted.append((token, await node.http("POST", "/v1/leases", b'{"ttl": 600}', token.headers)))
+    for token, reply in granted:
+        listed = (await node.http("GET", "/v1/leases", None, token.headers)).json["leases"]
+        assert [lease["id"] for lease in listed] == [reply.json["id"]]
 
 
 async def test_a_leak_of_watches_is_refused_and_makes_way_for_others(node: Node, caller: Caller) -> None:
