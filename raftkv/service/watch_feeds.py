@@ -272,11 +272,12 @@ class Feed:
     def _search(self, segment: Segment) -> Iterator[Change]:
         """Returns the segment's changes to this feed's keys, and counts the search as work."""
         keys = segment.keys
-        self.work += len(keys) / CHANGES_SCANNED_PER_WORK_UNIT
         if len(self.ranges) == 1:
             rows = segment.within(*self.ranges[0])
         else:
             rows = [at for at, key in enumerate(keys) if self.has(key)]
+        is_indexed = segment.sealed and len(self.ranges) == 1
+        self.work += len(rows if is_indexed else keys) / CHANGES_SCANNED_PER_WORK_UNIT
         return (Change(segment.revisions[at], keys[at], segment.olds[at], segment.news[at]) for at in rows)
 
 

@@ -121,6 +121,21 @@ async def test_progress_follows_the_events_of_a_client_that_is_behind(node: Node
         assert (revisions, response.header.revision) == ([2, 3, 4, 5, 6], 6)
 
 
+async def test_a_resumed_watch_has_its_events_ready_when_it_is_confirmed(node: Node) -> None:
+    """So the two responses share a write to the socket."""
+    await write(node, Put(b"key", b""))
+    async with opened(node) as stream:
+
+        async def read() -> tuple[bool, bool]:
+            return (await stream.read()).created, stream.watching.queue.has_more
+
+        reading = asyncio.create_task(read())
+        await asyncio.sleep(0)  # The stream now waits for its first request.
+        stream.watching.handle(etcd.WatchRequest(create_request={"key": b"key", "start_revision": 2}))
+        assert await reading == (True, True)
+        assert [event.kv.key for event in (await stream.read()).events] == [b"key"]
+
+
 async def test_resumed_watches_take_turns_with_other_work(node: Node) -> None:
     """Each starts at another revision, so they cannot share their search of the history."""
     await write(node, *[Put(b"hot", b"")] * 90)

@@ -179,8 +179,8 @@ class WatchStream:
         if arrived_at is None or message.start_revision or not machine.history.has(arrived_at):
             arrived_at = machine.revision
         spec = _spec_of(message, message.watch_id or self._allocate_id(), keys, machine, arrived_at)
-        self.queue.add_created(spec.id, arrived_at)
         if not machine.history.has(spec.first_position):
+            self.queue.add_created(spec.id, arrived_at)
             self.queue.add_compacted(spec.id, spec.first_position)
             if self._state is _State.RESPONDING:
                 self._charge.remove([keys])
@@ -188,6 +188,9 @@ class WatchStream:
         self._specs[spec.id] = spec
         if self._state is _State.RESPONDING:
             self._start(spec)
+        # The watch's first turn is scheduled before this wakes `responses`. So a watch that resumes usually
+        # gets this response and its first events in one write.
+        self.queue.add_created(spec.id, arrived_at)
 
     def _start(self, spec: WatchSpec) -> None:
         self._running[spec.id] = Watch(self, spec, self._service.watches)

@@ -331,6 +331,15 @@ def test_a_large_revision_is_encoded_in_steps_and_sent_in_one_piece(monkeypatch:
     assert (reader.messages, len(reader.received.split())) == (1, 900)
 
 
+@pytest.mark.parametrize(("names", "is_cheap"), [([b"hot/1023"], True), ([b"hot/1023", b"quiet"], False)])
+def test_a_search_by_index_counts_only_what_it_finds(names: list[bytes], is_cheap: bool) -> None:
+    machine, loop, node = start_watches(KeepHistory(100_000, 1 << 30, 3_600_000, 0))
+    write(machine, Transaction((), tuple(Put(b"hot/%d" % number, b"") for number in range(1024)), ()))
+    reader = Reader(node, tuple(map(prefix, names)), 1)
+    loop.settle()
+    assert (reader.received, reader.feed.work < 1) == (b"2:hot/1023 ", is_cheap)
+
+
 def test_watchers_of_quiet_keys_skip_the_history_of_others() -> None:
     machine, loop, node = start_watches(KeepHistory(100_000, 1 << 30, 3_600_000, 0))
     for _ in range(20):
