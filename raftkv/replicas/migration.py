@@ -39,6 +39,7 @@ from raftkv.kv.operations.values import NominateStore
 from raftkv.model import Membership, StoreIdentity, StoreList
 from raftkv.replicas.jobs import Job, Member, find_users, used_by_keys
 from raftkv.replicas.replica import Pass, Replica
+from raftkv.values.copying import has_any_of
 from raftkv.values.garbage import scan_objects
 from raftkv.values.objects import clusters_with_values
 from raftkv.values.store import ValueStore
@@ -215,7 +216,7 @@ class Migration:
         if not self._member.machine.objects.live_bytes:
             return
         target, cluster = self._stores.own, membership.cluster
-        if not can_copy:
+        if not (can_copy or await self._job.call(partial(has_any_of, target, cluster))):
             await self._job.call(partial(markers.check_has_values, target, cluster, membership.store))
         if membership.level < NominateStore.since:  # Nobody voted, so this node's flags may be outdated.
             await self._job.call(partial(_refuse_superseded, target, cluster))

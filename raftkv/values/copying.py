@@ -46,6 +46,11 @@ def live_objects(machine: Machine) -> dict[int, int]:
     return {each.number: each.size for each in machine.objects.scan() if each.state == "live"}
 
 
+def has_any_of(store: BackupStore, cluster: str) -> bool:
+    """Whether the store has backups or values of the cluster. A copy gets its values first. Blocks."""
+    return store.has_backups(cluster) or bool(Objects(store.guarded, cluster).list_parts())
+
+
 def supply_part(
     target: Objects, sources: Sequence[Objects], number: int, part: int, size: int
 ) -> tuple[bytes, str]:

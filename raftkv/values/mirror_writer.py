@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from raftkv.backup.comparison import compare
 from raftkv.backup.layout.store import BackupStore
@@ -22,6 +23,7 @@ from raftkv.backup.stores import Stores
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.objects import ObjectTable
 from raftkv.model import Membership
+from raftkv.values.copying import has_any_of
 from raftkv.values.objects import Objects
 from raftkv.values.pool import Pool
 
@@ -72,13 +74,10 @@ class MirrorWriter:
     async def as_source(self, cluster: str) -> BackupStore | None:
         """Returns the mirror, if it can be reached and has something of this cluster."""
         mirror = self._stores.mirror
-        if mirror is None:
-            return None
-        try:
-            has_backups = await self._background.submit(lambda _: mirror.has_backups(cluster))
-        except StoreUnavailable:
-            return None
-        return mirror if has_backups else None
+        with suppress(StoreUnavailable):
+            if mirror is not None and await self._background.submit(lambda _: has_any_of(mirror, cluster)):
+                return mirror
+        return None
 
     @property
     def takes_uploads(self) -> bool:

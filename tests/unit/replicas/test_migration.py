@@ -233,6 +233,25 @@ async def test_the_mirror_stands_in_for_a_lost_store(tmp_path: Path, flags: tupl
     assert successor_of(leader.store(MIRROR), CLUSTER) is None
 
 
+@pytest.mark.parametrize("flags", [(NEW, MIRROR), (MIRROR, None)], ids=["from the copy", "to the copy"])
+@pytest.mark.parametrize("is_complete", [True, False])
+async def test_a_copy_that_has_only_values_so_far_stands_in_for_a_lost_store(
+    leader: Leader, flags: tuple[str, str | None], is_complete: bool
+) -> None:
+    number, target = leader.upload(b"a"), flags[0]
+    leader.store(MIRROR).identify(CLUSTER, None)
+    leader.objects(MIRROR).write(number, b"value")
+    if not is_complete:
+        leader.upload(b"not copied")
+    leader.buckets[OLD].reachable = False
+    leader.restart(*flags)
+
+    status = await status_after_round(leader)
+
+    assert (status.store, leader.numbers_in(target)) == (target if is_complete else OLD, [number])
+    assert ("raftkv backup accept-loss" in status.error) != is_complete
+
+
 @pytest.mark.parametrize("copy", ["move", "mirror"])
 async def test_a_pin_of_a_former_mirror_is_copied_with_the_values_that_the_cluster_has_forgotten(
     tmp_path: Path, copy: str

@@ -86,7 +86,7 @@ async def test_no_pack_is_written_to_a_mirror_that_is_not_mounted(leader: Leader
     assert leader.buckets[MIRROR].objects == {}
 
 
-async def test_a_mirror_is_a_source_only_with_backups_and_within_reach(leader: Leader) -> None:
+async def test_a_mirror_is_a_source_only_with_data_and_within_reach(leader: Leader) -> None:
     leader.restart(OLD, MIRROR)
     mirror, cluster = leader.values.mirror, leader.membership.cluster
     assert await mirror.as_source(cluster) is None
