@@ -310,6 +310,8 @@ class Replica:
         error = self._supply_parts(work, number)
         if error is None:
             work.damage.pop(number, None)
+        elif self.store.id() is None:  # In a directory that is not mounted, everything seems missing.
+            raise StoreUnavailable(f"{self.store.url} is gone: is it still mounted?", reason="other_store")
         else:
             work.damage[number] = self._failed(work, replace(damage, problem=error.problem, piece=error.part))
             work.outcome.unavailable.append(number)

@@ -140,6 +140,22 @@ async def test_backups_that_need_a_lost_value_are_not_offered(start, mirror, fou
     assert leader.values.backup.status().damage == ""
 
 
+async def test_a_store_that_is_unmounted_during_a_pass_has_lost_nothing(start, monkeypatch, caplog) -> None:
+    leader = start()
+    leader.values.suspects.add(leader.upload(b"a"))
+    files, supply = leader.buckets[OLD].intact.objects, replica.supply_part
+
+    def supply_unmounted(*arguments):
+        files.clear()
+        return supply(*arguments)
+
+    monkeypatch.setattr(replica, "supply_part", supply_unmounted)
+    await leader.jobs["scrub"]()
+
+    assert "is it still mounted?" in leader.maintenance.scrub.status().error
+    assert "object_lost" not in caplog.text
+
+
 async def test_a_lost_value_leaves_the_record_when_its_backups_have_expired(start) -> None:
     leader = start()
     leader.objects(OLD).remove(leader.upload(b"a"), 5)
