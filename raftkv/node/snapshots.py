@@ -158,8 +158,10 @@ class Snapshots:
 def _verify(reader: PublishedSnapshots | DirectoryStore, name: str) -> Manifest:
     manifest = reader.manifest(name)
     if isinstance(reader, PublishedSnapshots):
-        if damage := reader.verify(name):
-            raise SnapshotDamaged(damage)
+        catalogue = reader.catalogue()
+        catalogue = reader.confirm(catalogue, catalogue.snapshot(name))
+        if problem := catalogue.problem_of(catalogue.snapshot(name)):  # The scrub has read the values.
+            raise SnapshotDamaged(problem)
     else:
         check(reader, manifest)
     return manifest

@@ -35,6 +35,7 @@ from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.progress import showing_progress
 from cluster.local import NodeFailed
 from cluster.local.data_directory import NODES_MAX
+from raftkv.backup.layout.catalogue import LOST_VALUES
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.moments import text_of
@@ -228,8 +229,8 @@ def prune(keep: int, age_seconds: float | None, yes: bool, snapshots: Snapshots)
 
 
 def _count_younger(snapshots: Snapshots, age_seconds: float) -> int:
-    """Counts the intact snapshots that are at most this old."""
-    intact = (entry for entry in snapshots.list() if not entry.get("damage"))
+    """Counts the intact snapshots that are at most this old. Retention counts those with lost values too."""
+    intact = (entry for entry in snapshots.list() if entry.get("damage", "") in ("", LOST_VALUES))
     ages = (datetime.now(UTC) - datetime.fromisoformat(entry["time"]) for entry in intact)
     return len([age for age in ages if age.total_seconds() <= age_seconds])
 

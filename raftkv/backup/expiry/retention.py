@@ -80,7 +80,7 @@ class Prunable(NamedTuple):
 
 def prunable(catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int = 0) -> Prunable:
     """Returns what may be removed at this log time and Unix time. Damaged snapshots don't count as backups,
-    and are removed together with older ones.
+    and are removed together with older ones. The newest one that has all of its values always stays.
     """
     intact = catalogue.intact
     if not intact:
@@ -99,7 +99,8 @@ def prunable(catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int
                 return Prunable(_thinned(catalogue, candidates, now_log_ms), log_index=0)
             base = candidates[before_window - 1]
             thinned = _thinned(catalogue, candidates[before_window - 1 :], now_log_ms)
-    old = [Superseded(snapshot, base) for snapshot in catalogue.snapshots if _replaces(base, snapshot)]
+    last = next((each for each in reversed(intact) if not catalogue.problem_of(each)), None)
+    old = [Superseded(each, base) for each in catalogue.snapshots if _replaces(base, each) and each != last]
     return Prunable([*old, *thinned], base.index)
 
 

@@ -35,7 +35,7 @@ from raftkv.backup.layout.uploads import ChunkLocation, Upload
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.codec import is_snapshot_id, time_of
 
-LOST_VALUES: Final = "some of its values can't be read; `raftkv backup verify` lists their keys"
+LOST_VALUES: Final = "some of its values can't be read; `raftkv backup verify --from URL` lists their keys"
 # How earlier releases describe a snapshot whose format they don't know. See `_without_false_damage`.
 _TOO_NEW: Final = re.compile(r"the manifest (has|is of) format 6, this release reads")
 

@@ -63,7 +63,7 @@ from raftkv.snapshot.store import Reader, damaged
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """`damage` says why the snapshot is unreadable, or is "". If the manifest itself is unreadable,
+    """`damage` says why the snapshot can't be restored, or is "". If the manifest itself is unreadable,
     `manifest` has only the fields that the catalogue records.
     """
 
@@ -100,10 +100,10 @@ class SnapshotReader:
 
     def list(self) -> list[Listed]:
         """Lists the snapshots, oldest first."""
-        listed = []
-        for upload in self.catalogue().snapshots:
+        listed, catalogue = [], self.catalogue()
+        for upload in catalogue.snapshots:
             try:
-                listed.append(Listed(self._manifest(upload), upload.damage))
+                listed.append(Listed(self._manifest(upload), catalogue.problem_of(upload)))
             except SnapshotDamaged as error:
                 listed.append(Listed(_partial_manifest(upload, self.cluster), str(error)))
         return listed

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from cluster.commands.backups import maintenance as backup_store
 from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.layout.catalogue import LOST_VALUES
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.errors import SnapshotDamaged
+from raftkv.node import snapshots as node_snapshots
 from tests.unit.cluster.commands.test_cli import run
 from tests.unit.leader import OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER
@@ -38,6 +43,40 @@ def test_status_stops_offering_what_verify_has_found_to_lack_a_value(tmp_path: P
         f"LOST: values of the states from log entry {index} to the newest"
         in run("backup", "status", *source).stdout
     )
+
+
+async def leader_with_snapshots(directory: Path, *, loses_value: bool) -> tuple[Leader, list[str]]:
+    """Only the newest of the three snapshots needs the value."""
+    leader, snapshots = Leader(directory), []
+    for _ in range(2):
+        leader.append_no_op()
+        snapshots.append(leader.take_snapshot())
+    number = leader.upload(b"a")
+    snapshots.append(leader.take_snapshot())
+    if loses_value:
+        leader.objects(OLD).remove(number, 5)
+    await leader.run("scrub")
+    return leader, snapshots
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+async def test_a_snapshot_with_a_lost_value_is_not_called_sound(tmp_path: Path, is_lost: bool) -> None:
+    leader, (_, sound, needy) = await leader_with_snapshots(tmp_path, loses_value=is_lost)
+    published = PublishedSnapshots(leader.store(OLD), CLUSTER)
+
+    assert [each.damage for each in published.list()] == ["", "", LOST_VALUES * is_lost]
+    assert node_snapshots._verify(published, sound).id == sound
+    with pytest.raises(SnapshotDamaged, match="some of its values") if is_lost else nullcontext():
+        node_snapshots._verify(published, needy)
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+async def test_pruning_keeps_the_last_snapshot_that_can_be_restored(tmp_path: Path, is_lost: bool) -> None:
+    leader, snapshots = await leader_with_snapshots(tmp_path, loses_value=is_lost)
+    prune = ("snapshot", "prune", "--yes", "--from", copy_of_store(leader, tmp_path).url)
+
+    assert run(*prune, "--keep", "3", "--age-seconds", "1e10").stdout == ""
+    assert run(*prune, "--keep", "1").stdout.split() == snapshots[: 1 if is_lost else 2]
 
 
 @pytest.mark.parametrize("backups", ["sound", "unreadable"])
