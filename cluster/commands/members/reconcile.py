@@ -153,9 +153,11 @@ the same --member list and an empty data directory. It can be run again at any t
 @click.option(
     "--best-effort",
     is_flag=True,
-    help="For a deployment job, such as the Helm chart's. Succeed without a change if the deployment can't "
-    "stop a running voter: no node is --running, or the cluster doesn't respond and each --running node is "
-    "also a --member. If the cluster rejects the job's credentials, both lists must be equal.",
+    help="Exit with 0 even if the cluster is down, so that a deployment that may repair it can go on. The "
+    "Helm chart's job uses this. The command still fails if a --running node is not a --member, because "
+    "the deployment would stop a voter, or if a node reports other members than the list. If the cluster "
+    "rejects the credentials, --running and --member must name the same nodes. Without --running, it does "
+    "nothing.",
 )
 @click.option(
     "--running",
