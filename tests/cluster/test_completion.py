@@ -64,6 +64,13 @@ def test_zsh_completes(line: str, completed: str) -> None:
     assert completed in [candidate.strip() for candidate in output.splitlines()], output
 
 
+@pytest.mark.needs("zsh")
+def test_zsh_completes_without_having_run_compinit() -> None:
+    line, completed = CASES[0]
+    output = typed(["zsh", "-f", "-i"], "bindkey -e; source <(raftkv completion zsh)", line + SHOW)
+    assert completed in [candidate.strip() for candidate in output.splitlines()], output
+
+
 @pytest.mark.needs("fish")
 @pytest.mark.parametrize(("line", "completed"), CASES)
 def test_fish_completes(line: str, completed: str, tmp_path: Path) -> None:

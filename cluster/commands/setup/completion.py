@@ -8,6 +8,8 @@ from click.shell_completion import BashComplete, FishComplete, ShellComplete, Zs
 PROGRAM = "raftkv"
 VARIABLE = "_RAFTKV_COMPLETE"  # when the script sets it, click prints completions instead of running
 _SHELLS: dict[str, type[ShellComplete]] = {"bash": BashComplete, "zsh": ZshComplete, "fish": FishComplete}
+# click's script needs zsh's completion system, which zsh does not load unless .zshrc says so.
+_LOAD_COMPINIT = "(( $+functions[compdef] )) || { autoload -Uz compinit && compinit -D -i; }"
 
 
 @click.command(
@@ -17,8 +19,8 @@ Examples:
   raftkv completion zsh > ~/.zfunc/_raftkv
   raftkv completion fish > ~/.config/fish/completions/raftkv.fish
 
-For the current shell only: source <(raftkv completion bash). In zsh, use a directory of $fpath in place of
-~/.zfunc. `raftkv` must be in PATH."""
+For the current shell only: source <(raftkv completion bash), or the same with zsh. For zsh's file, use a
+directory of $fpath in place of ~/.zfunc. `raftkv` must be in PATH."""
 )
 @click.argument("shell", type=click.Choice(list(_SHELLS)))
 def completion(shell: str) -> None:
@@ -26,4 +28,7 @@ def completion(shell: str) -> None:
     complete = _SHELLS[shell]
     names = {"complete_func": f"_{PROGRAM}_completion", "complete_var": VARIABLE, "prog_name": PROGRAM}
     # `source()` would start bash to check its version, but the script may be for another machine.
-    click.echo(complete.source_template % names)
+    script = complete.source_template % names
+    if shell == "zsh":
+        script = script.replace("\n", f"\n\n{_LOAD_COMPINIT}\n", 1)  # `#compdef` must stay the first line
+    click.echo(script)
