@@ -153,11 +153,11 @@ the same --member list and an empty data directory. It can be run again at any t
 @click.option(
     "--best-effort",
     is_flag=True,
-    help="Exit with 0 even if the cluster is down, so that a deployment that may repair it can go on. The "
-    "Helm chart's job uses this. The command still fails if a --running node is not a --member, because "
-    "the deployment would stop a voter, or if a node reports other members than the list. If the cluster "
-    "rejects the credentials, --running and --member must name the same nodes. Without --running, it does "
-    "nothing.",
+    help="Exit with 0 if the cluster is down, so that a deployment that may repair it can go on, as the "
+    "Helm chart's does. Such a cluster still fails the command if a --running node is not a --member, "
+    "because the deployment would stop a voter, or if a node reports another membership. A cluster that "
+    "rejects the credentials fails it unless --running and --member name the same nodes. Without any "
+    "--running node, the command does nothing.",
 )
 @click.option(
     "--running",
