@@ -29,7 +29,7 @@ import msgspec
 from raftkv.errors import OverQuota
 from raftkv.kv.history.changes import Changes, DeletedRun
 from raftkv.kv.prefixes import prefix_end
-from raftkv.kv.record import HEAD_BYTES, Key, Record, value_length
+from raftkv.kv.record import HEAD_BYTES, Key, Record, value_growth, value_length
 from raftkv.kv.table import Table
 from raftkv.kv.usage import Usage, usage_of, usage_of_block, usage_within
 from raftkv.model import Refused, Unsigned
@@ -145,9 +145,29 @@ class QuotaTable:
 
     def charge(self, key: Key, old: Record | None, new: Record) -> BeyondQuota | None:
         """Counts a write, or refuses it and counts nothing. A deletion, whose `new` is `DELETED`, is never
-        refused. This runs for every put, so it spells out `accounts_of`."""
+        refused. This runs for every put, where each call of a function costs half a percent. So it spells out
+        `accounts_of` and `_growth`, and itself counts a write that fits into its only quota."""
         accounts = self._segments[bisect_right(self._bounds, key) - 1]
-        return _charge(accounts, _growth(key, old, new)) if accounts else None
+        if not accounts:
+            return None
+        if old is None:
+            keys, size = 1, len(key) + value_length(new)
+        elif len(new) >= HEAD_BYTES:
+            keys, size = 0, value_growth(old, new)
+            if not size:
+                return None
+        else:
+            keys, size = _growth(key, old, new)
+        if len(accounts) == 1:
+            (account,) = accounts
+            quota, used = account.quota, account.used
+            keys_after, bytes_after = used.keys + keys, used.bytes + size
+            if (quota.keys is None or keys_after <= quota.keys) and (
+                quota.bytes is None or bytes_after <= quota.bytes
+            ):
+                used.keys, used.bytes = keys_after, bytes_after
+                return None
+        return _charge(accounts, (keys, size))
 
     def charge_all(self, changes: Changes) -> BeyondQuota | None:
         """Like `charge`, for the net effect of a transaction. Most stay within one segment, which saves the
@@ -285,7 +305,7 @@ def _charge(accounts: tuple[Account, ...], growth: _Growth) -> BeyondQuota | Non
             if (refused := account.refusal(keys, size)) is not None:
                 return refused
     for account in accounts:
-        used = account.used  # `Account.add` would cost every put a call.
+        used = account.used  # `Account.add` would cost every transaction a call.
         used.keys += keys
         used.bytes += size
     return None
@@ -297,4 +317,4 @@ def _growth(key: Key, old: Record | None, new: Record) -> _Growth:
         return 1, len(key) + value_length(new)
     if len(new) < HEAD_BYTES:
         return -1, -len(key) - value_length(old)
-    return 0, value_length(new) - value_length(old)
+    return 0, value_growth(old, new)

@@ -58,6 +58,7 @@ Field = Literal["create_revision", "mod_revision", "version"]
 FIELDS: Final[tuple[Field, ...]] = get_args(Field)  # in the order of a record's head
 _ROW_BYTES: Final = 32  # a record's head, padded to a multiple of 8 bytes
 _EXTRAS_AT: Final = 24  # the length of the content type, with the flags for a lease and a reference
+_EXTRAS: Final = slice(_EXTRAS_AT, HEAD_BYTES)
 _ROWS_PER_CALL: Final = 128  # There is a cached `Struct` for each number up to this.
 
 
@@ -155,6 +156,13 @@ def value_length(record: Record) -> int:
         return len(record) - HEAD_BYTES - extras
     stored_at = reference(record)
     return len(record) - _tail_at(extras) if stored_at is None else stored_at.length
+
+
+def value_growth(old: Record, new: Record) -> int:
+    """Returns how much longer the new value is. Records with the same extras mostly need no unpacking."""
+    if new[_EXTRAS] == old[_EXTRAS] and not new[_FLAGS_AT] & _IN_STORE_BIT:
+        return len(new) - len(old)
+    return value_length(new) - value_length(old)
 
 
 def extras_of(record: Record) -> int:

@@ -6,6 +6,7 @@ import cProfile
 import hashlib
 import pstats
 from collections import Counter
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -46,7 +47,7 @@ from raftkv.kv.quotas import BeyondQuota, PrefixQuota, TokenQuota
 from raftkv.kv.tokens import Token, User
 from raftkv.kv.usage import Breakdown, Usage
 from raftkv.levels import WITH_QUOTAS
-from raftkv.model import Membership, Reference, Result
+from raftkv.model import DEFAULT_CONTENT_TYPE, Membership, Reference, Result
 from raftkv.node.restore import level_of
 from raftkv.snapshot.codec import decode_pages, decompress
 from raftkv.snapshot.conversion import Conversion
@@ -97,6 +98,16 @@ def test_a_write_may_fill_a_quota_but_not_exceed_it(log: Log, write: Command) ->
     assert not log(write).failed
     assert log.used(b"a/") == Usage(keys=1, bytes=5)
     assert log(Put(b"a/", b"")) == BeyondQuota(b"a/", "keys", limit=1, size=2)
+
+
+def test_the_growth_of_a_value_is_the_same_in_every_form_of_record() -> None:
+    records = []
+    for length, content_type, lease in product((1, 70), (DEFAULT_CONTENT_TYPE, "a/b", "a/bc"), (0, 7)):
+        inline = record.pack(1, 1, 1, content_type, bytes(length), lease)
+        stored = record.with_reference(inline, Reference(1, 0, length, bytes(32), large=False))
+        records += [(inline, length), (stored, length)]
+    for (old, old_length), (new, new_length) in product(records, records):
+        assert record.value_growth(old, new) == new_length - old_length
 
 
 def test_a_prefix_above_its_quota_can_shrink_but_not_grow(log: Log) -> None:
