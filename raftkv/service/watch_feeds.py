@@ -37,6 +37,7 @@ REVISION_BYTES_MAX: Final = 64 << 20  # with cold values, a revision could other
 # The unit of work is one write to a socket: about 10 µs, or 30 on a busy machine.
 STEP_WORK: Final = 50  # in one call of `Feed.after`
 CHANGES_ENCODED_PER_WORK_UNIT: Final = 2
+CHANGES_INDEXED_PER_WORK_UNIT: Final = 48
 CHANGES_SCANNED_PER_WORK_UNIT: Final = 160
 SEGMENTS_SKIPPED_PER_WORK_UNIT: Final = 8
 BYTES_SENT_PER_WORK_UNIT: Final = 16 << 10  # beyond the first
@@ -193,6 +194,8 @@ class Feed:
             if self.work >= self._step_work_max:
                 yield ()
             scanned = segment.revisions[-1]
+            if segment.lacks_index:
+                self.work += len(segment.keys) / CHANGES_INDEXED_PER_WORK_UNIT
             if not self._may_match(segment):
                 self.work += 1 / SEGMENTS_SKIPPED_PER_WORK_UNIT
                 continue

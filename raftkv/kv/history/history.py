@@ -335,6 +335,7 @@ class Segment:
         "_sorted_keys",
         "bytes",
         "keys",
+        "lacks_index",
         "news",
         "olds",
         "revisions",
@@ -358,6 +359,7 @@ class Segment:
         self.sealed = False  # it is full, and will not change
         self.bytes = 0  # the `_size_of` its changes; not counted in the `part` that a reader gets
         # The index of a sealed segment. The first reader that needs a part of it builds that part.
+        self.lacks_index = False  # the next search has to sort all keys first
         self._sorted_keys: Sequence[Key] | None = None
         self._order: Sequence[int] = ()  # the position of each of the sorted keys
         self._growth: Sequence[int] = ()  # at n, the `growth` from the first n changes in that order
@@ -403,7 +405,7 @@ class Segment:
         self.keys = untracked(tuple(self.keys))
         self.olds = untracked(tuple(self.olds))
         self.news = untracked(tuple(self.news))
-        self.sealed = True
+        self.sealed = self.lacks_index = True
 
     def may_have(self, start: Key, end: Key | None) -> bool:
         """Returns False only if no key in `start <= key < end` changed here. This lets readers of a few keys
@@ -452,6 +454,7 @@ class Segment:
         key_at = list(self.keys).__getitem__  # A tuple's method is slower.
         self._order = array("I", sorted(range(len(self.keys)), key=key_at))
         self._sorted_keys = untracked(tuple(map(key_at, self._order)))
+        self.lacks_index = False
         return self._sorted_keys
 
     def part(self, begin: int, end: int | None = None) -> Segment:

@@ -331,10 +331,16 @@ def test_a_large_revision_is_encoded_in_steps_and_sent_in_one_piece(monkeypatch:
     assert (reader.messages, len(reader.received.split())) == (1, 900)
 
 
+def build_indexes(machine: Machine) -> None:
+    for segment in machine.history.after(1):
+        segment.may_have(b"", None)
+
+
 @pytest.mark.parametrize(("names", "is_cheap"), [([b"hot/1023"], True), ([b"hot/1023", b"quiet"], False)])
 def test_a_search_by_index_counts_only_what_it_finds(names: list[bytes], is_cheap: bool) -> None:
     machine, loop, node = start_watches(KeepHistory(100_000, 1 << 30, 3_600_000, 0))
     write(machine, Transaction((), tuple(Put(b"hot/%d" % number, b"") for number in range(1024)), ()))
+    build_indexes(machine)
     reader = Reader(node, tuple(map(prefix, names)), 1)
     loop.settle()
     assert (reader.received, reader.feed.work < 1) == (b"2:hot/1023 ", is_cheap)
@@ -344,10 +350,32 @@ def test_watchers_of_quiet_keys_skip_the_history_of_others() -> None:
     machine, loop, node = start_watches(KeepHistory(100_000, 1 << 30, 3_600_000, 0))
     for _ in range(20):
         write(machine, Transaction((), tuple(Put(b"hot/%d" % number, b"") for number in range(1024)), ()))
+    build_indexes(machine)
     reader = Reader(node, (prefix(b"quiet"),), 1)
     loop.settle()
     assert reader.position == machine.revision
     assert reader.feed.work < 5
+
+
+def test_the_first_watcher_indexes_a_long_history_in_several_rounds() -> None:
+    machine, loop, node = start_watches(KeepHistory(100_000, 1 << 30, 3_600_000, 0))
+    for _ in range(20):
+        write(machine, Transaction((), tuple(Put(b"hot/%d" % number, b"") for number in range(1024)), ()))
+    reader = Reader(node, (prefix(b"quiet"),), 1)
+    loop.turn()
+    assert 1 < reader.position <= 10
+    loop.settle()
+    assert reader.position == machine.revision
+
+
+def test_a_watcher_skips_a_deleted_range_in_one_round() -> None:
+    machine, loop, node = start_watches(KeepHistory(100_000, 1 << 30, 3_600_000, 0))
+    write(machine, Transaction((), tuple(Put(b"hot/%d" % number, b"") for number in range(20_000)), ()))
+    write(machine, DeletePrefix(b"hot/", 20_000))
+    reader = Reader(node, (prefix(b"quiet"),), 2)
+    loop.turn()
+    assert reader.position == machine.revision == 3
+    assert reader.feed.work < watch_feeds.STEP_WORK
 
 
 @pytest.mark.parametrize("error", [NoLeader("none is known"), NotReady("no majority responded")])
