@@ -47,6 +47,8 @@ WRITING_FRAME = "writing a frame"
 # On a disk that is nearly full, a segment takes only a share of what is left, and can be deleted sooner.
 FREE_SHARE_DIVISOR = 8
 SHRUNK_DIVISOR = 64  # how many times smaller than usual a segment may be
+ZEROED_BYTES = 256 << 10  # see `_OpenSegment.write`
+ZEROING_FRAME_BYTES_MAX = 32 << 10  # With larger frames, writing each block twice costs more than it saves.
 
 
 class _OpenSegment:
@@ -59,6 +61,7 @@ class _OpenSegment:
         self._seed = header.seed
         self._cipher = None if key is None else BodyCipher(key, header)
         self._limit = limit  # No frame may end beyond this offset.
+        self._preallocated_bytes = header.preallocated_bytes
         self.offset = offset  # where the next frame begins
         self.sequence = sequence  # of that frame
 
@@ -72,6 +75,19 @@ class _OpenSegment:
         else:
             frame = encode_frame(self._seed, sequence, count, body)
         return frame if self.offset + len(frame) <= self._limit else None
+
+    def write(self, frame: bytes) -> None:
+        """Writes a frame at `offset`. If it crosses a multiple of `ZEROED_BYTES`, zeros follow to the next.
+
+        The first write to a preallocated block changes the file's metadata, which makes its sync take twice
+        as long. With the zeros, many frames share that cost. Those blocks read as zeros either way, so a
+        power cut may keep any part of them.
+        """
+        stretch = (self.offset + len(frame)) // ZEROED_BYTES
+        if stretch > self.offset // ZEROED_BYTES and len(frame) <= ZEROING_FRAME_BYTES_MAX:
+            end = min((stretch + 1) * ZEROED_BYTES, self._preallocated_bytes)
+            frame = frame.ljust(end - self.offset, b"\0")
+        self.file.write(self.offset, frame)
 
     def write_first_frames(self, groups: Sequence[Group]) -> None:
         """These need no spaced bodies, because they can't be torn once the file has its name."""
@@ -172,7 +188,7 @@ class Writer:
             self._publish([opening], segment.sequence, anew=False, minimal=batch.frees_space)
         else:
             with self._fail_on_error(WRITING_FRAME, len(frame)):
-                segment.file.write(segment.offset, frame)
+                segment.write(frame)
                 self._sync(segment.file)
             segment.move_past(frame)
         self._note_indexes(batch)
@@ -201,7 +217,7 @@ class Writer:
                 done(self._fail_with_os_error(error, WRITING_FRAME, len(frame)))
 
         try:  # This is `_fail_on_error`, without the cost of a generator for each write.
-            segment.file.write(segment.offset, frame)
+            segment.write(frame)
             return segment.file.begin_sync(synced)
         except OSError as error:
             raise self._fail_with_os_error(error, WRITING_FRAME, len(frame)) from error

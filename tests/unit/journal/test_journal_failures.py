@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import random
 import re
+from contextlib import suppress
 from itertools import count
 
 import pytest
@@ -15,7 +16,7 @@ from raftkv.journal.disk import NoInodes
 from raftkv.journal.wal import INLINE_BYTES_MAX, Wal
 from raftkv.journal.writer import journal_failure
 from raftkv.node.startup import sync
-from tests.sim.disk import MemoryDisk, sync_at_once
+from tests.sim.disk import Crash, MemoryDisk, MemoryFile, sync_at_once
 from tests.unit.core_bench import Clock
 
 ACTION = r"((making|deleting|rewriting) \d+\.journal|writing a frame|deleting superseded segments)"
@@ -166,3 +167,49 @@ def test_a_probe_of_the_disk_keeps_the_vote(disk: MemoryDisk) -> None:
     disk.power_cut()
     wal = Wal.open(disk, 4096)
     assert (wal.term, wal.voted_for) == (3, "n2")
+
+
+@pytest.mark.parametrize("sync_later", [None, sync_at_once], ids=["thread", "kernel"])
+@pytest.mark.parametrize(
+    ("preallocates", "payload_bytes", "ends"),
+    [(True, 300, [2048, 3072, 3584]), (False, 300, []), (True, 700, [])],
+    ids=["small", "not preallocated", "large"],
+)
+def test_only_small_frames_write_zeros_ahead_and_never_beyond_the_segment(
+    monkeypatch: pytest.MonkeyPatch, sync_later, preallocates: bool, payload_bytes: int, ends: list[int]
+) -> None:
+    monkeypatch.setattr(writer, "ZEROED_BYTES", 1024)
+    monkeypatch.setattr(writer, "ZEROING_FRAME_BYTES_MAX", 512)
+    disk = MemoryDisk(random.Random(1), preallocates=preallocates)
+    disk.sync_later = sync_later
+    wal, write, zeroed = Wal.open(disk, 3584), MemoryFile.write, []
+
+    def record(file: MemoryFile, offset: int, data: bytes) -> None:
+        if data.endswith(bytes(8)):
+            zeroed.append(offset + len(data))
+        write(file, offset, data)
+
+    monkeypatch.setattr(MemoryFile, "write", record)
+    for index in range(1, 2700 // payload_bytes + 1):
+        wal.add(b"x" * payload_bytes, index, 1)
+        commit(wal)
+    assert sorted(set(zeroed)) == ends  # Without the kernel's sync, the thread writes each frame again.
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_power_cut_while_zeros_are_written_loses_no_synced_entry(
+    monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr(writer, "ZEROED_BYTES", 2048)
+    for operation in range(1, 40):
+        rng = random.Random(seed * 100 + operation)
+        disk = MemoryDisk(rng)
+        wal, entries = Wal.open(disk, 8192), []
+        disk.crash_at = disk.operations + operation
+        with suppress(Crash):
+            for index in count(1):
+                entries.append((rng.randbytes(rng.randrange(1, 1500)), index, 1))
+                wal.add(*entries[-1])
+                commit(wal)
+        disk.power_cut()
+        assert Wal.open(disk, 8192)[:] in (entries, entries[:-1])
