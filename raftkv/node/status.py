@@ -179,14 +179,18 @@ def _peer_status(member: Member, leadership: Leadership, links: Links) -> PeerSt
 def _with_progress(peer: PeerStatus, engine: Engine, *, is_silent: bool) -> PeerStatus:
     """Adds what the engine knows. Only a leader knows how far the others' logs reach."""
     core, is_self = engine.core, peer.name == engine.name
+    match = None
     if core.is_leader:
         match = core.last_index if is_self else core.match_index.get(peer.name, 0)
-        peer = replace(peer, match_index=match, lag=core.last_index - match)
-    last_contact = core.last_contact.get(peer.name)
-    if not is_self and last_contact is not None:
-        peer = replace(peer, last_contact_ms=int((now_s() - last_contact) * 1000))
-    defects = engine.fitness.reasons_of(peer.name) or ()
-    return replace(peer, reachable=peer.reachable and not is_silent, unfit=tuple(sorted(defects)))
+    heard_at = None if is_self else core.last_contact.get(peer.name)
+    return replace(
+        peer,
+        match_index=match,
+        lag=None if match is None else core.last_index - match,
+        last_contact_ms=peer.last_contact_ms if heard_at is None else int((now_s() - heard_at) * 1000),
+        reachable=peer.reachable and not is_silent,
+        unfit=tuple(sorted(engine.fitness.reasons_of(peer.name) or ())),
+    )
 
 
 def _role_of(name: str, leadership: Leadership, links: Links) -> Role:

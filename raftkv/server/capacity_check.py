@@ -38,6 +38,7 @@ class CapacityCheck:
         self._memory_bytes_max = config.limits.memory_bytes_max
         self._measured_space: DiskSpace | None = None  # None until the disk has been measured once
         self.data_bytes_max: int | None = None  # that this node's memory holds, by the latest reading
+        self._read_at = (0, 0)  # the journal's position and the applied index at the last `read_followers`
         self._history_cut = HistoryCut(service.writes.write_own)
 
     async def run(self) -> float:
@@ -88,19 +89,24 @@ class CapacityCheck:
         """Call this when the members' records were updated. A leader with a roomy disk checks only once a
         second, in which its followers could fill up."""
         capacity, machine, engine = self._service.capacity, self._service.machine, self._raft.engine
-        if engine is not None:
-            records = engine.fitness.records if engine.core.is_leader else ()
-            followers = [each for each in records if each.name != engine.name]
-            capacity.read_voter(tightest_voter(followers), machine.bytes)
-            self._service.writes.keys.read_followers(followers)
-        if self._measured_space is not None:
-            capacity.read(_with_others(capacity.reading, self._measured_space), memory_of(machine))
+        if engine is None:
+            return
+        records = engine.fitness.records if engine.core.is_leader else ()
+        followers = [each for each in records if each.name != engine.name]
+        capacity.read_voter(tightest_voter(followers), machine.bytes)
+        self._service.writes.keys.read_followers(followers)
+        if self._measured_space is None:
+            return
+        # Judging the same figures again would take a tenth of an idle node's time.
+        reading = _with_others(capacity.reading, self._measured_space)
+        before, self._read_at = self._read_at, (engine.wal.position, machine.applied_index)
+        if reading is not capacity.reading or self._read_at != before:
+            capacity.read(reading, memory_of(machine))
 
 
 def _with_others(reading: Reading, space: DiskSpace) -> Reading:
-    """Adds what the other members have reported about their disks."""
-    return replace(
-        reading,
-        followers_stage=space.others.followers_stage(),
-        least_room_of_others=space.others.least_room_bytes(),
-    )
+    """Adds what the other members have reported about their disks. Returns `reading` if it has that."""
+    stage, room_bytes = space.others.followers_stage(), space.others.least_room_bytes()
+    if (stage, room_bytes) == (reading.followers_stage, reading.least_room_of_others):
+        return reading
+    return replace(reading, followers_stage=stage, least_room_of_others=room_bytes)

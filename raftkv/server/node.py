@@ -66,7 +66,7 @@ LEAVE_S = 4.0  # to finish accepted writes and transfer leadership
 API_CLOSE_S = 2.0  # for clients to receive the responses that are on their way
 
 FIRST_TOKEN_POLL_S = 0.05
-SHARE_ALARMS_S = 0.5
+SHARE_ALARMS_S = 1.0  # Each round builds a whole status, which is a tenth of an idle node's work.
 
 
 class NodeServer:
