@@ -99,7 +99,7 @@ def prunable(catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int
                 return Prunable(_thinned(catalogue, candidates, now_log_ms), log_index=0)
             base = candidates[before_window - 1]
             thinned = _thinned(catalogue, candidates[before_window - 1 :], now_log_ms)
-    last = next((each for each in reversed(intact) if not catalogue.problem_of(each)), None)
+    last = catalogue.newest_restorable
     old = [Superseded(each, base) for each in catalogue.snapshots if _replaces(base, each) and each != last]
     return Prunable([*old, *thinned], base.index)
 
@@ -127,7 +127,8 @@ def _thinned(catalogue: Catalogue, intact: Sequence[Upload], now_log_ms: int) ->
     for snapshot, after in pairwise(intact[1:]):
         spacing_ms = (now_log_ms - snapshot.log_time_ms) * SPACING_SHARE
         close = after.log_time_ms - before.log_time_ms <= spacing_ms
-        if close and not snapshot.pinned and _log_covers(catalogue, before.index, snapshot.index):
+        is_needed = snapshot.pinned or snapshot == catalogue.newest_restorable
+        if close and not is_needed and _log_covers(catalogue, before.index, snapshot.index):
             superseded.append(Superseded(snapshot, before))
         else:
             before = snapshot

@@ -119,6 +119,10 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, d
         return next(reversed(self.intact), None)
 
     @cached_property
+    def newest_restorable(self) -> Upload | None:
+        return next((each for each in reversed(self.snapshots) if not self.problem_of(each)), None)
+
+    @cached_property
     def damage(self) -> tuple[Damage, ...]:
         """The record of damage. It includes what an older release or a command has found."""
         known = {each.key: each for each in self.findings}

@@ -11,7 +11,7 @@ from raftkv.backup.expiry.agreed_retention import SETTLE_S, AgreedRetention
 from raftkv.backup.expiry.pruning import expired_ranges
 from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Newest, Window, prunable
 from raftkv.backup.layout.catalogue import Catalogue, Chain
-from raftkv.backup.layout.damage import Extent
+from raftkv.backup.layout.damage import Damage, Extent
 from raftkv.kv.operations.values import NameRetention
 from tests.unit.backup_samples import log_time_ms, upload_at
 from tests.unit.snapshot_samples import CLUSTER
@@ -33,6 +33,17 @@ def test_a_snapshot_is_thinned_out_only_if_the_log_replaces_it(pinned: str, fiel
     uploads = (upload_at(10), upload_at(20, pinned=pinned), upload_at(30))
 
     found = prunable(Catalogue(cluster=CLUSTER, uploads=uploads, **fields), Window(10**6), log_time_ms(1000))
+
+    assert [each.upload.index for each in found.snapshots] == [20] * is_thinned
+
+
+@pytest.mark.parametrize(("lost_from", "is_thinned"), [(20, True), (21, False), (31, True)])
+def test_the_last_snapshot_with_all_its_values_is_not_thinned_out(lost_from: int, is_thinned: bool) -> None:
+    uploads, lost = (upload_at(10), upload_at(20), upload_at(30)), Damage("value", "1", lost_from)
+
+    found = prunable(
+        Catalogue(cluster=CLUSTER, uploads=uploads, findings=(lost,)), Window(10**6), log_time_ms(1000)
+    )
 
     assert [each.upload.index for each in found.snapshots] == [20] * is_thinned
 
