@@ -28,6 +28,7 @@ from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
 from raftkv.raft.health.fitness import Condition
 from raftkv.raft.status import NodeStatus
+from raftkv.replicas.jobs import Member
 from raftkv.replicas.maintenance import Maintenance
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.system.clock import now_s
@@ -72,10 +73,10 @@ class StoreDuties:
             settings.maintenance, self.values, view, executors.run, name=settings.name
         )
         mirror = settings.maintenance.mirror
-        self._store_probe = StoreProbe(remote, executors, self._is_recorded, view.leads, "store-probe")
+        self._store_probe = StoreProbe(remote, executors, self._is_recorded, view, "store-probe")
         self._mirror_probe: StoreProbe | None = None
         if mirror is not None:
-            self._mirror_probe = StoreProbe(mirror, executors, self._is_recorded, view.leads, "mirror-probe")
+            self._mirror_probe = StoreProbe(mirror, executors, self._is_recorded, view, "mirror-probe")
 
     def _is_recorded(self, store: BackupStore) -> bool:
         """Whether `store` is the one that the membership names as the cluster's."""
@@ -190,7 +191,7 @@ class StoreProbe:
         store: BackupStore,
         executors: Executors,
         is_recorded: Callable[[BackupStore], bool],
-        leads: Callable[[], bool],
+        member: Member,
         thread: str,
     ) -> None:
         self._idle_threads = [f"{thread}-spare", thread]  # a stack; at most two probes run at once
@@ -199,7 +200,7 @@ class StoreProbe:
         self._store = store
         self._executors = executors
         self._is_recorded = is_recorded
-        self._leads = leads
+        self._member = member
         self._worked_at: float | None = None  # the last success, or else the first attempt
 
     @property
@@ -229,8 +230,7 @@ class StoreProbe:
         while True:
             if self._idle_threads and self._outcomes.empty():
                 thread = self._idle_threads.pop()
-                probe = partial(self._store.probe, leads=self._leads())
-                self._executors.run(thread, probe, partial(self._finished, thread))
+                self._executors.run(thread, self._probe(), partial(self._finished, thread))
             try:
                 async with asyncio.timeout(PROBE_RETRY_S):
                     outcome = await self._outcomes.get()
@@ -239,6 +239,13 @@ class StoreProbe:
             if isinstance(outcome, BaseException):
                 raise outcome
             return outcome
+
+    def _probe(self) -> Callable[[], bool]:
+        """Returns the job for a thread, which must not read the node's state itself."""
+        member, membership = self._member, self._member.committed_membership()
+        has_values = member.machine.objects.count > 0 and self._is_recorded(self._store)
+        cluster = membership.cluster if membership is not None and has_values else ""
+        return partial(self._store.probe, leads=member.leading_term() is not None, cluster_with_values=cluster)
 
     def _finished(self, thread: str, outcome: bool | BaseException) -> None:
         self._idle_threads.append(thread)
@@ -276,9 +283,6 @@ class _EngineView:
     def leading_term(self) -> int | None:
         engine = self._engine()
         return engine.core.term if engine is not None and engine.core.leading else None
-
-    def leads(self) -> bool:
-        return self.leading_term() is not None
 
     def log_time_ms(self) -> int:
         engine = self._engine()

@@ -34,7 +34,7 @@ from raftkv.backup.buckets.timeouts import ObjectUnreadable
 from raftkv.backup.comparison import Comparison, compare
 from raftkv.backup.expiry.restorable import needed_by
 from raftkv.backup.layout.catalogue import Catalogue, with_findings
-from raftkv.backup.layout.damage import NO_END, Damage, Extent
+from raftkv.backup.layout.damage import NO_END, UNCHECKED, Damage, Extent
 from raftkv.backup.layout.ranges import sealed_firsts
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -171,7 +171,8 @@ class Replica:
         """Chooses the objects of values to read or to ask for."""
         self._add_forgotten(inventory, own, settings.compared)
         # A store seldom loses only one object, so new damage is a reason to list it again.
-        if time.monotonic() >= self._relist_at or own.damaged_ms != self._listed_for_ms:
+        has_new_damage = own.damaged_ms != self._listed_for_ms or UNCHECKED in own.findings
+        if time.monotonic() >= self._relist_at or has_new_damage:
             self._list(own)
             own = self.backups.snapshots.catalogue()
         if self._retries_now:
@@ -374,7 +375,10 @@ class Replica:
             is_garbage = (stored is None or stored.state == "condemned") and number not in self._states
             return is_garbage and work.settings.is_primary  # A copy may keep it for longer.
 
-        for number, each in list(work.damage.items()):
+        if not work.values:
+            work.damage.pop(UNCHECKED.number, None)
+        for number in work.damage.keys() - {UNCHECKED.number}:
+            each = work.damage[number]
             is_new = not each.first
             if (stored := machine.objects.get(number)) is None:
                 first, last = self._states.get(number, (NO_END, 0)) if is_new else each.extent

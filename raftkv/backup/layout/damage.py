@@ -72,6 +72,11 @@ class Damage(msgspec.Struct, frozen=True, array_like=True):
         return replace(self, found_ms=found_ms, retry_ms=now_ms + pause_ms)
 
 
+# Stands for all values in a store that replaces a lost one, until a pass has looked for each of them. The
+# leader sends the log there at once, but the values take longer. No object has this number.
+UNCHECKED: Final = Damage("value", "0", problem="has not been looked for yet")
+
+
 def merged(damage: Iterable[Damage]) -> tuple[Extent, ...]:
     """Returns the states that these entries affect, as sorted extents that neither overlap nor touch."""
     extents: list[Extent] = []

@@ -34,6 +34,7 @@ from raftkv.backup.buckets.bucket import CHANGES_MAX, RECORD, Bucket, is_full
 from raftkv.backup.buckets.encrypted import EncryptedBucket
 from raftkv.backup.buckets.timeouts import BlockedRegisters, ObjectErrors
 from raftkv.backup.layout.catalogue import Catalogue, decode
+from raftkv.backup.layout.damage import UNCHECKED
 from raftkv.backup.layout.documents import Loaded, checked, encode
 from raftkv.backup.layout.rebuild import rebuild_catalogue
 from raftkv.backup.older import format_1
@@ -154,11 +155,14 @@ class BackupStore:
             )
         self._check_accepted(record)
 
-    def probe(self, *, leads: bool) -> bool:
+    def probe(self, *, leads: bool, cluster_with_values: str = "") -> bool:
         """Returns whether there is a store. The leader accepts one that replaces a lost store. Until then,
         this raises StoreUnavailable on the other nodes."""
         record, version = self._record()
         if record is not None and record.awaits_leader and leads:
+            if cluster_with_values and cluster_with_values not in record.clusters:
+                self.change(cluster_with_values, lambda known: replace(known, findings=(UNCHECKED,)))
+                return self.probe(leads=leads)  # The record has changed.
             self.save(RECORD, replace(record, awaits_leader=False), version)
         elif record is not None:
             self._check_accepted(record)

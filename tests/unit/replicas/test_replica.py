@@ -981,3 +981,40 @@ async def test_a_scrub_that_is_behind_goes_on_at_once_where_it_has_ended(start, 
     rounds = [(await leader.jobs["scrub"]() == 0, leader.maintenance.scrub.status().bytes) for _ in range(3)]
 
     assert rounds == [(True, 10), (True, 20), (False, 25)]
+
+
+@pytest.mark.parametrize("mirror", [None, MIRROR])
+async def test_a_replaced_store_offers_no_moment_before_its_values_are_back(start, monkeypatch, mirror) -> None:
+    monkeypatch.setattr(replica.Replica, "_next_values", lambda _, work: [work.values.popleft()])
+    leader = start(mirror=mirror, **NEVER)
+    before = leader.machine.applied_index
+    numbers = [leader.upload(key) for key in (b"a", b"b", b"c")]
+    await run_jobs(leader)
+    store = leader.store(OLD)
+    leader.buckets[OLD].intact.objects.clear()
+    store.create(leader.membership.store.id, awaits_leader=True)
+
+    store.probe(leads=True, cluster_with_values=CLUSTER)
+    leader.restart(OLD, mirror, **NEVER)
+    assert (History(store, CLUSTER).last_index, offered(store)) == (leader.machine.applied_index, set())
+    meanwhile: set[int] = set()
+    leader.buckets[OLD].before_write = lambda name: name.startswith("values.") and meanwhile.update(offered(store))
+    await leader.run("scrub")
+
+    assert (meanwhile, leader.numbers_in(OLD)) == (set(), numbers if mirror else [])
+    assert (leader.machine.applied_index in offered(store)) == bool(mirror)
+    assert before < min((each.first for each in recorded(leader)), default=NO_END)
+    assert restores_what_it_offers(leader, OLD)
+
+
+def test_a_replacement_that_an_older_leader_has_filled_keeps_offering_its_moments(start) -> None:
+    leader = start()
+    leader.upload(b"a")
+    leader.back_up()
+    store = leader.store(OLD)
+    record, version = store._record()
+    store.save("store", replace(record, awaits_leader=True), version)
+
+    store.probe(leads=True, cluster_with_values=CLUSTER)
+
+    assert leader.machine.applied_index in offered(store)
