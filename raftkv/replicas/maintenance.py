@@ -155,6 +155,8 @@ class Maintenance:
         move = self.migration.status()
         if self._member.leading_term() is not None:
             archive = replace(archive, retention_mismatch=self._values.retention.mismatch())
+            if self._mirror is not None and not archive.damage:
+                archive = replace(archive, damage=self._mirror.describe_damage())
         if archive.state != "failing" or move is None or move.store == move.wanted:
             return archive
         if self.migration.attempted_term != self._member.leading_term():

@@ -15,7 +15,7 @@ from typing import Final
 from raftkv.backup.buckets.bucket import is_full
 from raftkv.backup.comparison import Comparison, Holdings
 from raftkv.backup.expiry.retention import Retention, horizon_ms
-from raftkv.backup.layout.catalogue import Catalogue
+from raftkv.backup.layout.catalogue import Catalogue, describe_lost_pin
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import OTHER_HISTORY
 from raftkv.backup.older.markers import clear_superseded, identify_mirror
@@ -45,6 +45,7 @@ class _Known:
     replica: Replica
     index: int = 0  # The mirror's backups reach at least this far.
     losses: tuple[str, ...] = ()  # What the last round could not repair.
+    lost_pin: str = ""  # The alarm, if that includes a pin that only the mirror has.
     damaged_in_store: frozenset[int] = frozenset()  # those objects of values whose copies here were read
     # The store's catalogue and the forgotten objects after the last pruning. While both stay the same, only
     # the passing of time can make more of the mirror obsolete.
@@ -75,6 +76,9 @@ class Mirroring:
         return MirrorStatus(
             self._mirror.url, lag_s, self._job.problem(), self._values.mirror.unmirrored_bytes, losses
         )
+
+    def describe_damage(self) -> str:
+        return "" if self._known is None else self._known.lost_pin
 
     def is_copy_of(self, primary: StoreIdentity) -> bool:
         """Whether this leader has found the mirror to work, and to have that store's history."""
@@ -174,6 +178,9 @@ class Mirroring:
         self._values.suspects.update(done.unavailable)
         self.repaired += len(done.repaired)
         known.losses, known.damaged_in_store = done.catalogue.losses, damaged_in_store
+        pinned = {each.snapshot for each in compared.origin.catalogue.snapshots if each.pinned}
+        only_here = (each for each in done.catalogue.lost_snapshots if each.snapshot not in pinned)
+        known.lost_pin = describe_lost_pin(only_here, self._mirror.url)
         await self._job.call(prune)
         return done
 

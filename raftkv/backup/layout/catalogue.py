@@ -211,6 +211,16 @@ def names_of(snapshots: Iterable[Upload], log: Iterable[Extent]) -> tuple[str, .
     return (*names, *(f"log entries {first} to {last}" for first, last in log))
 
 
+def describe_lost_pin(lost: Iterable[Upload], url: str) -> str:
+    """Returns the text of the alarm about the first of these snapshots that is pinned, or ""."""
+    if (snapshot := next((each for each in lost if each.pinned), None)) is None:
+        return ""
+    return (
+        f"the pinned snapshot {snapshot.snapshot} {'is damaged' if snapshot.damage else 'has lost values'}. "
+        f"If no copy of it is left, give it up: raftkv backup unpin {snapshot.snapshot} --from {url}"
+    )
+
+
 def restorable_since_s(catalogue: Catalogue) -> float | None:
     """Returns the Unix time since which every moment can be restored, if there is one. That is the time of
     the first undamaged snapshot from which the log continues without a gap.

@@ -31,7 +31,7 @@ from raftkv.backup.buckets.bucket import Step, is_full
 from raftkv.backup.expiry.pruning import Pruned, prune, release_values
 from raftkv.backup.expiry.restorable import Restorable, raise_floor
 from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Retention, Window, horizon_ms
-from raftkv.backup.layout.catalogue import Catalogue, restorable_since_s
+from raftkv.backup.layout.catalogue import Catalogue, describe_lost_pin, restorable_since_s
 from raftkv.backup.layout.publishing import OLD_MS
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.stored_log import StoredLog
@@ -460,14 +460,7 @@ class SnapshotSchedule:
         """Returns the text of the alarm about damage that no later snapshot makes up for, or ""."""
         if self._needed_index > self.now.gap:  # A gap has an alarm of its own.
             return f"{url} has lost {', '.join(self.catalogue.losses)}, and has no later snapshot yet"
-        for snapshot in self.catalogue.lost_snapshots:
-            if snapshot.pinned:
-                problem = "is damaged" if snapshot.damage else "has lost values"
-                return (
-                    f"the pinned snapshot {snapshot.snapshot} {problem}. If no copy of it is left, give it "
-                    f"up: raftkv backup unpin {snapshot.snapshot} --from {url}"
-                )
-        return ""
+        return describe_lost_pin(self.catalogue.lost_snapshots, url)
 
 
 @dataclass(frozen=True, slots=True)

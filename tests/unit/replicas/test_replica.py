@@ -1018,3 +1018,24 @@ def test_a_replacement_that_an_older_leader_has_filled_keeps_offering_its_moment
     store.probe(leads=True, cluster_with_values=CLUSTER)
 
     assert leader.machine.applied_index in offered(store)
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+async def test_a_pin_that_only_the_mirror_has_raises_the_alarm_if_it_loses_a_value(start, is_lost) -> None:
+    leader = start(mirror=MIRROR)
+    number, pinned = leader.upload(b"film"), leader.take_snapshot()
+    await leader.run("mirror")
+    snapshots_in(leader, MIRROR).pin(pinned, "audit")
+    leader.delete(b"film", forget=True)
+    for url in (OLD, MIRROR) if is_lost else (OLD,):
+        leader.objects(url).remove(number, 5)
+    leader.take_snapshot()
+
+    async def alarm() -> str:
+        leader.now_s += 100
+        await leader.run("mirror")
+        return leader.maintenance.explained(leader.values.backup.status()).damage
+
+    assert (await alarm()).endswith(f"raftkv backup unpin {pinned} --from {MIRROR}") == is_lost
+    snapshots_in(leader, MIRROR).unpin(pinned)
+    assert await alarm() == ""
