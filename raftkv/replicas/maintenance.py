@@ -157,7 +157,8 @@ class Maintenance:
             archive = replace(archive, retention_mismatch=self._values.retention.mismatch())
             if self._mirror is not None and not archive.damage:
                 archive = replace(archive, damage=self._mirror.describe_damage())
-        if archive.state != "failing" or move is None or move.store == move.wanted:
+        stores = self._values.stores
+        if archive.state != "failing" or move is None or stores.of(self._values.recorded) is stores.own:
             return archive
         if self.migration.attempted_term != self._member.leading_term():
             return replace(archive, state="publishing", error="")

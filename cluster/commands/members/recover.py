@@ -154,7 +154,8 @@ def _store_with_values(disk: Salvaged, url: str, keys: Sequence[bytes]) -> str:
     """Returns the URL to read the old cluster's values from.
 
     That is `url`, the new cluster's store, if it is the old cluster's too or has a copy, as a mirror does.
-    Otherwise it is the store that the disk names.
+    Otherwise it is the store that the disk names. This chooses a route, so it compares URLs and not ids: a
+    lost store has no id, and the disk's URL lacks the options that `url` has for reaching the same place.
     """
     if not disk.store_url:
         return url
