@@ -245,7 +245,9 @@ class StoreProbe:
         member, membership = self._member, self._member.committed_membership()
         has_values = member.machine.objects.count > 0 and self._is_recorded(self._store)
         cluster = membership.cluster if membership is not None and has_values else ""
-        return partial(self._store.probe, leads=member.leading_term() is not None, cluster_with_values=cluster)
+        return partial(
+            self._store.probe, leads=member.leading_term() is not None, cluster_with_values=cluster
+        )
 
     def _finished(self, thread: str, outcome: bool | BaseException) -> None:
         self._idle_threads.append(thread)

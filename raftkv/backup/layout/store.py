@@ -161,8 +161,8 @@ class BackupStore:
         record, version = self._record()
         if record is not None and record.awaits_leader and leads:
             if cluster_with_values and cluster_with_values not in record.clusters:
+                # This lists the cluster, which accepts the store too. The next probe then clears the flag.
                 self.change(cluster_with_values, lambda known: replace(known, findings=(UNCHECKED,)))
-                return self.probe(leads=leads)  # The record has changed.
             self.save(RECORD, replace(record, awaits_leader=False), version)
         elif record is not None:
             self._check_accepted(record)

@@ -27,7 +27,7 @@ from raftkv.kv.operations import Put
 from raftkv.model import Identity, Membership
 from raftkv.node import raft_node
 from raftkv.node.raft_node import RaftNode
-from raftkv.node.store_duties import StoreProbe
+from raftkv.node.store_duties import StoreProbe, _EngineView
 from raftkv.peers.admission import DUPLICATE, AdmissionState, Refusal
 from raftkv.peers.identity import FILE as IDENTITY_FILE
 from raftkv.peers.transport import Limits
@@ -35,6 +35,7 @@ from raftkv.raft.membership import Remove, changed
 from raftkv.raft.messages import Marks, Removed
 from raftkv.system.clock import deadline_in, now_s
 from tests.sim.bucket import MemoryBucket
+from tests.unit.leader import Leader
 from tests.unit.node.test_node import UNREACHABLE, form, started
 from tests.unit.node.test_rollback_detection import Inline
 from tests.unit.raft_port import Node, instance_of
@@ -187,9 +188,24 @@ async def test_the_journal_keeps_what_the_backup_lacks(tmp_path: Path) -> None:
 @pytest.mark.parametrize("is_recorded", [False, True])
 async def test_an_empty_place_is_an_error_only_where_the_cluster_has_its_store(is_recorded: bool) -> None:
     store = BackupStore(MemoryBucket("file:///store"))
-    probe = StoreProbe(store, Inline(), lambda _: is_recorded, lambda: False, "probe")
+    probe = StoreProbe(store, Inline(), lambda _: is_recorded, _EngineView(lambda: None), "probe")
     await probe.step()
     assert ("is the right file system mounted" in probe.error) == is_recorded
+
+
+@pytest.mark.parametrize(("has_values", "is_recorded"), [(True, True), (False, True), (True, False)])
+async def test_the_leader_notes_that_a_replacement_lacks_its_values(
+    tmp_path: Path, has_values: bool, is_recorded: bool
+) -> None:
+    leader, store = Leader(tmp_path), BackupStore(MemoryBucket("file:///store"))
+    if has_values:
+        leader.upload(b"a")
+    store.create(leader.membership.store.id, awaits_leader=True)
+
+    await StoreProbe(store, Inline(), lambda _: is_recorded, leader, "probe").step()
+
+    assert store.probe(leads=False)
+    assert bool(store.catalogue(leader.membership.cluster).without_values) == (has_values and is_recorded)
 
 
 async def test_only_the_leader_can_tell_a_node_that_it_was_removed(tmp_path: Path, fatals) -> None:

@@ -238,8 +238,9 @@ def test_an_offer_that_crosses_the_acknowledgement_starts_no_second_transfer() -
 async def test_one_request_that_hangs_does_not_silence_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_duties, "PROBE_RETRY_S", 0.0)
     executors = SimpleNamespace(run=lambda thread, job, done: thread == "hung" or done(job()))
-    store = SimpleNamespace(url="memory://", probe=lambda leads: True)
-    probe = store_duties.StoreProbe(store, executors, lambda store: False, lambda: True, "hung")
+    store = SimpleNamespace(url="memory://", probe=lambda **_: True)
+    member = store_duties._EngineView(lambda: None)
+    probe = store_duties.StoreProbe(store, executors, lambda store: False, member, "hung")
     assert await probe.step() == store_duties.PROBE_INTERVAL_S
 
 

@@ -984,7 +984,9 @@ async def test_a_scrub_that_is_behind_goes_on_at_once_where_it_has_ended(start, 
 
 
 @pytest.mark.parametrize("mirror", [None, MIRROR])
-async def test_a_replaced_store_offers_no_moment_before_its_values_are_back(start, monkeypatch, mirror) -> None:
+async def test_a_replaced_store_offers_no_moment_before_its_values_are_back(
+    start, monkeypatch, mirror
+) -> None:
     monkeypatch.setattr(replica.Replica, "_next_values", lambda _, work: [work.values.popleft()])
     leader = start(mirror=mirror, **NEVER)
     before = leader.machine.applied_index
@@ -998,7 +1000,9 @@ async def test_a_replaced_store_offers_no_moment_before_its_values_are_back(star
     leader.restart(OLD, mirror, **NEVER)
     assert (History(store, CLUSTER).last_index, offered(store)) == (leader.machine.applied_index, set())
     meanwhile: set[int] = set()
-    leader.buckets[OLD].before_write = lambda name: name.startswith("values.") and meanwhile.update(offered(store))
+    leader.buckets[OLD].before_write = lambda name: (
+        name.startswith("values.") and meanwhile.update(offered(store))
+    )
     await leader.run("scrub")
 
     assert (meanwhile, leader.numbers_in(OLD)) == (set(), numbers if mirror else [])
