@@ -234,6 +234,7 @@ def test_only_the_leader_reports_that_retentions_differ(leader, monkeypatch, ter
     ],
 )
 def test_a_failing_store_is_explained_by_the_move(leader, state, wanted, attempted_term, expected) -> None:
+    leader.restart(wanted or OLD)
     move = wanted and MoveStatus(store=OLD, wanted=wanted, needed=(), error="move")
     leader.maintenance.migration = Mock(status=lambda: move, attempted_term=attempted_term)
 
