@@ -26,7 +26,8 @@ class Holdings:
 
     @classmethod
     def read(cls, store: BackupStore, cluster: str) -> Holdings:
-        newest = LogReader(store, cluster).newest()  # before the catalogue, as in a restore
+        # The end of the log is read first, so that ranges which are sealed in between are found after it.
+        newest = LogReader(store, cluster).newest()
         return cls(store, store.catalogue(cluster), newest)
 
     @property

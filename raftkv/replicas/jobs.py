@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from raftkv.backup.expiry.restorable import needed_by
 from raftkv.backup.layout.catalogue import Catalogue
+from raftkv.backup.shipping.backup import Run
 from raftkv.backup.shipping.worker import CONFLICTS_MAX
 from raftkv.errors import RaftkvError, StoreFenced
 from raftkv.kv.machine import Machine
@@ -25,7 +26,6 @@ from raftkv.system.futures import callback_for
 from raftkv.values.copying import referring
 from raftkv.values.garbage import scan_objects
 from raftkv.values.inventory import Inventory
-from raftkv.values.pool import Run
 
 log = logging.getLogger("raftkv.values")
 

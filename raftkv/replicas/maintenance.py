@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.shipping.backup import Run
 from raftkv.backup.status import ArchiveStatus, MirrorStatus
 from raftkv.backup.stores import Addresses, OpenBucket
 from raftkv.errors import StoreFenced
@@ -24,7 +25,6 @@ from raftkv.replicas.migration import Migration
 from raftkv.replicas.mirroring import Mirroring
 from raftkv.replicas.scrub import Scrub
 from raftkv.system.supervisor import Supervisor
-from raftkv.values.pool import Run
 from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.values")
@@ -156,7 +156,7 @@ class Maintenance:
         if self._member.leading_term() is not None:
             archive = replace(archive, retention_mismatch=self._values.retention.mismatch())
             if self._mirror is not None and not archive.damage:
-                archive = replace(archive, damage=self._mirror.describe_damage())
+                archive = replace(archive, damage=self._mirror.lost_pin)
         stores = self._values.stores
         if archive.state != "failing" or move is None or stores.of(self._values.recorded) is stores.own:
             return archive

@@ -45,7 +45,6 @@ class _Known:
     replica: Replica
     index: int = 0  # The mirror's backups reach at least this far.
     losses: tuple[str, ...] = ()  # What the last round could not repair.
-    lost_pin: str = ""  # The alarm, if that includes a pin that only the mirror has.
     damaged_in_store: frozenset[int] = frozenset()  # those objects of values whose copies here were read
     # The store's catalogue and the forgotten objects after the last pruning. While both stay the same, only
     # the passing of time can make more of the mirror obsolete.
@@ -69,6 +68,7 @@ class Mirroring:
         self._known: _Known | None = None
         self._mirrored_at: float | None = None  # when the last complete round began; monotonic
         self.repaired = 0  # objects of values
+        self.lost_pin = ""  # the alarm about a damaged snapshot that is pinned only in the mirror
 
     def status(self) -> MirrorStatus:
         lag_s = None if self._mirrored_at is None else time.monotonic() - self._mirrored_at
@@ -76,9 +76,6 @@ class Mirroring:
         return MirrorStatus(
             self._mirror.url, lag_s, self._job.problem(), self._values.mirror.unmirrored_bytes, losses
         )
-
-    def describe_damage(self) -> str:
-        return "" if self._known is None else self._known.lost_pin
 
     def is_copy_of(self, primary: StoreIdentity) -> bool:
         """Whether this leader has found the mirror to work, and to have that store's history."""
@@ -96,6 +93,7 @@ class Mirroring:
         membership, values = self._member.committed_membership(), self._values
         if self._job.term is None or membership is None or membership.stores is None:
             self._state, self._known, self._mirrored_at = _State.UNCONFIRMED, None, None
+            self.lost_pin = ""
             values.mirror.on_not_leading()
             return False
         if values.stores.mirror_of(membership.store) is None:
@@ -180,7 +178,7 @@ class Mirroring:
         known.losses, known.damaged_in_store = done.catalogue.losses, damaged_in_store
         pinned = {each.snapshot for each in compared.origin.catalogue.snapshots if each.pinned}
         only_here = (each for each in done.catalogue.lost_snapshots if each.snapshot not in pinned)
-        known.lost_pin = describe_lost_pin(only_here, self._mirror.url)
+        self.lost_pin = describe_lost_pin(only_here, self._mirror.url)
         await self._job.call(prune)
         return done
 

@@ -111,7 +111,8 @@ class Scrub:
                 known.replica.doubt()  # It may be another store when it is back.
                 raise
         if self._values.suspects and self._values.ready:
-            await self._check_store(store, membership.cluster, membership.store)
+            await self._job.call(partial(store.ensure_identity, membership.cluster, membership.store))
+            self._values.check_history()
             suspects = self._values.suspects.copy()  # Reads add more meanwhile.
             if await self._job.call(partial(report_suspects, store, membership.cluster, suspects)):
                 self._values.suspects.difference_update(suspects)
@@ -126,14 +127,9 @@ class Scrub:
             )
         return known
 
-    async def _check_store(self, store: BackupStore, cluster: str, identity: StoreIdentity) -> None:
-        """Raises StoreUnavailable if the store is not the cluster's, or is known to have another history."""
-        await self._job.call(partial(store.ensure_identity, cluster, identity))
-        self._values.check_history()
-
     async def _leader_round(self, known: _Known, membership: Membership) -> bool:
         values, call, replica = self._values, self._job.call, known.replica
-        await self._check_store(replica.store, membership.cluster, known.identity)
+        await call(partial(replica.store.ensure_identity, membership.cluster, known.identity))
         # The table says what the store must have only once that is known to have this node's history, and
         # while no move still copies objects there.
         if not values.may_delete() or self._migration.is_finishing:

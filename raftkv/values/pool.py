@@ -13,14 +13,13 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftkv.backup.buckets.timeouts import slowest_transfer_s
+from raftkv.backup.shipping.backup import Run
 from raftkv.errors import StoreUnavailable
 from raftkv.system.futures import callback_for
 from raftkv.values.objects import Copies
 
 T = TypeVar("T")
 
-# Runs a job in the daemon thread with the given name, and passes its result or exception to the callback.
-Run = Callable[[str, Callable[[], Any], Callable[[Any], None]], None]
 # Gives a job its argument. It is called on the event loop, when the job is submitted.
 Bind = Callable[[Callable[[Copies], Any]], Callable[[], Any]]
 

@@ -23,7 +23,7 @@ from raftkv.backup.expiry.agreed_retention import AgreedRetention
 from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Retention
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import load_move
-from raftkv.backup.shipping.backup import Backup
+from raftkv.backup.shipping.backup import Backup, Run
 from raftkv.backup.stores import Addresses, OpenBucket, Stores
 from raftkv.errors import NotReady, StoreUnavailable, ValueLost
 from raftkv.kv.operations.values import NONCE_BITS, ReserveObject, ReserveUniqueObject
@@ -32,7 +32,7 @@ from raftkv.model import Membership, StoreIdentity
 from raftkv.values.cache import Cache
 from raftkv.values.mirror_writer import MirrorWriter
 from raftkv.values.objects import Copies, Objects
-from raftkv.values.pool import Pool, Run
+from raftkv.values.pool import Pool
 
 T = TypeVar("T")
 

@@ -180,10 +180,6 @@ class SnapshotReader:
         self._known[manifest.id] = upload
         return manifest
 
-    def _forget_unlisted(self, catalogue: Catalogue) -> None:
-        listed = {snapshot.name for snapshot in catalogue.snapshots}
-        self._known = {snapshot: upload for snapshot, upload in self._known.items() if upload.name in listed}
-
     def _upload_of(self, snapshot: str) -> Upload:
         try:
             return self.catalogue().snapshot(snapshot)
@@ -226,7 +222,8 @@ class PublishedSnapshots(SnapshotReader):
     def change(self, decide: Decision) -> Catalogue:
         """Changes the catalogue like `BackupStore.change`, and stops serving the snapshots that are gone."""
         after = self.store.change(self.cluster, decide)
-        self._forget_unlisted(after)
+        listed = {snapshot.name for snapshot in after.snapshots}
+        self._known = {snapshot: upload for snapshot, upload in self._known.items() if upload.name in listed}
         return after
 
     def publish(

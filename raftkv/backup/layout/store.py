@@ -24,7 +24,7 @@ import secrets
 import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable
-from functools import partial
+from functools import partial, reduce
 from typing import Final, TypeVar
 
 import msgspec
@@ -126,10 +126,7 @@ class BackupStore:
         if recorded is not None:
             self.ensure_identity(cluster, recorded)
             return recorded
-        record, _ = self._record()
-        if record is None:
-            record = self.create(secrets.token_hex(16))
-        return StoreIdentity(self.url, record.id)
+        return StoreIdentity(self.url, self.id() or self.create(secrets.token_hex(16)).id)
 
     def id(self) -> str | None:
         """Returns None if there is no store at this URL."""
@@ -305,8 +302,7 @@ class BackupStore:
 
     def _register_cluster(self, cluster: str) -> None:
         """Adds the cluster to the record before its catalogue exists, so that a lost catalogue is noticed."""
-        has_record = self._change_clusters(lambda known: known if cluster in known else (*known, cluster))
-        if not has_record:
+        if not self._change_clusters(lambda known: known if cluster in known else (*known, cluster)):
             raise StoreUnavailable(f"there is no store at {self.url}", reason="other_store")
 
     def remove_cluster(self, cluster: str, names: Iterable[str]) -> None:
@@ -315,9 +311,7 @@ class BackupStore:
         catalogue = f"{cluster}.catalogue"
         self.bucket.remove(name for name in names if name != catalogue)
         self.bucket.remove([f"{cluster}.copied", catalogue])
-        self._change_clusters(
-            lambda clusters: tuple(cluster_id for cluster_id in clusters if cluster_id != cluster)
-        )
+        self._change_clusters(lambda known: tuple(each for each in known if each != cluster))
 
     def _change_clusters(self, decide: Callable[[tuple[str, ...]], tuple[str, ...]]) -> bool:
         """Changes the record's list of clusters. Returns False if there is no record."""
@@ -348,6 +342,4 @@ def _lost_in(catalogue: Catalogue) -> set[tuple[str, str]]:
 
 
 def _apply_all(decisions: Iterable[Decision], catalogue: Catalogue) -> Catalogue:
-    for decide in decisions:
-        catalogue = decide(catalogue)
-    return catalogue
+    return reduce(lambda known, decide: decide(known), decisions, catalogue)

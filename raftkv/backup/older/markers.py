@@ -175,8 +175,7 @@ def mark_copied_values(store: BackupStore, cluster: str) -> None:
 def check_has_values(store: BackupStore, cluster: str, recorded: StoreIdentity | None) -> None:
     """Raises StoreUnavailable unless `store` may have the cluster's values. It must be the recorded store at
     a new URL, its mirror, or the target of the cluster's restore."""
-    store_id = store.id()
-    if recorded is not None and store_id == recorded.id:
+    if recorded is not None and store.id() == recorded.id:
         return
     if not (store.has_backups(cluster) or has_copied_values(store, cluster)):
         location = "the store that the restore copied them to" if recorded is None else recorded.url

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import pairwise, product
 
+from raftkv.backup.comparison import Holdings
 from raftkv.backup.layout import ranges
 from raftkv.backup.layout.catalogue import Chain, Section
 from raftkv.backup.layout.damage import Extent
@@ -42,21 +43,13 @@ class Timeline:
         self.store = store.for_restore()
         self.snapshots = PublishedSnapshots(self.store, cluster)
         self.log = LogReader(self.store, cluster)
-        # Read the register before the catalogue: ranges sealed in between are then found after the newest
-        # range.
-        self.newest = self.log.newest()
-        self.catalogue = self.snapshots.catalogue()
+        held = Holdings.read(self.store, cluster)
+        self.newest, self.catalogue, self.last_index = held.newest, held.catalogue, held.last_index
 
     @property
     def as_of_ms(self) -> int:
         """The time up to which the stored log is complete, or 0 if unknown."""
         return 0 if self.newest is None else self.newest.range.head.as_of_ms
-
-    @property
-    def last_index(self) -> int:
-        """The highest log index in the store."""
-        newest, snapshots = self.newest, self.catalogue.snapshots
-        return max(0 if newest is None else newest.last, snapshots[-1].index if snapshots else 0)
 
     @property
     def last_revision(self) -> int:

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from raftkv.backup.expiry.restorable import Restorable
 from raftkv.backup.expiry.retention import Retention
+from raftkv.backup.layout.damage import NO_END
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import other_history
@@ -38,8 +39,6 @@ from raftkv.snapshot.directory import DirectoryStore
 Job = Callable[[], Any]
 Done = Callable[[Any], None]
 Run = Callable[[str, Job, Done], None]  # (thread name, blocking job, callback for its result)
-
-EVERYTHING: Final = 1 << 62  # above every log index
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +256,7 @@ class WithoutLog:
     snapshot from its future.
     """
 
-    archived: Final = EVERYTHING
+    archived: Final = NO_END
     gap: Final = 0
     rollbacks: Final = 0
     running: Final = False

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from raftkv.backup.buckets.encrypted import EncryptedBucket, UnencryptedBucket
+from raftkv.backup.layout.damage import NO_END
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.shipping.backup import EVERYTHING, Backup
+from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.shipping.position import Position
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.backup.stores import Stores
@@ -63,7 +64,7 @@ def test_without_a_log_a_snapshot_from_the_future_reveals_another_history(
         run=run_now,
     )
     recorded = source.store.identify(CLUSTER, None)
-    assert (backup.is_confirmed, backup.archived(), backup.log_status()) == (False, EVERYTHING, None)
+    assert (backup.is_confirmed, backup.archived(), backup.log_status()) == (False, NO_END, None)
 
     for _ in range(2):
         backup.advance(Position(TERM, [], applied, 0), None, recorded)
