@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from decimal import Decimal
 from itertools import accumulate
 from math import comb
 from statistics import median
@@ -45,4 +46,5 @@ def estimate(samples: Iterable[float]) -> Estimate | None:
 
 
 def _digits(ratio: float) -> str:
-    return f"{ratio:.2f}" if ratio >= 0.1 else f"{ratio:.3f}"
+    """Returns two decimals, or two significant digits of a small ratio."""
+    return f"{ratio:.2f}" if ratio >= 0.1 else f"{Decimal(f'{ratio:.1e}'):f}"

@@ -201,3 +201,7 @@ def test_another_file_is_not_taken_for_a_run(content: str, tmp_path: Path) -> No
     (tmp_path / "other").write_text(content)
     with pytest.raises(ValueError, match="other is not the file of a run"):
         results.read(tmp_path / "other")
+
+
+def test_a_small_ratio_keeps_two_digits() -> None:
+    assert str(Estimate(0.016, 0.0000304, 1.234)) == "0.016 (0.000030 to 1.23)"
