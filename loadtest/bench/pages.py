@@ -53,6 +53,7 @@ def _headlines(results: Results) -> str:
     return (
         f"{table}\n\nEach system has three nodes and syncs every write. {results.about.machine}.\n"
         "Values have 128 B, raftkv uses its faster API, and each ratio has its 95% interval.\n"
+        "The gets of NATS and ZooKeeper may be stale.\n"
         f"The versions are {_versions(results)}."
     )
 
