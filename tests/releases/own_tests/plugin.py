@@ -32,6 +32,7 @@ from raftkv.objects import Replica
 
 EXCEPTIONS = tomllib.loads(Path(__file__).resolve().with_name("exceptions.toml").read_text())
 PACKAGES = ("raftkv", "cluster")
+TOOLS = ("loadtest",)  # A release's tests borrow from these too, but no name moves between the two groups.
 PUBLIC_MODULES = ("raftkv.client", "raftkv.embedded", "raftkv.objects", "raftkv.testing")
 RELEASE_ROOT = Path(os.environ["RELEASE_ROOT"])
 TODAY_ROOT = Path(raftkv.__file__).resolve().parents[1]
@@ -84,14 +85,14 @@ class Internal:
 
 def _import(module: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
     in_test = fromlist and globals and globals.get("__name__", "").startswith(("tests.", "test_"))
-    if not in_test or module.partition(".")[0] not in PACKAGES:
+    if not in_test or module.partition(".")[0] not in PACKAGES + TOOLS:
         return _original_import(module, globals, locals, fromlist, level)
     return SimpleNamespace(**{name: _find(module, name) for name in fromlist})
 
 
 def _find(module: str, name: str) -> Any:
     """Returns today's counterpart of what `from module import name` yielded in the release."""
-    path, old, new = f"{module}.{name}", _definitions(RELEASE_ROOT), _definitions(TODAY_ROOT)
+    path, (old, new) = f"{module}.{name}", _definitions_beside(module)
     if path in PUBLIC_MODULES:
         return importlib.import_module(path)
     if path in old:
@@ -108,20 +109,27 @@ def _find(module: str, name: str) -> Any:
 
 def _most_alike(module: str, candidates: list[str]) -> list[str]:
     """Returns today's modules that define names which the release's module defined, the most first."""
-    names, new = _definitions(RELEASE_ROOT).get(module, set()), _definitions(TODAY_ROOT)
+    old, new = _definitions_beside(module)
+    names = old.get(module, set())
     shared = {each: len(names & new[each] - {"log", "T"}) for each in candidates}
     return sorted(filter(shared.get, candidates), key=shared.get, reverse=True)
 
 
+def _definitions_beside(module: str) -> tuple[dict[str, set[str]], dict[str, set[str]]]:
+    """Returns the release's definitions and today's, in the group of packages that has this module."""
+    packages = TOOLS if module.partition(".")[0] in TOOLS else PACKAGES
+    return _definitions(RELEASE_ROOT, packages), _definitions(TODAY_ROOT, packages)
+
+
 @cache
-def _definitions(root: Path) -> dict[str, set[str]]:
+def _definitions(root: Path, packages: tuple[str, ...]) -> dict[str, set[str]]:
     """Returns the names that each module of a source tree defines at its top level."""
     definition = re.compile(r"(?m)^(?:(?:async def|def|class) (\w+)|(\w+)(?::| =))")
     return {
         ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): {
             "".join(groups) for groups in definition.findall(file.read_text())
         }
-        for package in PACKAGES
+        for package in packages
         for file in sorted((root / package).rglob("*.py"))
     }
 
