@@ -42,6 +42,7 @@ REGRESSION_SEEDS = {
     "a full mirror never learns of an upload that it could delete": 6251,
     "the store is lost while the mirror has a bad sector in a value that only backups need": 6582,
     "the store is lost when the mirror has values, but no backup yet": 20859,
+    "the only disk that is left has voted in an election that never ended": 50167,
 }
 
 

@@ -230,18 +230,24 @@ class StoreWorld(World):
             if result.exit_code:
                 raise Violation("recoverability", f"cluster recover failed: {result.output}")
             salvaged = read_salvaged(old)
-            entries = read_all(OsDisk(old / "journal"), NOT_ENCRYPTED).entries
+            journal = read_all(OsDisk(old / "journal"), NOT_ENCRYPTED)
             self.committed = read_salvaged(new).recovered.snapshot.membership
         shutil.rmtree(old)
         new.rename(old)
         self.founders, survivor.joining = (member,), False
-        self._continue_with(salvaged.committed, [each for each in entries if each[1] > salvaged.committed])
+        tail = [each for each in journal.entries if each[1] > salvaged.committed]
+        self._continue_with(salvaged.committed, tail, journal.term)
         survivor.start()
 
-    def _continue_with(self, index: int, tail: list[Entry]) -> None:
-        """Starts new oracles. Their log is the committed one up to `index`, and then `tail`."""
+    def _continue_with(self, index: int, tail: list[Entry], last_term: int) -> None:
+        """Starts new oracles. Their log is the committed one up to `index`, and then `tail`.
+
+        The new cluster's first snapshot has the survivor's `last_term`. That is later than the term of its
+        last entry if an election had begun.
+        """
         before, given_up = self.invariants.committed[:index], self.oracle.given_up
         before += [replace(before[0], term=term, payload=payload, in_term=term) for payload, _, term in tail]
+        before[-1] = replace(before[-1], term=last_term)
         self._begin_history()
         self.oracle = self.committed_log.values = Recoverability(self, self.committed_log.machine)
         self.oracle.given_up = given_up
