@@ -443,11 +443,14 @@ class BackupWorld(World):
 
     def restore_all(self, rng: random.Random) -> None:
         self._check_window()
-        restored = self._restore(Target(cluster=CLUSTER))
+        reported: list[str] = []
+        restored = self._restore(Target(cluster=CLUSTER), reported.append)
         if restored is not None:
-            self._require(
-                restored.machine.applied_index >= self.claimed, f"latest is {restored.machine.applied_index}"
-            )
+            index = restored.machine.applied_index
+            # A leader sends the entries of a destroyed register again. If it dies halfway, the rest is gone,
+            # and the restore must say so.
+            is_half_repaired = f"{CLUSTER}.log" in self.damaged and "writes may be missing" in str(reported)
+            self._require(index >= self.claimed or is_half_repaired, f"latest is {index}")
         last = self.invariants.last_committed
         for _ in range(RESTORES):
             index = rng.randint(FOUNDED_INDEX + 1, last) if last > FOUNDED_INDEX else last
@@ -466,11 +469,11 @@ class BackupWorld(World):
                     if restored is not None:
                         self._check_time(restored.machine.applied_index, time_ms)
 
-    def _restore(self, target: Target) -> Recovered | None:
+    def _restore(self, target: Target, report: Callable[[str], None] = lambda _: None) -> Recovered | None:
         """Restores and checks the state. Returns None for a refusal that names restorable states."""
         backup = BackupStore(self.store, lambda: WALL_MS / 1000 + self.scheduler.now)
         try:
-            restored = recover(backup, target)
+            restored = recover(backup, target, report)
         except NotRestorable as error:
             self.counts["refused"] += 1
             for moment in error.nearest:

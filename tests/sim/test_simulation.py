@@ -67,6 +67,12 @@ def test_a_leader_that_fails_just_after_its_clock_stepped_back_is_dated_by_its_e
     assert re.search(r"[1-9]\d* entries dated by an earlier clock", result.stdout), "find a new seed"
 
 
+def test_a_restore_warns_if_the_leader_died_while_it_sent_a_destroyed_register_again() -> None:
+    result = simulate("--backups", "--start", "59092", "--seeds", "1")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_restore_reaches_the_target_or_reports_what_is_available() -> None:
     """Every disk is lost after a run in which the store had faults too."""
     result = simulate("--backups", "--start", "16", "--seeds", "24")

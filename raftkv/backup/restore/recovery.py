@@ -257,14 +257,13 @@ class History(Timeline):
         if self.last_index == 0:
             raise SnapshotMissing("the store holds no snapshot and no log of this cluster")
         replay = replayer.at_index(self.last_index)
+        if self.end_is_unknown and self.catalogue.written_by_format > 1:
+            gone = f"{self.cluster}.log is gone, which says where the log ends"
+            raise NotRestorable(f"{gone}: newer entries may have been there", [replay.moment])
         if self.end_is_unknown:
-            if self.catalogue.written_by_format > 1:
-                raise NotRestorable(
-                    f"{self.cluster}.log is gone, which says where the log ends: newer entries may have been "
-                    "there",
-                    [replay.moment],
-                )
             self._report("the release that wrote this store did not say where the log ends: it ends here")
+        elif self.newest is not None and self.newest.range.head.format > 1 and not self.as_of_ms:
+            self._report("WARNING: the leader had not sent all of its log yet: newer writes may be missing")
         return replay
 
     def _recovered(self, replay: Replay) -> Recovered:

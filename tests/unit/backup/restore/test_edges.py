@@ -14,7 +14,7 @@ from raftkv.backup.layout.ranges import TimeBounds
 from raftkv.backup.restore import tokens
 from raftkv.backup.restore.changes import Changes
 from raftkv.backup.restore.moments import Block, Moment, NotRestorable, index_at
-from raftkv.backup.restore.recovery import History, Target
+from raftkv.backup.restore.recovery import History, Target, recover
 from raftkv.backup.restore.replay import Replayer
 from raftkv.backup.restore.restore_plan import Claim, Records, RestorePlan, make_plan, read_plan
 from raftkv.backup.restore.timeline import Timeline
@@ -302,3 +302,12 @@ def test_a_time_before_a_gap_is_refused_if_the_missing_entries_may_be_earlier(so
 
     with pytest.raises(NotRestorable, match="entries 5 to 6 are not in the store"):
         Timeline(source.store, CLUSTER).index_at(TIME_MS + 3000)
+
+
+@pytest.mark.parametrize(("as_of_ms", "warnings"), [(0, 1), (TIME_MS + 20_000, 0)])
+def test_a_restore_warns_if_the_leader_still_had_a_backlog(source, as_of_ms: int, warnings: int) -> None:
+    source.add(source.begin(1), 5, as_of_ms=as_of_ms)
+    reported: list[str] = []
+
+    assert recover(source.store, Target(), reported.append).machine.applied_index == 5
+    assert sum("newer writes may be missing" in line for line in reported) == warnings
