@@ -20,7 +20,7 @@ EXPECTED_VIOLATIONS = {
     "old-disks-reuse-numbers": "other history",
     "mover-ignores-the-mirror": "recoverability|no progress: waiting for (the alarms to end|small/)",
     "upload-skips-the-mirror": "recoverability",
-    "leader-forgets-the-mirror": "recoverability",
+    "leader-forgets-the-mirror": "recoverability|no progress: .* has lost values",
     "one-node-moves-the-cluster": "store",
     "unreadable-part-is-an-outage": "no progress: waiting for the (alarms to end|repairs)",
     "full-store-frees-nothing": r"no progress: waiting for \S+ to free space",

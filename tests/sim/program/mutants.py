@@ -196,9 +196,9 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(
                 locks._Waiter,
                 "_wait_for",
-                "self._client.waited(",
+                "watch = self._watch(predecessor, Deadline(next_duty_at))",
                 "await service.read_barrier(LINEARIZABLE, deadline=self._request.step_deadline(1)); "
-                "self._client.waited(",
+                "watch = self._watch(predecessor, Deadline(min(next_duty_at, began + RECHECK_S)))",
             ),
             Edit(locks._Removal, "_ended", "retries = self._retries", "retries = False"),
         ),
