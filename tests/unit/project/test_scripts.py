@@ -8,9 +8,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 SCRIPTS = Path(__file__).parents[3] / "scripts"
 
 
+@pytest.mark.slow  # In a fresh clone, it installs the packages for development.
 def test_a_script_finds_its_packages_under_the_system_python() -> None:
     python = Path(sys.base_prefix) / "bin" / "python3"
     result = subprocess.run(
