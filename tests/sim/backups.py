@@ -451,6 +451,8 @@ class BackupWorld(World):
             # and the restore must say so.
             is_half_repaired = f"{CLUSTER}.log" in self.damaged and "writes may be missing" in str(reported)
             self._require(index >= self.claimed or is_half_repaired, f"latest is {index}")
+            if index < self.claimed:
+                self.counts["restores of a half-repaired log"] += 1
         last = self.invariants.last_committed
         for _ in range(RESTORES):
             index = rng.randint(FOUNDED_INDEX + 1, last) if last > FOUNDED_INDEX else last

@@ -71,6 +71,7 @@ def test_a_restore_warns_if_the_leader_died_while_it_sent_a_destroyed_register_a
     result = simulate("--backups", "--start", "59092", "--seeds", "1")
 
     assert result.returncode == 0, result.stdout + result.stderr
+    assert "1 restores of a half-repaired log" in result.stdout, "find a new seed"
 
 
 def test_restore_reaches_the_target_or_reports_what_is_available() -> None:
