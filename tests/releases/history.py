@@ -52,6 +52,7 @@ RELEASES = (
     Release("0.2.0", "347a8e21", level=5),
     Release("0.3.0", "a7144801", level=6),
     Release("0.4.0", "3a30fc97", level=7),
+    Release("0.5.0", "b12c6996", level=8),
 )
 
 

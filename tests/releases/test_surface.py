@@ -73,6 +73,7 @@ DELIBERATE = {
     ],
     "a7144801": [ATTEMPTS, JSON_VALUES],
     "3a30fc97": [JSON_VALUES],
+    "b12c6996": [],
 }
 
 
