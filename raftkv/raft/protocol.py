@@ -19,7 +19,7 @@ from __future__ import annotations
 from raftkv.errors import ReleaseTooOld
 from raftkv.model import Membership
 
-PROTOCOL = 8
+PROTOCOL = 9
 PROTOCOL_MIN = 1  # at most the previous release's protocol, so that a rolling upgrade is possible
 
 
