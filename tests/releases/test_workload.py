@@ -36,13 +36,14 @@ CORRECTED: dict[str, list[str]] = {
 }
 # What the workload does not reach, and why. The tests below require everything else of the latest release.
 UNREACHED_ROUTES = {"POST /v1/cluster/members/{id}/promote": "It needs a fourth node."}
+UNREACHED_HEADERS = {"Raftkv-Predecessors": "It needs a restored cluster."}
 UNPROVOKED = {
     "They need a race.": "change_in_flight draining in_flight leader_changed overloaded result_unavailable "
     "transfer_failed",
     "They need a fault of the machine or the store.": "disk_space_low internal memory_low not_audited "
     "snapshot_damaged store_unavailable value_lost",
     "They need much data or time.": "idempotency_expired request_timeout too_many_leases too_many_roles "
-    "too_many_tokens value_not_inline",
+    "too_many_quotas too_many_tokens value_not_inline",
     "The workload's HTTP client can't send this.": "http_version",
 }
 # A busy machine must cause neither an election nor a timeout.
@@ -164,7 +165,7 @@ def test_every_parameter_and_header_is_used(observed: list[dict[str, Any]]) -> N
                 missing.add(name)
         for response in operation["responses"].values():
             missing |= {header for header in response["headers"] if header.lower() not in received}
-    assert not missing
+    assert missing == set(UNREACHED_HEADERS)
 
 
 def test_every_error_code_is_provoked(observed: list[dict[str, Any]]) -> None:

@@ -198,6 +198,17 @@ context remove other
 context use other
 head member list
 head token list
+quota set c/ --bytes 1MiB --keys 1
+kv put c/beyond no
+quota list
+quota set c/ --keys 1000 -o json
+quota list -o json
+quota delete c/
+quota delete c/
+usage c/ --only prefixes
+usage c/ --only prefixes -o json
+kv history c/a
+kv history c/a -o json
 head lease list
 member remove n9
 member promote n9

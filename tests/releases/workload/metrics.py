@@ -19,7 +19,7 @@ Series = dict[str, tuple[str, float]]  # from a name with its labels to the metr
 
 # A series must be equal unless it matches one of these patterns. The first match counts.
 # These come and go, or have random labels.
-PASSING = re.compile(r"_info|_by_cause|_gc_coll|restorable_since|peer_round_trip|peer_contact.*n3")
+PASSING = re.compile(r"_info|_by_cause|_gc_coll|restorable_since|peer_round_trip|peer_contact.*n3|\{client=")
 # Only the workload calls these routes. Others are also polled, by the setup and by the nodes themselves.
 OWN_ROUTES = re.compile(r"route=/?(v1/(?!status|cluster[,}])|v3|etcd)")
 # Two digits of a Unix time show its unit.

@@ -69,6 +69,9 @@ GET /v1/kv?start=a&end=d/2/x | Accept: application/x-ndjson
 GET /v1/kv?limit=0
 GET /v1/kv?limit=1000000
 GET /v1/kv?prefix=d/&revision=10
+GET /v1/kv?prefix=d/&descending=true&limit=2
+GET /v1/kv?glob=d/*/x
+GET /v1/usage?prefix=d/&depth=2&by=keys
 POST /v1/txn | {"compare": [{"key": "a", "target": "version", "op": "==", "value": 4}],
   "success": [{"put": {"key": "t", "value": "1"}}, {"incr": {"key": "n"}}, {"get": {"key": "t"}},
   {"append": {"key": "a", "value": "?"}}, {"delete": {"key": "d/1"}}, {"get": {"key": "missing"}}]}

@@ -40,6 +40,15 @@ GET /health | Authorization:
 GET /health?serializable=true&exclude=NOSPACE | Authorization:
 GET /version | Authorization:
 
+PUT /v1/quotas/prefix?prefix=full/ | {"keys_max": 1, "bytes_max": 100}
+PUT /v1/kv/full/1 | v
+PUT /v1/kv/full/2 | no
+POST /v1/tokens | {"name": "bounded", "grants": [{"role": "write", "prefix": "full/"}]} | TOKEN=token | ID=id
+PUT /v1/quotas/tokens/$ID | {"leases_max": 0, "watches_max": 0}
+POST /v1/leases | {"ttl": "1d"} | Authorization: Bearer $TOKEN
+GET /v1/quotas
+DELETE /v1/quotas/tokens/$ID
+DELETE /v1/quotas/prefix?prefix=full/
 POST /v1/tokens | {"name": "slow", "grants": [{"role": "read", "prefix": ""}], "rate": 1} | TOKEN=token
 GET /v1/kv/none | Authorization: Bearer $TOKEN | until code rate_limited | only code retryable outcome
 
