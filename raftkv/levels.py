@@ -3,8 +3,8 @@
 Code compares a level with one of these names, never with a number, so a search for a name finds what is kept
 for older members. A command names its level as `since`. The values are stored, and must never change.
 
-Two places have a level. The membership's says what may be sent and logged now. `Machine.level` says under
-which rules an entry is applied, so that replaying an old log gives the old results.
+Compare these names with the membership's level, which says what may be sent and logged now. The state
+machine's `rules_level` says under which rules an entry is applied, and does not rise with the cluster's.
 
 Formats on disk follow the level too: journal frame 2, store 2 and log range 2 from level 2, and store 3 from
 level 4. Snapshots have format 1 (2 with tokens), and from levels 2, 4, 5, 7 and 8 the formats 3 to 7.
@@ -24,7 +24,7 @@ WITH_OWNED_KEYS: Final = 3  # idempotency keys that belong to a token (`kv.idemp
 WITH_ROLES: Final = 4  # roles, and tokens for identities (`kv.tokens`)
 WITH_SHARED_CHUNKS: Final = 4  # snapshots share chunks in the store (`backup.layout.store`)
 
-WITH_ANNOUNCEMENTS: Final = 5  # the log announces the level to the state machine (`Machine.level`)
+WITH_ANNOUNCEMENTS: Final = 5  # the log announces the level to the state machine (`Machine.rules_level`)
 WITH_FORWARDING: Final = 5  # followers forward operations to the leader (`raft.requests.forwarding`)
 WITH_LOGGED_LEASES: Final = 5  # lease renewals are logged (`kv.leases`)
 WITH_LOCK_CLAIMS: Final = 5  # a lock is claimed in one write, which names its request

@@ -50,7 +50,7 @@ class HistoryCut:
             self._drop_half(machine)
 
     def _drop_half(self, machine: Machine) -> None:
-        command = TrimHistory if machine.level >= WITH_LASTING_HISTORY else Compact
+        command = TrimHistory if machine.rules_level >= WITH_LASTING_HISTORY else Compact
         self._state = _State.WRITING
         self._write(command(machine.history.middle_revision()), self._written)
 

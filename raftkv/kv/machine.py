@@ -260,7 +260,7 @@ class Machine:
 
     def add_lease(self, lease: int, ttl_ms: int, *, own: bool = False) -> None:
         """Creates a lease without keys. An `own` lease ends with its last key."""
-        renewed_ms = self.log_time_ms if self.level >= WITH_LOGGED_LEASES else None
+        renewed_ms = self.log_time_ms if self.rules_level >= WITH_LOGGED_LEASES else None
         self.leases.add(lease, ttl_ms, self.applied_index, renewed_ms, own=own)
 
     def add_own_lease(self, ttl_ms: int) -> int:
@@ -327,12 +327,12 @@ class Machine:
         return self._lock_holders.token(lock, self.items, revision=self.revision, keys_max=LOCK_KEYS_MAX)
 
     @property
-    def level(self) -> int:
-        """The protocol level that the log has announced (`BeginTerm`). It is 0 in a cluster whose level is
-        too low for such announcements. `levels.py` names what each level changes.
+    def rules_level(self) -> int:
+        """The level whose rules apply to entries, as `BeginTerm` has announced it. It is 0 before that, so
+        that older entries have the results that the releases which wrote them gave.
 
-        Entries before the announcement are applied by the old rules, as the releases that wrote them did."""
-        return self.open_history.level
+        This is not the cluster's level, which may be higher: see `BeginTerm.cluster_level`."""
+        return self.open_history.rules_level
 
     def lease_end_ms(self, lease: Lease) -> int:
         """Returns the log time before which the lease must not expire. It needs `WITH_LOGGED_LEASES`."""

@@ -156,11 +156,11 @@ def level_of(machine: Machine) -> int:
     if machine.quotas.table.count or machine.leases.charged.counts:
         return WITH_QUOTAS
     if machine.tokens.state != AuthState():  # the newest users, even with data from before level 5
-        return max(machine.level, AuthCommand.since)
+        return max(machine.rules_level, AuthCommand.since)
     if machine.history.window is None:
         return FIRST_LEVEL
-    if machine.level >= WITH_ANNOUNCEMENTS:
-        return machine.level
+    if machine.rules_level >= WITH_ANNOUNCEMENTS:
+        return machine.rules_level
     tokens = machine.tokens
     if tokens.roles or any(
         isinstance(token, IdentityToken) or CreateToken(token).level >= WITH_ROLES for token in tokens

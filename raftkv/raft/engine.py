@@ -621,7 +621,7 @@ class Engine:
         """Applies committed entries. The parts and the node learn of that first, and then the writers."""
         # A follower often gets the commit index together with new entries, so its disk can work while it
         # applies. Either order is safe; clusters at older levels apply first, as their releases did.
-        if self.applier.machine.level >= WITH_ANNOUNCEMENTS and not self.core.is_leader:
+        if self.applier.machine.rules_level >= WITH_ANNOUNCEMENTS and not self.core.is_leader:
             self.syncs.start()
         applied = self.applier.apply_batch()
         if self.applier.has_more:

@@ -181,7 +181,7 @@ class KVService:
     def make_history_last(self) -> None:
         """Asks the cluster, in the background, to keep its history as long as etcd's clients expect."""
         history = self.consensus.machine.open_history
-        if history.lasts or history.level < WITH_LASTING_HISTORY or self._extends_history:
+        if history.lasts or history.rules_level < WITH_LASTING_HISTORY or self._extends_history:
             return
 
         def ended(outcome: object) -> None:

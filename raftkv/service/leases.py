@@ -54,7 +54,7 @@ class Leases:
     @property
     def are_logged(self) -> bool:
         """Whether renewals go through the log."""
-        return self._consensus.machine.level >= WITH_LOGGED_LEASES
+        return self._consensus.machine.rules_level >= WITH_LOGGED_LEASES
 
     def renew_soon(self, lease: int, done: Renewed, *, deadline: Deadline) -> None:
         """Like `renew_all` for one lease, but only if renewals `are_logged`. `done` gets the result or the
@@ -75,7 +75,7 @@ class Leases:
 
         Raises NotLeader if this node can neither renew nor forward, and NoLeader, NotReady, Draining or
         Overloaded."""
-        if self._consensus.machine.level < WITH_LOGGED_LEASES:
+        if self._consensus.machine.rules_level < WITH_LOGGED_LEASES:
             renewed = await self._renew_in_memory(ids, deadline)
             if renewed is not None:
                 return renewed

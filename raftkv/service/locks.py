@@ -325,7 +325,7 @@ class _Waiter:
 def claim_for(service: KVService, request: LockRequest) -> Claim:
     """Returns a claim that every member understands."""
     is_upgraded = (
-        service.machine.level >= WITH_LOCK_CLAIMS and service.leadership.level >= WITH_REPEATABLE_CLAIMS
+        service.machine.rules_level >= WITH_LOCK_CLAIMS and service.leadership.level >= WITH_REPEATABLE_CLAIMS
     )
     return Claim(service, request) if is_upgraded else _OlderClaim(service, request)
 
@@ -496,10 +496,10 @@ class _OlderClaim(Claim):
     @property
     def _retries_removal(self) -> bool:
         """Below level 5, a late removal could hit the claim of a newer request."""
-        return self._service.machine.level >= WITH_LOCK_CLAIMS
+        return self._service.machine.rules_level >= WITH_LOCK_CLAIMS
 
     async def _write(self) -> Result | None:
-        if self._service.machine.level < WITH_LOCK_CLAIMS:
+        if self._service.machine.rules_level < WITH_LOCK_CLAIMS:
             return await self._write_plain_key()
         self._used_lock_command = True
         kind = RepeatableClaim if self._service.leadership.level >= RepeatableClaim.since else ClaimLock

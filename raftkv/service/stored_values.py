@@ -87,7 +87,7 @@ class StoredValues:
         Raises BadRequest, NotReady, StoreUnavailable, or the error of the proposal."""
         if self._store is None:
             raise BadRequest("this node has no store for the values: start it with --snapshots")
-        if not (self._store.ready and self._consensus.machine.level >= WITH_STORED_VALUES):
+        if not (self._store.ready and self._consensus.machine.rules_level >= WITH_STORED_VALUES):
             raise NotReady(
                 "values can move only once every member is upgraded, and the cluster has recorded the store "
                 f"{self._store.url}"
@@ -98,7 +98,7 @@ class StoredValues:
 
     async def turn_off(self, deadline: Deadline) -> None:
         """Starts moving the values back into memory. Raises BadRequest or NoRoom if they don't fit."""
-        if self._consensus.machine.level >= WITH_STORED_VALUES:
+        if self._consensus.machine.rules_level >= WITH_STORED_VALUES:
             self._check_values_fit_in_memory()
             await self.propose(SetValueMode("draining"), deadline)
 
@@ -155,7 +155,7 @@ class StoredValues:
         async def start_once_configured() -> float | None:
             """Polls until the cluster has set the mode. Then it starts the other jobs, and ends."""
             if not consensus.machine.objects.is_configured:
-                if store.enabled and store.ready and consensus.machine.level >= WITH_STORED_VALUES:
+                if store.enabled and store.ready and consensus.machine.rules_level >= WITH_STORED_VALUES:
                     await self._turning_on.attempt(lambda: self.turn_on(deadline_in(PROPOSE_S), initial=True))
                 return POLL_S if store.enabled else RETRY_S
             supervisor.repeat("hold_objects", self.holds.renew)
@@ -226,7 +226,7 @@ class _Announcements:
     async def announce_stores(self) -> float:
         """Announces `--snapshots`, `--mirror` and the retention. Returns the seconds until the next round."""
         store, machine = self._store, self._machine()
-        can_announce = store.level >= NominateStore.since and machine.level >= WITH_STORED_VALUES
+        can_announce = store.level >= NominateStore.since and machine.rules_level >= WITH_STORED_VALUES
         if store.recorded is None or not can_announce:
             return ANNOUNCE_S
         stores = store.stores

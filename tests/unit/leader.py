@@ -60,7 +60,7 @@ class Leader:
         self._local = DirectoryStore.open(directory / "local")
         self._snapshot = None
         self.takes_snapshots = False  # whenever the backup asks for one
-        self.apply(BeginTerm(1000, 1 << 20, 1 << 40, 0, cluster_level=PROTOCOL))
+        self.apply(BeginTerm(1000, 1 << 20, 1 << 40, 0))
         self.apply(SetValueMode("on"))
         self.restart(OLD, **flags)
 

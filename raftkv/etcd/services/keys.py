@@ -193,7 +193,7 @@ async def delete_range(request: Request, message: pb.DeleteRangeRequest) -> pb.D
     """Below level 5, a delete blocks every node's loop until it is done. So a large range is then deleted in
     parts, each with its own revision, unless the request has `prev_kv`."""
     command = delete_of(message)
-    if isinstance(command, DeleteRange) and request.service.machine.level < WITH_UNLIMITED_KEYS:
+    if isinstance(command, DeleteRange) and request.service.machine.rules_level < WITH_UNLIMITED_KEYS:
         command = msgspec.structs.replace(command, limit=RANGE_KEYS_MAX)
     result = await write(request, command)
     parts = 1
@@ -256,7 +256,7 @@ async def compact(request: Request, message: pb.CompactionRequest) -> pb.Compact
         return pb.CompactionResponse(header=header(service))
     if message.revision <= compacted(service.machine):
         is_below_floor = 0 < message.revision <= history.floor
-        if is_below_floor and service.machine.level >= WITH_LASTING_HISTORY:
+        if is_below_floor and service.machine.rules_level >= WITH_LASTING_HISTORY:
             # The command will fail, but the state machine notes the attempt for the alarm `history_cut`.
             with suppress(Compacted):
                 await write(request, Compact(message.revision - 1))

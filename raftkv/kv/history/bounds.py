@@ -95,7 +95,7 @@ class Bounds:
         "gaps",
         "lasts",
         "leases_since_ms",
-        "level",
+        "rules_level",
         "table",
         "window",
     )
@@ -105,7 +105,7 @@ class Bounds:
         self.table = Table()
         self.window: Window | None = None  # None until the log has enabled the history
         self.lasts = False  # the window for etcd's clients is in use
-        self.level = 0  # the protocol level that the log has announced; 0 before the first announcement
+        self.rules_level = 0  # see `Machine.rules_level`
         self.leases_since_ms = 0  # Every lease counts as renewed at this log time, if not later.
         self.floor = 0  # the oldest revision that can be read; it never falls
         self.gaps: tuple[Gap, ...] = ()  # oldest first
@@ -132,11 +132,11 @@ class Bounds:
             self.set_lasting(window)
 
     def set_level(self, level: int, leases_since_ms: int) -> None:
-        self.level, self.leases_since_ms = level, leases_since_ms
+        self.rules_level, self.leases_since_ms = level, leases_since_ms
         self.table.set(_LEVEL, _encode((level, leases_since_ms)))
 
     def restart_leases(self, log_time_ms: int) -> None:
-        self.set_level(self.level, leases_since_ms=log_time_ms)
+        self.set_level(self.rules_level, leases_since_ms=log_time_ms)
 
     @property
     def cluster(self) -> str:
@@ -186,7 +186,7 @@ class Bounds:
 
     def note_compactor(self, revision: int, log_time_ms: int) -> None:
         """Records that a client has asked to compact up to `revision`, whether or not that was possible."""
-        if self.level >= WITH_LASTING_HISTORY:
+        if self.rules_level >= WITH_LASTING_HISTORY:
             last = self._compaction()
             floor = revision if last is None else max(revision, last.floor)
             self.table.set(_COMPACTION, _encode(_Compaction(floor, log_time_ms)))
@@ -260,7 +260,7 @@ class Bounds:
             if lasting is not None:
                 _, self.lasts = msgspec.msgpack.decode(lasting, type=tuple[Window, bool])
             if level is not None:
-                self.level, self.leases_since_ms = msgspec.msgpack.decode(level, type=tuple[int, int])
+                self.rules_level, self.leases_since_ms = msgspec.msgpack.decode(level, type=tuple[int, int])
             self.gaps = () if gaps is None else msgspec.msgpack.decode(gaps, type=tuple[Gap, ...])
         except (struct.error, msgspec.MsgspecError) as error:
             raise ValueError(f"the history's bounds can't be read: {error}") from error

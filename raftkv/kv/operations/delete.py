@@ -135,7 +135,7 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
 
     def _keys_max(self, machine: Machine) -> int:
         """Returns `limit`, lowered if the previous items would not fit into the result."""
-        must_delete_all = self.limit >= ALL_KEYS and machine.level >= WITH_UNLIMITED_KEYS
+        must_delete_all = self.limit >= ALL_KEYS and machine.rules_level >= WITH_UNLIMITED_KEYS
         if must_delete_all or not self.return_previous:
             return self.limit
         fitting = machine.items.read(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX).keys
@@ -152,7 +152,7 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         if self.limit < ALL_KEYS:
             return incoming.range_bytes(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX)
         size = incoming.range_bytes(self.start, self.end, self.limit, None)
-        if incoming.machine.level < WITH_UNLIMITED_KEYS and size >= PREVIOUS_BYTES_MAX:
+        if incoming.machine.rules_level < WITH_UNLIMITED_KEYS and size >= PREVIOUS_BYTES_MAX:
             return TOO_MUCH  # `apply` could stop early, although the whole range was requested.
         return size
 

@@ -50,8 +50,8 @@ class KeepHistory(ClusterOperation, frozen=True, tag="h"):
 class BeginTerm(KeepHistory, frozen=True, tag="H"):
     """Replaces `KeepHistory` from level 5 on. `lasting` is the window for etcd's clients, if that differs.
 
-    `cluster_level` becomes `Machine.level`. Leaders leave it at its default, even in a cluster of a higher
-    level, because no later level has changed the result of an existing command.
+    `cluster_level` becomes `Machine.rules_level`. Leaders leave it at its default, even in a cluster of a
+    higher level, because no later level has changed the result of an existing command.
 
     From level 8 on, `hashes_ranges_in` is the cluster's id: see `Bounds.hashes_ranges`. Earlier releases skip
     that field, so they can still restore the log.
@@ -67,9 +67,11 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
         kept = super().apply(machine, revision)
         history = machine.open_history
         history.set_lasting(self.lasting or Window(self.changes, self.bytes, self.age_ms))
-        if self.cluster_level > history.level:
+        if self.cluster_level > history.rules_level:
             # Renewals were not logged before, so all leases restart when the level first allows that.
-            since_ms = history.leases_since_ms if history.level >= WITH_LOGGED_LEASES else machine.log_time_ms
+            since_ms = (
+                history.leases_since_ms if history.rules_level >= WITH_LOGGED_LEASES else machine.log_time_ms
+            )
             history.set_level(self.cluster_level, since_ms)
         if self.hashes_ranges_in:
             history.hash_ranges_in(self.hashes_ranges_in)
@@ -102,7 +104,7 @@ class Adopt(ClusterOperation, frozen=True, tag="C"):
     def apply(self, machine: Machine, revision: int) -> HistoryKept:
         history, before = machine.open_history, machine.revision
         machine.revision = history.adopt(self.cluster, before, self.point)
-        if history.level >= WITH_LASTING_HISTORY and machine.revision != before:
+        if history.rules_level >= WITH_LASTING_HISTORY and machine.revision != before:
             # The restore may have rolled back renewals, so every lease restarts.
             history.restart_leases(machine.log_time_ms)
         return HistoryKept(history.floor)

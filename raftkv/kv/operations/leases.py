@@ -48,7 +48,7 @@ def refusal(machine: Machine, lease: int) -> LeaseRefused | None:
     entry = leases.get(lease)
     if entry is None:
         return LeaseRefused("missing")
-    is_full = entry.keys >= KEYS_MAX and machine.level < WITH_UNLIMITED_KEYS
+    is_full = entry.keys >= KEYS_MAX and machine.rules_level < WITH_UNLIMITED_KEYS
     return LeaseRefused("too_many") if is_full else None
 
 
@@ -136,7 +136,7 @@ class EndLease(Operation, frozen=True, tag="e"):
         entry = leases.get(self.lease)
         if entry is None or (self.granted and self.granted != entry.granted):
             return LeaseRefused("missing")
-        if self.expired and machine.level >= WITH_LOGGED_LEASES:
+        if self.expired and machine.rules_level >= WITH_LOGGED_LEASES:
             remaining_ms = machine.lease_end_ms(entry) - machine.log_time_ms
             if remaining_ms > 0:  # A renewal was logged after the leader's timer ran out.
                 leases.restart_timer(self.lease, remaining_ms)

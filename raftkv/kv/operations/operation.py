@@ -117,7 +117,7 @@ class Incoming(dict[Key, int]):
             self._range_keys += min(limit, items.count_within(start, end))
         noted = 0 if keys_only else self._noted_within(start, end)
         has_many_keys = self._range_keys > RANGE_KEYS_MAX and limit > 0
-        if has_many_keys and self.machine.level < WITH_UNLIMITED_KEYS:
+        if has_many_keys and self.machine.rules_level < WITH_UNLIMITED_KEYS:
             return TOO_MUCH
         if not has_many_keys or limit <= _MEASURED_KEYS_MAX:  # few enough keys to measure exactly
             keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)

@@ -102,7 +102,7 @@ class Transaction(Operation, frozen=True, tag="t"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> Result:
-        level = machine.level
+        level = machine.rules_level
         if level < WITH_UNLIMITED_KEYS and self.searched(machine) > RANGE_KEYS_MAX:
             return TooMuchToRead("keys", RANGE_KEYS_MAX)
         succeeded = self.holds(machine)
@@ -251,7 +251,7 @@ def bytes_read(command: Operation, machine: Machine) -> int:
     incoming = Incoming(machine)
     if (
         isinstance(command, Transaction)
-        and machine.level >= WITH_UNLIMITED_KEYS
+        and machine.rules_level >= WITH_UNLIMITED_KEYS
         and not command.needs(machine)
     ):
         return command._branch(machine, command.holds(machine)).response_bytes(incoming)

@@ -100,12 +100,12 @@ class Deadlines:
 
     def _current_epoch(self) -> _Epoch:
         history = self._applier.machine.open_history
-        return _Epoch(history.level, history.leases_since_ms)
+        return _Epoch(history.rules_level, history.leases_since_ms)
 
     def _inherited_end(self, lease: Lease) -> float:
         """Returns the end of a lease that was last granted or renewed before `restart`."""
         machine, ttl_s = self._applier.machine, lease.ttl_ms / 1000
-        if machine.level >= WITH_LOGGED_LEASES:
+        if machine.rules_level >= WITH_LOGGED_LEASES:
             logged_s = (
                 machine.lease_end_ms(lease) - self._start.log_time_ms
             ) / 1000  # negative if it is overdue
@@ -159,7 +159,7 @@ class Deadlines:
             if lease.id not in self._ends:  # otherwise it was granted or renewed since
                 self._set(lease.id, self._inherited_end(lease))
         if self._leads:
-            if self._applier.machine.level >= WITH_LOGGED_LEASES:
+            if self._applier.machine.rules_level >= WITH_LOGGED_LEASES:
                 self._checkpoint()
             self._expire_due()
 

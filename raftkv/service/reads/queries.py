@@ -53,7 +53,7 @@ class Queries:
     async def run(self, command: Command, deadline: Deadline, owner: str = "") -> Result:
         """Runs a command that only reads on this node's state, without the log."""
         machine = self._consensus.machine
-        if machine.level < WITH_UNLIMITED_KEYS or command.range_keys(machine) <= RANGE_KEYS_MAX:
+        if machine.rules_level < WITH_UNLIMITED_KEYS or command.range_keys(machine) <= RANGE_KEYS_MAX:
             self._admission.check_response_size(command, bytes_read(command, machine))
             command = await self._with_cold_values(command, deadline, owner)
             machine = self._consensus.machine

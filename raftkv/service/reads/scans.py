@@ -273,7 +273,7 @@ def copy_of_items(machine: Machine) -> Machine:
     """Returns a machine for another thread that has the same items, but no history and no leases."""
     copy = Machine()
     copy.revision = machine.revision
-    copy.open_history.set_level(machine.level, leases_since_ms=0)
+    copy.open_history.set_level(machine.rules_level, leases_since_ms=0)
     copy.items.copy_from(machine.items)
     return copy
 

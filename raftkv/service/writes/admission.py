@@ -205,7 +205,7 @@ class Admission:
         """Raises BadRequest if the command's result may not be that large. etcd has no such limit, so once
         all members allow it, its transactions are bounded only by the memory for writes in flight."""
         is_from_etcd = (
-            type(command) is RangeTransaction and self._consensus.machine.level >= WITH_UNLIMITED_KEYS
+            type(command) is RangeTransaction and self._consensus.machine.rules_level >= WITH_UNLIMITED_KEYS
         )
         limit = self.etcd_response_bytes_max if is_from_etcd else self._response_bytes_max
         if size_bytes > limit:

@@ -254,7 +254,7 @@ class OutcomeExpiry:
         machine = self._consensus.machine
         if (
             self._consensus.leadership.role != "leader"
-            or machine.level < WITH_LOGGED_LEASES
+            or machine.rules_level < WITH_LOGGED_LEASES
             or machine.idempotency.memory_bytes <= min(IGNORED_BYTES_MAX, self._keys.outcome_bytes_max // 4)
         ):
             return

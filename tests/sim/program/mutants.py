@@ -183,7 +183,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(
                 lease_deadlines.Deadlines,
                 "_inherited_end",
-                "if machine.level >= WITH_LOGGED_LEASES:",
+                "if machine.rules_level >= WITH_LOGGED_LEASES:",
                 "if False:",
             ),
         ),

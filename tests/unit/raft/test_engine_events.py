@@ -200,7 +200,7 @@ def test_a_leader_logs_its_first_commands_again_only_when_the_level_changes_them
     )
     solo.engine.maintain_members(lambda name: None, level=WITH_LOGGED_LEASES)
     solo.tick()
-    assert solo.engine.machine.level == WITH_LOGGED_LEASES
+    assert solo.engine.machine.rules_level == WITH_LOGGED_LEASES
     for level in WITH_HASHED_RANGES - 1, WITH_HASHED_RANGES:
         solo.engine.maintain_members(lambda name: None, level=level)
         solo.tick()

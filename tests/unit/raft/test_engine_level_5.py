@@ -148,12 +148,12 @@ def test_lease_ttls_restart_when_the_cluster_reaches_level_5(monkeypatch: pytest
         trio.wait(3)
         write(trio, leader, Put(b"advances the log time", b""))
         assert leader.engine.deadlines.keep(7) == 5_000
-    assert not leader.engine.machine.level
+    assert not leader.engine.machine.rules_level
     leader.engine.maintain_members(lambda name: None, level=5)
     trio.wait(0.1)
     leader = transfer_leadership(trio, leader)
     trio.wait(4.5)
-    assert (leader.engine.machine.level, leader.engine.machine.leases.count) == (5, 1)
+    assert (leader.engine.machine.rules_level, leader.engine.machine.leases.count) == (5, 1)
     trio.wait(1)
     assert not leader.engine.machine.leases.count
 

@@ -18,7 +18,7 @@ class Node:
     """Stands in for consensus, writes and reads. The TTL of a lease equals its id."""
 
     def __init__(self, level: int) -> None:
-        self.machine, self.leadership = SimpleNamespace(level=level), SimpleNamespace(term=1)
+        self.machine, self.leadership = SimpleNamespace(rules_level=level), SimpleNamespace(term=1)
         self.steps, self.error = [], None
         self.during_barrier = lambda: None
         self.leases = Leases(self, self, self)
@@ -61,7 +61,7 @@ async def test_a_renewal_in_memory_is_made_before_its_barrier_and_after_it(
     level_after: int, last_step
 ) -> None:
     node = Node(level=0)
-    node.during_barrier = lambda: setattr(node.machine, "level", level_after)
+    node.during_barrier = lambda: setattr(node.machine, "rules_level", level_after)
     assert await node.leases.renew(1, deadline=10) == 1
     assert node.steps == ["renew", "linearizable", last_step]
 

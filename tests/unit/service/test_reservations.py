@@ -23,7 +23,7 @@ class Service:
         self.machine, self.errors, self.now_ms = Machine(), list(errors), 0
         self.leadership = SimpleNamespace(level=PROTOCOL)
         self.writes = SimpleNamespace(write_own=lambda command, done: self.apply(command))
-        self.apply(BeginTerm(1000, 1 << 20, 1 << 40, 0, cluster_level=PROTOCOL))
+        self.apply(BeginTerm(1000, 1 << 20, 1 << 40, 0))
         self.apply(SetValueMode("on"))
 
     def apply(self, command):

@@ -106,4 +106,4 @@ class NameRetention(ValueCommand, frozen=True, tag="Vz"):
 
 def _has_object_table(machine: Machine) -> bool:
     """The snapshots of older levels have no table of objects, and would lose whatever is stored in it."""
-    return machine.level >= WITH_STORED_VALUES
+    return machine.rules_level >= WITH_STORED_VALUES

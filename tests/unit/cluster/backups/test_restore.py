@@ -23,7 +23,6 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Command, Delete, Put
 from raftkv.kv.operations.values import PutReference, ReserveObject, SetValueMode
 from raftkv.model import Member, Reference
-from raftkv.raft.protocol import PROTOCOL
 from raftkv.values.objects import Objects
 from tests.unit.backup_samples import CLUSTER, TERM, Source, log_time_ms
 
@@ -43,7 +42,7 @@ class Backup:
         self.new_store = BackupStore(DirectoryBucket(directory / "new"))
         self.lines: list[str] = []
         self.last = 1
-        self.append(BeginTerm(1000, 1 << 20, 1 << 40, 0, cluster_level=PROTOCOL))
+        self.append(BeginTerm(1000, 1 << 20, 1 << 40, 0))
 
     def append(self, command: Command):
         """Returns the command's result."""
