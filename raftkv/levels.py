@@ -13,6 +13,7 @@ level 4. Snapshots have format 1 (2 with tokens), and from levels 2, 4, 5, 7 and
 from typing import Final
 
 FIRST_LEVEL: Final = 1
+WITH_RELEASE_0_6: Final = 9  # keeps the level open until its first feature has a name
 
 WITH_HISTORY: Final = 2  # the history of changes (`kv.history`), and the watches that read it
 WITH_LEASES: Final = 2  # leases, and writes that are fenced by one (`kv.leases`)

@@ -8,7 +8,7 @@ Whatever a release adds to the log, to snapshots or to the messages between memb
 mixed cluster writes and sends nothing that its older members cannot read, and until the level is raised, a
 member can be rolled back. Afterwards, both the other members and its own disk reject the older release.
 
-`raftkv/levels.py` lists what each level adds.
+`raftkv/levels.py` lists what each level adds. The highest level there is `PROTOCOL`.
 
 The version in the handshake's greeting (`handshake.VERSION`) is separate. It changes only if two releases
 cannot even negotiate a protocol.
@@ -16,10 +16,11 @@ cannot even negotiate a protocol.
 
 from __future__ import annotations
 
+from raftkv import levels
 from raftkv.errors import ReleaseTooOld
 from raftkv.model import Membership
 
-PROTOCOL = 9
+PROTOCOL: int = max(level for name, level in vars(levels).items() if name.startswith("WITH_"))
 PROTOCOL_MIN = 1  # at most the previous release's protocol, so that a rolling upgrade is possible
 
 

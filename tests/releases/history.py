@@ -126,11 +126,11 @@ def _today() -> Build:
         return Build(ROOT, PROTOCOL)
     commit = _git("rev-parse", "--short=8", f"{name}^{{commit}}").decode().strip()
     text = _git(
-        "grep", "-hE", "^(version|PROTOCOL) = ", commit, "--", "pyproject.toml", "raftkv/*.py"
+        "grep", "-hE", "^(version|PROTOCOL|WITH_.*) = ", commit, "--", "pyproject.toml", "raftkv/*.py"
     ).decode()
     (version,) = re.findall(r'(?m)^version = "(.*)"', text)
-    (level,) = re.findall(r"(?m)^PROTOCOL = (\d+)", text)
-    return checkout(Release(version, commit, int(level)))
+    levels = re.findall(r"(?m)^(?:PROTOCOL|WITH_\w+: Final) = (\d+)", text)  # Old commits lack levels.py.
+    return checkout(Release(version, commit, max(map(int, levels))))
 
 
 TODAY = _today()
