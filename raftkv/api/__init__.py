@@ -6,20 +6,20 @@ here. Consistency and the outcome of writes are the job of `service/`.
 
 **Where to start.**
 
-    pipeline.py       the steps of a request, in a task or on the fast path; and what needs the leader
-    request.py        a request, its key and its body, and the plan that a protocol decodes it to
-    routes/           the native API's routes, and `parameters.py` their query parameters
-    router.py         matches a request to an endpoint of either API
-    admission.py      authenticates the caller, and has the rules for routes and operations
-    authorization.py  applies those rules to a request, its leases and forwarded writes, and audits it
-    ledger.py         what the node holds for each token: connections, watches, waiters and buffers
-    turns.py          estimates which requests are expensive, and makes them wait for their turn
-    scheduler.py      orders those turns, so that expensive requests don't delay cheap ones
-    reads.py          freshness parameters and long polls
-    writes.py         prepares a write: fencing, authorization and the idempotency key
-    leases.py         grants, revokes and lists leases
-    relay/            relays whole requests that need the leader, such as membership changes
-    telemetry/        metrics, the request log, traces and alarms
+    pipeline.py        the steps of a request, in a task or on the fast path; and what needs the leader
+    request.py         a request, its key and its body, and the plan that a protocol decodes it to
+    routes/            the native API's routes, and `parameters.py` their query parameters
+    router.py          matches a request to an endpoint of either API
+    authentication.py  authenticates the caller, and has the rules for routes and operations
+    authorization.py   applies those rules to a request, its leases and forwarded writes, and audits it
+    ledger.py          what the node holds for each token: connections, watches, waiters and buffers
+    turns.py           estimates which requests are expensive, and makes them wait for their turn
+    scheduler.py       orders those turns, so that expensive requests don't delay cheap ones
+    reads.py           freshness parameters and long polls
+    writes.py          prepares a write: fencing, authorization and the idempotency key
+    leases.py          grants, revokes and lists leases
+    relay/             relays whole requests that need the leader, such as membership changes
+    telemetry/         metrics, the request log, traces and alarms
 
 All state here belongs to the node's event loop, so no entry is applied in the middle of a step.
 

@@ -1,4 +1,4 @@
-"""Authorizes what a request does, and records it in the audit log. `admission.py` has the rules.
+"""Authorizes what a request does, and records it in the audit log. `authentication.py` has the rules.
 
 The two belong together, because authorization finds the keys that the audit log names:
 
@@ -25,7 +25,7 @@ from typing import Final
 from raftkv.access.audit import Touched
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Guard
-from raftkv.api.admission import Admission
+from raftkv.api.authentication import Admission
 from raftkv.api.request import Request, guarded_key
 from raftkv.errors import Forbidden
 from raftkv.kv.operations import Command, EndLease, Get, GetRange, Put

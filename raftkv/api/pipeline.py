@@ -1,6 +1,6 @@
 """The one path that every request takes, whatever its protocol.
 
-    authenticate   finds the caller, and counts the request against its rate limit      `admission.py`
+    authenticate   finds the caller, and counts the request against its rate limit      `authentication.py`
     decode         the protocol turns the request into a plan, such as a `Write`        `request.py`
     authorize      the route, then each operation                                       `authorization.py`
     admit          limits on what is in flight, quota, idempotency keys                 `service/`
@@ -46,7 +46,7 @@ from functools import partial
 from typing import Any, Final, Protocol, cast
 
 from raftkv.api import turns, writes
-from raftkv.api.admission import Admission
+from raftkv.api.authentication import Admission
 from raftkv.api.authorization import (
     audit_keys,
     audit_request,

@@ -32,7 +32,7 @@ import msgspec
 from raftkv.access.audit import Touched
 from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.certificates import Certificate
-from raftkv.api.admission import Admission
+from raftkv.api.authentication import Admission
 from raftkv.api.ledger import Ledger, WatchCharge
 from raftkv.api.routes import CONDITION_HEADERS, Effect, Route
 from raftkv.api.scheduler import Scheduler

@@ -22,7 +22,7 @@ from raftkv.access.certificates import Notes
 from raftkv.access.guard import Guard
 from raftkv.access.hasher import Hasher
 from raftkv.access.sign_ins import SignIns
-from raftkv.api.admission import Admission
+from raftkv.api.authentication import Admission
 from raftkv.api.ledger import Ledger
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.router import OtherApi, Router

@@ -116,7 +116,7 @@ class Head:
         self.routing: Routing | None = _if_valid(lambda: route_of(headers))  # None for the endpoint's default
         self.predecessors = headers.get("Raftkv-Predecessors", "")  # clusters that must not serve it
         self.expects_continue = length != 0 and "Expect" in headers
-        self.caller: Caller | None = None  # the owner of its token, set by `api/admission.py`
+        self.caller: Caller | None = None  # the owner of its token, set by `api/authentication.py`
         self.idempotency_key = _if_valid(lambda: parse_idempotency_key(headers))  # None if absent or invalid
         # These cache the results of the `parse_…` methods, so that most requests need no call. They are
         # parsed on demand, because an invalid header is an error only on the routes that use it.
