@@ -7,7 +7,7 @@ Compare these names with the membership's level, which says what may be sent and
 machine's `rules_level` says under which rules an entry is applied, and does not rise with the cluster's.
 
 Formats on disk follow the level too: journal frame 2, store 2 and log range 2 from level 2, and store 3 from
-level 4. Snapshots have format 1 (2 with tokens), and from levels 2, 4, 5, 7 and 8 the formats 3 to 7.
+level 4. Snapshots have format 1 (2 with tokens), and from levels 2, 4, 5, 7, 8 and 9 the formats 3 to 8.
 """
 
 from typing import Final
@@ -54,3 +54,5 @@ WITH_STORE_LIST: Final = 7  # the list of stores, agreed retention, and log patc
 WITH_PREDECESSORS: Final = 8  # a restored cluster names those that it came from (`node.succession`)
 WITH_QUOTAS: Final = 8  # quotas, and grants of leases that name their token (`kv.quotas`)
 WITH_HASHED_RANGES: Final = 8  # the state hash takes a deleted range instead of its keys (`kv.state_hash`)
+WITH_LONG_LIVED_KEYS: Final = 9  # idempotency keys with a lifetime of their own (`kv.long_lived`)
+WITH_EXPIRING_COUNTERS: Final = 9  # `incr` and `append` give a time to live to the key that they create

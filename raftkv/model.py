@@ -74,6 +74,11 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     final: ClassVar[bool] = True  # if False, it is not stored under an idempotency key
     failed: ClassVar[bool] = False  # if True, nothing was written
 
+    @property
+    def is_shortage(self) -> bool:
+        """Whether a limit refused the command, so that it may pass once there is room."""
+        return False
+
 
 class Refused(Result, frozen=True, gc=False):
     """The command was rejected, and nothing has changed."""

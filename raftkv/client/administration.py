@@ -19,7 +19,7 @@ from raftkv.client.responses import Unavailable, integer_of, transient
 from raftkv.client.transport.requests import Mixin, Request, json_request
 
 OPERATION_POLL_SECONDS: Final = 0.1
-_AS_STORED: Final = {"Raftkv-Snapshot-Format": "7"}  # the newest format of this release
+_AS_STORED: Final = {"Raftkv-Snapshot-Format": "8"}  # the newest format of this release
 _VALUES: Final = "/v1/cluster/values"
 _MEMBERS: Final = "/v1/cluster/members"
 

@@ -15,7 +15,7 @@ The parts of the state:
     record.py        what is stored for one key
     history/         recent changes, for watches and reads at past revisions
     leases.py        keys that expire together, and the holders of locks
-    idempotency.py   stored outcomes, so that a retried write is applied once
+    idempotency.py   stored outcomes, so that a retried write is applied once; `long_lived.py` for days
     tokens.py        tokens, users and roles
     quotas.py        limits for a prefix or a token; `usage.py` measures what a prefix holds
     objects.py       the objects in the store that hold values

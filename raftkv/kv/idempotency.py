@@ -1,10 +1,13 @@
 """Stores the outcomes of writes with an idempotency key, so that a retry gets the original result.
 
-There are two kinds of keys:
+There are three kinds of keys:
 
+- A *long-lived* key is kept as long as its request says, and is never a sequence (`long_lived.py`).
 - For `<client>/<n>`, the last 1,024 outcomes of each client are kept, counted from the highest n. They are
   forgotten once the client has written nothing for 120 to 240 s of log time.
 - Any other key is kept for at least 120 s of log time.
+
+The first request under a key decides its kind. A retry finds the outcome whichever lifetime it names.
 
 A key may begin with its owner, a token's id, and a zero byte. So callers can't use up or read each other's
 keys. An outcome without an owner is from before the upgrade to this rule, or before tokens were turned on. It
@@ -16,7 +19,7 @@ that only sends retries is forgotten after 120 s, too.
 A *fingerprint* identifies the request, so that a key which is reused for another request is rejected. A
 *session* is the number under which a client's outcomes are stored.
 
-Four ordered tables hold everything, so that an image of the state machine includes it:
+Four ordered tables hold the other two kinds, so that an image of the state machine includes them:
 
     plain     key                          -> msgpack [queued_ms, fingerprint, result]
     clients   client                       -> session u64 | highest u64 | used_ms u64 | queued_ms u64
@@ -51,7 +54,7 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Generator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import cache
 from typing import Any, Final, NamedTuple, Protocol
@@ -59,6 +62,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 from msgspec.structs import astuple
 
+from raftkv.kv.long_lived import TTL_MS_MAX, LongLivedOutcomes
 from raftkv.kv.record import Items
 from raftkv.kv.table import Table
 from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Item, Reference, Refused, Result
@@ -87,13 +91,31 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
 
+class LongLived(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The fingerprint of a request that says how long its key is kept.
+
+    It takes the digest's place in the log, so that a release before 0.6.0 stops at it. Such a release would
+    skip an additional field, and then apply a late retry a second time while it restores a backup.
+    """
+
+    digest: bytes
+    ttl_ms: int
+
+
+Fingerprint = bytes | LongLived  # The bytes are a digest of the request.
+
+
+def digest_of(fingerprint: Fingerprint) -> bytes:
+    return fingerprint.digest if isinstance(fingerprint, LongLived) else fingerprint
+
+
 class Keyed(Protocol):
     """An idempotency key, and the fingerprint of its request."""
 
     @property
     def key(self) -> bytes: ...
     @property
-    def fingerprint(self) -> bytes: ...
+    def fingerprint(self) -> Fingerprint: ...
 
 
 class Known(NamedTuple):
@@ -109,7 +131,7 @@ class Slot(NamedTuple):
     One is created for every keyed write, and a tuple costs a quarter of a dataclass.
     """
 
-    name: bytes  # the plain key, or the client
+    name: bytes  # the plain or long-lived key, or the client
     n: int | None = None  # the number of the client's request; None for a plain key
     session: int | None = None  # None if the client has none yet
     highest: int = 0  # the highest `n` of the session
@@ -127,24 +149,25 @@ class IdempotencyTable:
     Each row of `plain` and of `clients` has exactly one entry in `queue`, so every outcome expires.
     """
 
-    __slots__ = ("clients", "due_ms", "outcomes", "plain", "queue", "sequence")
+    __slots__ = ("clients", "due_ms", "long_lived", "outcomes", "plain", "queue", "sequence")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         self.plain = Table(changes)
         self.clients = Table(changes)
         self.outcomes = Table(changes)
         self.queue = Table(changes)
+        self.long_lived = LongLivedOutcomes(changes)
         self.sequence = 0  # numbers queue entries and sessions
         self.due_ms = _NEVER  # the log time from which `expire` has work; `_NEVER` if the queue is empty
 
     @property
     def records(self) -> int:
-        """The number of stored outcomes."""
+        """The number of stored outcomes, without the long-lived ones."""
         return self.plain.count + self.outcomes.count
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate of the memory in use."""
+        """An estimate of the memory that the `records` use."""
         tables = (self.plain, self.clients, self.outcomes, self.queue)
         overhead = _RECORD_OVERHEAD_BYTES * (self.records + self.clients.count)
         return sum(table.bytes for table in tables) + overhead
@@ -152,6 +175,7 @@ class IdempotencyTable:
     def load(self, sequence: int) -> None:
         """Restores the counters after the tables were filled from a snapshot. Raises ValueError."""
         self.sequence = sequence
+        self.long_lived.load()
         try:
             self._update_due()
         except (struct.error, msgspec.MsgspecError, TypeError, LookupError) as error:
@@ -160,8 +184,9 @@ class IdempotencyTable:
     def copy_counters(self, other: IdempotencyTable) -> None:
         """Like `load`, for a copy of the other's tables."""
         self.sequence, self.due_ms = other.sequence, other.due_ms
+        self.long_lived.holdings = other.long_lived.holdings.copy()
 
-    def lookup(self, key: bytes, fingerprint: bytes) -> Known | Slot:
+    def lookup(self, key: bytes, fingerprint: Fingerprint) -> Known | Slot:
         """Returns the result if the command must not run, or else the `Slot` for `keep`. Changes nothing."""
         known = self._lookup_exact(key, fingerprint)
         if b"\0" in key and isinstance(known, Slot):
@@ -171,8 +196,13 @@ class IdempotencyTable:
                 return unowned
         return known
 
-    def _lookup_exact(self, key: bytes, fingerprint: bytes) -> Known | Slot:
+    def _lookup_exact(self, key: bytes, fingerprint: Fingerprint) -> Known | Slot:
         """Like `lookup`, without the fallback to an outcome that has no owner."""
+        if not isinstance(fingerprint, bytes):
+            stored = self._row(key)
+            return Slot(key) if stored is None else _replay(_outcome(stored), fingerprint.digest)
+        if self.long_lived.holdings and (stored := self.long_lived.get(key)):
+            return _replay(_outcome(stored), fingerprint)
         match = _CLIENT_KEY.fullmatch(key)
         if match is None:
             stored = self.plain.get(key)
@@ -198,6 +228,8 @@ class IdempotencyTable:
         return None if stored is None else _outcome(stored).fingerprint
 
     def _row(self, key: bytes) -> bytes | None:
+        if stored := self.long_lived.get(key):
+            return stored
         match = _CLIENT_KEY.fullmatch(key)
         if match is None:
             return self.plain.get(key)
@@ -211,8 +243,9 @@ class IdempotencyTable:
     def results_with_references(self) -> Generator[list[Result], None, None]:
         """Yields the results that may refer to values in the store, in batches. The table may change in
         between. Close the generator after use."""
-        with closing(self.plain.view(b"", None)) as plain, closing(self.outcomes.view(b"", None)) as outcomes:
-            for view in (plain, outcomes):
+        tables = (self.plain, self.outcomes, self.long_lived.outcomes)
+        with ExitStack() as stack:
+            for view in [stack.enter_context(closing(table.view())) for table in tables]:
                 while not view.is_over:
                     _, rows = view.read(_SCANNED_AT_ONCE, _SCANNED_BYTES_MAX)
                     if rows:
@@ -223,7 +256,7 @@ class IdempotencyTable:
         match = _CLIENT_KEY.fullmatch(keyed.key)
         return match is None or self.clients.get(match[1]) is None
 
-    def lookup_and_touch(self, key: bytes, fingerprint: bytes, now_ms: int) -> Known | Slot:
+    def lookup_and_touch(self, key: bytes, fingerprint: Fingerprint, now_ms: int) -> Known | Slot:
         """Like `lookup`, for a command from the log. Also records that its client is active."""
         known = self.lookup(key, fingerprint)
         if isinstance(known, Known):  # For a new outcome, `keep` does this.
@@ -240,9 +273,14 @@ class IdempotencyTable:
             session, highest, _, queued_ms = _CLIENT.unpack(header)
             self.clients.set(client, _CLIENT.pack(session, highest, now_ms, queued_ms))
 
-    def keep(self, slot: Slot, fingerprint: bytes, result: Result, now_ms: int) -> None:
+    def keep(self, slot: Slot, fingerprint: Fingerprint, result: Result, now_ms: int) -> None:
         """Stores a command's outcome at the `slot` that `lookup_and_touch` has just returned."""
         name, n, session, highest, queued_ms = slot
+        if not isinstance(fingerprint, bytes):
+            # Otherwise a full quota would go on refusing this request for days after it was raised.
+            ttl_ms = KEEP_MS if result.is_shortage else min(max(fingerprint.ttl_ms, KEEP_MS), TTL_MS_MAX)
+            self.long_lived.add(name, _encode((fingerprint.digest, _to_array(result))), now_ms + ttl_ms)
+            return
         if n is None:
             self.plain.set(name, _encode((now_ms, fingerprint, _to_array(result))))
             self._enqueue(_PLAIN_TAG, name, now_ms)
@@ -328,7 +366,7 @@ def _queued_row(table: Table, key: bytes) -> bytes:
 
 
 def _outcome(row: bytes) -> _Outcome:
-    """Decodes a row of `plain` or of `outcomes`, which end with the same two fields."""
+    """Decodes an outcome of any kind. They all end with the same two fields."""
     *_, fingerprint, result = _decode(row)
     return _Outcome(fingerprint, result)
 

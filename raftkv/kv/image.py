@@ -18,7 +18,7 @@ from raftkv.kv.history import format_5, format_6
 from raftkv.kv.history.format_6 import HistoryView, ItemsView, Sharing
 from raftkv.kv.history.history import History
 from raftkv.kv.table import Table
-from raftkv.levels import WITH_SHARED_RECORDS
+from raftkv.levels import WITH_LONG_LIVED_KEYS, WITH_QUOTAS, WITH_SHARED_RECORDS
 from raftkv.model import Item
 
 PAGE_RECORDS = 1_000  # about 0.3 ms of the loop's time
@@ -41,6 +41,18 @@ class Section(IntEnum):
     OBJECTS = 11
     QUOTAS = 12
     LEASE_OWNERS = 13
+    LONG_LIVED_OUTCOMES = 14
+    LONG_LIVED_DEADLINES = 15
+
+
+# The sections that a state is valid without, and the level that each needs. While one has records, it decides
+# a snapshot's format and a restored cluster's level. A download for an older client leaves it out.
+OPTIONAL_SECTIONS = {
+    Section.QUOTAS: WITH_QUOTAS,
+    Section.LEASE_OWNERS: WITH_QUOTAS,
+    Section.LONG_LIVED_OUTCOMES: WITH_LONG_LIVED_KEYS,
+    Section.LONG_LIVED_DEADLINES: WITH_LONG_LIVED_KEYS,
+}
 
 
 class Layout(Enum):

@@ -360,6 +360,11 @@ class Machine:
         sizes = [table.bytes + _ENCODING_BYTES * table.count for table in self._tables().values()]
         return sum(sizes) + self.open_history.bytes_kept
 
+    @property
+    def sections(self) -> list[Section]:
+        """The sections of a snapshot whose tables have records."""
+        return [section for section, table in self._tables().items() if table.count]
+
     def state(self) -> MachineState:
         """Returns the counters that a snapshot stores beside its pages."""
         return MachineState(
@@ -449,6 +454,8 @@ class Machine:
             Section.OBJECTS: self.objects.table,
             Section.QUOTAS: self.quotas.table,
             Section.LEASE_OWNERS: self.leases.charged.table,
+            Section.LONG_LIVED_OUTCOMES: idempotency.long_lived.outcomes,
+            Section.LONG_LIVED_DEADLINES: idempotency.long_lived.deadlines,
         }
 
 

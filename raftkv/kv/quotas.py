@@ -75,6 +75,10 @@ class BeyondQuota(Refused, frozen=True, gc=False, tag="q!"):
     limit: int
     size: int
 
+    @property
+    def is_shortage(self) -> bool:
+        return True
+
     def error(self) -> OverQuota:
         owner, resource = self.owner, self.resource
         if isinstance(owner, str):

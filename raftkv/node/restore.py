@@ -35,6 +35,7 @@ from raftkv.errors import BadRequest, Fatal
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
 from raftkv.kv.history.bounds import LONG_REVISION
+from raftkv.kv.image import OPTIONAL_SECTIONS
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken
 from raftkv.kv.operations.users import AuthCommand
@@ -45,7 +46,6 @@ from raftkv.levels import (
     WITH_HISTORY,
     WITH_OWNED_KEYS,
     WITH_PREDECESSORS,
-    WITH_QUOTAS,
     WITH_ROLES,
     WITH_SHORT_REVISIONS,
 )
@@ -153,8 +153,8 @@ def membership_of(cluster: str, members: Sequence[Member], level: int = FIRST_LE
 def level_of(machine: Machine) -> int:
     """Returns the lowest protocol level that can read this state. From level 5 on, the state records its
     level. For the data of earlier releases, the features in use tell."""
-    if machine.quotas.table.count or machine.leases.charged.counts:
-        return WITH_QUOTAS
+    if levels := [OPTIONAL_SECTIONS[each] for each in machine.sections if each in OPTIONAL_SECTIONS]:
+        return max(levels)
     if machine.tokens.state != AuthState():  # the newest users, even with data from before level 5
         return max(machine.rules_level, AuthCommand.since)
     if machine.history.window is None:

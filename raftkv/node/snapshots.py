@@ -119,7 +119,7 @@ class Snapshots:
         reader = self._reader()
         stored = await self._executors.call_store(lambda: reader.manifest(name))
         if _needs_conversion(stored, format_max):
-            return (await self._converter.convert(reader, stored)).manifest
+            return (await self._converter.convert(reader, stored, format_max)).manifest
         return stored
 
     async def chunk(self, name: str, number: int, format_max: int) -> tuple[Chunk, bytes]:
@@ -128,7 +128,7 @@ class Snapshots:
         if format_max < NEWEST_FORMAT:
             stored = await self.manifest(name)
             if _needs_conversion(stored, format_max):
-                conversion = await self._converter.convert(reader, stored)
+                conversion = await self._converter.convert(reader, stored, format_max)
                 if number < len(conversion.manifest.chunks):
                     return await self._executors.call_store(lambda: conversion.chunk(number))
         return await self._executors.call_store(lambda: stored_chunk(reader, name, number))
@@ -182,12 +182,12 @@ class _Converter:
         self._kept: deque[Conversion] = deque(maxlen=CONVERSIONS_MAX)
         self._expiry: asyncio.TimerHandle | None = None
 
-    async def convert(self, reader: Reader, stored: Manifest) -> Conversion:
+    async def convert(self, reader: Reader, stored: Manifest, format: int) -> Conversion:
         def work() -> Conversion:
             for conversion in self._kept:
-                if conversion.manifest.id == stored.id:
+                if (conversion.manifest.id, conversion.manifest.format) == (stored.id, format):
                     return conversion
-            self._kept.append(Conversion(reader, stored))
+            self._kept.append(Conversion(reader, stored, format))
             return self._kept[-1]
 
         try:

@@ -18,8 +18,8 @@ wherever they have equal records, even if records before them were added or dele
 chunk only once. A reader accepts any chunk boundaries.
 
 Sections are in the order of their numbers. A recently written record belongs to two of them: the items and
-the history. Format 6 stores such a *shared* record only in the history. Format 7 adds the sections of
-quotas, and is written only if they have records. `older_formats.py` lists the other formats.
+the history. Format 6 stores such a *shared* record only in the history. Formats 7 and 8 add the optional
+sections of levels 8 and 9, and are written only if those have records. `older_formats.py` lists the others.
 
 The manifest has the sha256 of each stored chunk, and one of all raw bytes in order. Nodes at the same index
 produce the same raw bytes if their `cutting` and `format` agree, so they can compare this hash.
@@ -48,14 +48,18 @@ import msgspec
 import zstandard
 
 from raftkv.errors import SnapshotDamaged, SnapshotTooNew
-from raftkv.kv.image import Layout, MachineState, Page, Section
+from raftkv.kv.image import OPTIONAL_SECTIONS, Layout, MachineState, Page, Section
+from raftkv.levels import WITH_LONG_LIVED_KEYS, WITH_QUOTAS
 from raftkv.model import Membership
 from raftkv.snapshot.older_formats import FIRST_FORMAT
 
 FORMAT_WITH_SHARED_RECORDS: Final = 6
 FORMAT_WITH_QUOTAS: Final = 7
-FORMATS: Final = range(FIRST_FORMAT, FORMAT_WITH_QUOTAS + 1)
-QUOTA_SECTIONS: Final = (Section.QUOTAS, Section.LEASE_OWNERS)
+FORMAT_WITH_LONG_LIVED_KEYS: Final = 8
+FORMATS: Final = range(FIRST_FORMAT, FORMAT_WITH_LONG_LIVED_KEYS + 1)
+_FORMAT_OF_LEVEL: Final = {WITH_QUOTAS: FORMAT_WITH_QUOTAS, WITH_LONG_LIVED_KEYS: FORMAT_WITH_LONG_LIVED_KEYS}
+# The first format that has each optional section.
+SECTION_FORMATS: Final = {section: _FORMAT_OF_LEVEL[level] for section, level in OPTIONAL_SECTIONS.items()}
 CHUNK_RAW_BYTES: Final = 1 << 20  # the average size of a chunk
 CUTTING: Final = 2  # the version of the rule for chunk and page boundaries that `chunk_ends` implements
 CHUNK_AVERAGES_MAX: Final = 4  # a chunk is closed at this multiple of the average

@@ -1,14 +1,15 @@
-"""Converts a snapshot from format 6 or 7 to format 5, for the downloads of older clients. Everything blocks.
+"""Converts a snapshot to an older format, for the downloads of older clients. Everything blocks.
 
-In format 6, the items leave out the records that they share with the history (`kv/history/format_6.py`). The
-conversion fills those in, and encodes the history in the older way. It leaves out the quotas, because a
-client that met them would reject the whole backup. All other pages stay as they are.
+It leaves out the sections that the older format lacks, because a client that met them would reject the whole
+backup. From format 6 on, the items leave out the records that they share with the history
+(`kv/history/format_6.py`). A conversion to format 5 fills those in, and encodes the history in the older way.
+All other pages stay as they are.
 
 A node has no room for a second copy of its state, in memory or on disk. So the snapshot is converted once to
 compute the manifest, and each chunk again when it is requested. Only the shared records stay in memory.
 
 The result has as many chunks as the original, because a client may take that number from `/v1/snapshots/ID`.
-Only if the last ones held nothing but quotas may it have fewer.
+Only if the last ones held nothing but omitted sections may it have fewer.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from raftkv.kv.image import Page, Section
 from raftkv.kv.record import Key, Record
 from raftkv.snapshot.codec import (
     PAGE_BYTES,
-    QUOTA_SECTIONS,
+    SECTION_FORMATS,
     Chunk,
     Manifest,
     chunk_name,
@@ -58,15 +59,17 @@ class _Span(NamedTuple):
 
 
 class Conversion:
-    """A snapshot as it would be in format 5: its `manifest`, and each `chunk` on request.
+    """A snapshot in an older `format`, at least 5: its `manifest`, and each `chunk` on request.
 
     The constructor and `chunk` raise SnapshotMissing and SnapshotDamaged. Threads may share a conversion.
     """
 
-    def __init__(self, store: Reader, original: Manifest) -> None:
+    def __init__(self, store: Reader, original: Manifest, format: int = FORMAT_WITH_RENEWALS) -> None:
         self._store = store
         self._original = original
-        self._shared = self._shared_records()
+        self._format = format
+        self._keeps_layout = format > FORMAT_WITH_RENEWALS
+        self._shared = {} if self._keeps_layout else self._shared_records()
         self._spans: list[_Span] = []  # one for each converted chunk
         chunks: list[Chunk] = []
         digest = hashlib.sha256()
@@ -78,9 +81,9 @@ class Conversion:
             self._spans.append(_Span(start, len(pages)))
         self.manifest = replace(
             original,
-            format=FORMAT_WITH_RENEWALS,
+            format=format,
             cutting=_CUTTING,
-            shared_bytes=UNSET,
+            shared_bytes=original.shared_bytes if self._keeps_layout else UNSET,
             chunks=tuple(chunks),
             bytes=sum(chunk.bytes for chunk in chunks),
             raw_bytes=sum(chunk.raw_bytes for chunk in chunks),
@@ -136,14 +139,18 @@ class Conversion:
                     yield place, encode_page(page)
 
     def _convert(self, page: Page) -> Iterator[Page]:
-        if page.section is Section.HISTORY:
+        if SECTION_FORMATS.get(page.section, 0) > self._format:
+            return
+        if self._keeps_layout:
+            yield page
+        elif page.section is Section.HISTORY:
             # `decode` yields only old records that must be stored. With the snapshot's revision as the floor,
             # `encode` leaves none of them out.
             pairs = format_5.encode(format_6.decode(page.keys, page.records), self._original.revision)
             yield Page(page.section, *zip(*pairs, strict=True))
         elif page.section is Section.ITEMS and not all(page.records):
             yield from self._filled(page)
-        elif page.section not in QUOTA_SECTIONS:
+        else:
             yield page
 
     def _filled(self, page: Page) -> Iterator[Page]:

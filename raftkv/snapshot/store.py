@@ -30,11 +30,10 @@ from raftkv.snapshot.codec import (
     CHUNK_AVERAGES_MAX,
     CHUNK_RAW_BYTES,
     CUTTING,
-    FORMAT_WITH_QUOTAS,
     FORMAT_WITH_SHARED_RECORDS,
     PAGE_BYTES,
     PAGE_RECORDS,
-    QUOTA_SECTIONS,
+    SECTION_FORMATS,
     Chunk,
     Manifest,
     chunk_ends,
@@ -202,8 +201,8 @@ class SnapshotWriter:
         begun = self._ensure_begun()
         manifest = self._manifest(begun)
         if self._sharing is not None:
-            has_quotas = any(self._counts[section] for section in QUOTA_SECTIONS)
-            manifest = _with_sharing(manifest, self._sharing, has_quotas=has_quotas)
+            needed = [first for section, first in SECTION_FORMATS.items() if self._counts[section]]
+            manifest = _with_sharing(manifest, self._sharing, max(needed, default=FORMAT_WITH_SHARED_RECORDS))
         begun.publication.commit(manifest)
         return manifest
 
@@ -334,13 +333,13 @@ class _Cutter:
         self._keys, self._records, self._page_bytes = [], [], 0
 
 
-def _with_sharing(manifest: Manifest, sharing: Sharing, *, has_quotas: bool) -> Manifest:
+def _with_sharing(manifest: Manifest, sharing: Sharing, format: int) -> Manifest:
     """Accounts for the records that the items have left to the history. Raises HistoryDisagrees."""
     if sharing.left_out != sharing.supplied:  # The journal must not give way to a snapshot that lacks data.
         raise HistoryDisagrees("the keys and their history disagree; the next snapshot holds both in full")
     return replace(
         manifest,
-        format=FORMAT_WITH_QUOTAS if has_quotas else FORMAT_WITH_SHARED_RECORDS,
+        format=format,
         data_bytes=manifest.data_bytes + sharing.left_out.bytes,
         shared_bytes=sharing.left_out.bytes,
     )

@@ -14,6 +14,7 @@ needs, and how much it can grow the data.
     tokens.py       create and remove tokens and roles
     users.py        users, key ranges and `auth enable`, for etcd's API
     quotas.py       set and remove the quotas of prefixes and tokens
+    outcomes.py     expire the outcomes of long-lived idempotency keys
     history.py      configure and compact the history
     values/         move values into the store and back, and collect its garbage
     forwarded.py    marks the commands that a follower has forwarded
@@ -34,6 +35,7 @@ from raftkv.kv.operations.increment import Increment
 from raftkv.kv.operations.leases import EndLease, GrantLease, GrantOwnedLease, RenewLeases
 from raftkv.kv.operations.locks import AbandonLock, ClaimLock, OwnedClaim, ReleaseLock, RepeatableClaim
 from raftkv.kv.operations.operation import Condition, Idempotency
+from raftkv.kv.operations.outcomes import ExpireOutcomes
 from raftkv.kv.operations.put import LeasedPut, Put
 from raftkv.kv.operations.quotas import SetPrefixQuota, SetTokenQuota
 from raftkv.kv.operations.tokens import (
@@ -65,6 +67,7 @@ __all__ = [
     "DeleteRange",
     "DeleteRole",
     "EndLease",
+    "ExpireOutcomes",
     "Fenced",
     "Forwarded",
     "Get",
@@ -125,6 +128,7 @@ Command = (
     | MakeHistoryLast
     | Adopt
     | Compact
+    | ExpireOutcomes
     | Forwarded
     | ValueCommands
 )

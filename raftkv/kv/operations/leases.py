@@ -39,6 +39,10 @@ class LeaseRefused(Refused, frozen=True, gc=False, tag="l!"):
 
     reason: Literal["missing", "exists", "too_many"]
 
+    @property
+    def is_shortage(self) -> bool:
+        return self.reason == "too_many"
+
 
 def refusal(machine: Machine, lease: int) -> LeaseRefused | None:
     """Returns the reason why no key can be attached to the lease, if any. 0 stands for a new lease."""

@@ -22,6 +22,7 @@ from typing import Any, ClassVar, Final, Literal, Protocol, Self
 import msgspec
 
 from raftkv.kv import record
+from raftkv.kv.idempotency import Fingerprint
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.quotas import WriteRefused
@@ -148,10 +149,10 @@ class Settings(Protocol):
 
 
 class Idempotency(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """`key` is the client's idempotency key, and `fingerprint` is a 16-byte digest of its request."""
+    """`key` is the client's idempotency key, and `fingerprint` identifies its request."""
 
     key: bytes
-    fingerprint: bytes
+    fingerprint: Fingerprint
 
 
 class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=False):

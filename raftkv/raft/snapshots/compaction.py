@@ -378,7 +378,8 @@ class SnapshotSchedule:
     def state_bytes(self) -> int:
         """Roughly the size of a snapshot before compression."""
         machine = self._applier.machine
-        return machine.items.bytes + machine.open_history.bytes_kept + machine.idempotency.memory_bytes
+        outcome_bytes = machine.idempotency.memory_bytes + machine.idempotency.long_lived.memory_bytes
+        return machine.items.bytes + machine.open_history.bytes_kept + outcome_bytes
 
     @property
     def _scale(self) -> float:
