@@ -32,6 +32,7 @@ error's `outcome` says whether the write may have been applied.
     retry.py           decides whether a request may be sent again              PURE
     responses.py       the results and errors, and their parsing                PURE
     encoding.py        converts keys and values to and from JSON                PURE
+    durations.py       converts a `timedelta` to the unit of its argument       PURE
     environment.py     finds the endpoints, the token and the certificates
     compat.py          lists the earlier behaviours that `RAFTKV_COMPAT` brings back
 

@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from datetime import timedelta
 from typing import Any, Final
 from urllib.parse import quote
 
 from yarl import URL
 
+from raftkv.client.durations import Duration, seconds, seconds_text, whole_seconds
 from raftkv.client.encoding import Json
 from raftkv.client.responses import Unavailable, integer_of, transient
-from raftkv.client.transport.requests import Mixin, Request, json_request
+from raftkv.client.transport.requests import TIMEOUT_SECONDS_MIN, Mixin, Request, json_request
 
 OPERATION_POLL_SECONDS: Final = 0.1
 _AS_STORED: Final = {"Raftkv-Snapshot-Format": "8"}  # the newest format of this release
@@ -27,7 +29,7 @@ _MEMBERS: Final = "/v1/cluster/members"
 class Administration(Mixin):
     """The methods of `Client` for operators."""
 
-    async def status(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
+    async def status(self, endpoint: str | None = None, *, timeout_s: Duration | None = None) -> Json:
         """Returns the state of one node, in the format of `GET /v1/status`.
 
         >>> (await client.status())["role"]
@@ -38,7 +40,7 @@ class Administration(Mixin):
         """
         return await self._get_document("/v1/status", endpoint, timeout_s=timeout_s)
 
-    async def cluster(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
+    async def cluster(self, endpoint: str | None = None, *, timeout_s: Duration | None = None) -> Json:
         """Returns the members and the quorum, in the format of `GET /v1/cluster`.
 
         >>> [member["name"] for member in (await client.cluster())["members"]]
@@ -46,7 +48,7 @@ class Administration(Mixin):
         """
         return await self._get_document("/v1/cluster", endpoint, timeout_s=timeout_s)
 
-    async def limits(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
+    async def limits(self, endpoint: str | None = None, *, timeout_s: Duration | None = None) -> Json:
         """Returns each limit and the flag that sets it, in the format of `GET /v1/limits`.
 
         >>> {limit["name"]: limit["value"] for limit in (await client.limits())["limits"]}["value_bytes_max"]
@@ -54,25 +56,27 @@ class Administration(Mixin):
         """
         return await self._get_document("/v1/limits", endpoint, timeout_s=timeout_s)
 
-    async def metrics(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> str:
+    async def metrics(self, endpoint: str | None = None, *, timeout_s: Duration | None = None) -> str:
         """Returns the metrics of a node in Prometheus's text format.
 
         >>> print(await client.metrics("http://127.0.0.1:8400"))
         """
         return (await self._requests.read("/metrics", only=endpoint, timeout_s=timeout_s)).body.decode()
 
-    async def check_ready(self, endpoint: str, *, timeout_s: float) -> None:
+    async def check_ready(self, endpoint: str, *, timeout_s: Duration) -> None:
         """Raises ClientError unless the node can serve a linearizable read within `timeout_s`.
 
         >>> await client.check_ready("http://127.0.0.1:8400", timeout_s=5)
         """
-        query = {"timeout": f"{max(1, int(timeout_s * 1000))}ms"}
+        query = {"timeout": seconds_text(max(TIMEOUT_SECONDS_MIN, seconds(timeout_s)))}
         await self._requests.read("/readyz", query, only=endpoint, timeout_s=timeout_s)
 
-    async def _get_document(self, path: str, endpoint: str | None = None, *, timeout_s: float | None) -> Json:
+    async def _get_document(
+        self, path: str, endpoint: str | None = None, *, timeout_s: Duration | None
+    ) -> Json:
         return (await self._requests.read(path, only=endpoint, timeout_s=timeout_s)).json()
 
-    async def values_in_store(self, *, timeout_s: float | None = None) -> Json:
+    async def values_in_store(self, *, timeout_s: Duration | None = None) -> Json:
         """Returns whether the cluster keeps values in the store, in the format of `GET /v1/cluster/values`.
 
         >>> (await client.values_in_store())["mode"]
@@ -80,7 +84,7 @@ class Administration(Mixin):
         """
         return await self._get_document(_VALUES, timeout_s=timeout_s)
 
-    async def set_values_in_store(self, in_store: bool, *, timeout_s: float | None = None) -> Json:
+    async def set_values_in_store(self, in_store: bool, *, timeout_s: Duration | None = None) -> Json:
         """Turns values in the store on or off. While they move back into memory, the mode is "draining".
         Raises ClientError if they would not fit there.
 
@@ -98,7 +102,7 @@ class Administration(Mixin):
         client_url: str,
         auto_promote: bool = False,
         dry_run: bool = False,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Json:
         """Adds a learner. Start its node with --join. With `auto_promote` it becomes a voter once it has
         caught up.
@@ -115,7 +119,7 @@ class Administration(Mixin):
         )
 
     async def remove_member(
-        self, name: str, *, dry_run: bool = False, timeout_s: float | None = None
+        self, name: str, *, dry_run: bool = False, timeout_s: Duration | None = None
     ) -> Json:
         """Removes a member. A leader transfers leadership first. Raises NotFound.
 
@@ -125,7 +129,7 @@ class Administration(Mixin):
         return await self._write_once(Request("DELETE", path, _dry_run_query(dry_run)), timeout_s)
 
     async def promote_member(
-        self, name: str, *, dry_run: bool = False, timeout_s: float | None = None
+        self, name: str, *, dry_run: bool = False, timeout_s: Duration | None = None
     ) -> Json:
         """Promotes a learner to a voter, waiting up to `timeout_s` for it to catch up. Raises NotFound.
 
@@ -134,10 +138,10 @@ class Administration(Mixin):
         path = f"{_MEMBERS}/{quote(name, safe='')}/promote"
         return await self._write_once(Request("POST", path, _dry_run_query(dry_run)), timeout_s)
 
-    async def _write_once(self, request: Request, timeout_s: float | None) -> Json:
+    async def _write_once(self, request: Request, timeout_s: Duration | None) -> Json:
         return (await self._requests.write_once(request, self._requests.deadline(timeout_s))).json()
 
-    async def transfer_leadership(self, to: str | None = None, *, timeout_s: float | None = None) -> Json:
+    async def transfer_leadership(self, to: str | None = None, *, timeout_s: Duration | None = None) -> Json:
         """Transfers leadership to `to`, by default the member with the most complete log. Returns the new
         leader. Raises NotFound if there is no such member, and ClientError if the transfer fails.
 
@@ -152,9 +156,9 @@ class Administration(Mixin):
         grants: Iterable[tuple[str, str] | str],
         *,
         rate: int = 0,
-        expires_in_s: int = 0,
+        expires_in_s: int | timedelta = 0,
         identity: tuple[str, str] | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Json:
         """Creates a token. Save `token` from the result: the cluster can't show it again.
 
@@ -179,21 +183,21 @@ class Administration(Mixin):
             "name": name,
             "grants": [_grant(each) for each in grants],
             "rate": rate,
-            "expires_in_seconds": expires_in_s,
+            "expires_in_seconds": whole_seconds(expires_in_s),
         }
         if identity is not None:
             issuer, subject = identity
             document["identity"] = {"issuer": issuer, "subject": subject}
         return await self._write_once(json_request("POST", "/v1/tokens", document), timeout_s)
 
-    async def tokens(self, *, timeout_s: float | None = None) -> Sequence[Json]:
+    async def tokens(self, *, timeout_s: Duration | None = None) -> Sequence[Json]:
         """Returns the tokens that this client may administer, without their secrets.
 
         >>> [token["name"] for token in await client.tokens()]
         """
         return tuple((await self._get_document("/v1/tokens", timeout_s=timeout_s)).get("tokens", ()))
 
-    async def revoke_token(self, name: str, *, timeout_s: float | None = None) -> int:
+    async def revoke_token(self, name: str, *, timeout_s: Duration | None = None) -> int:
         """Revokes the token with this id. Returns the revision from which it is invalid. Raises NotFound.
 
         >>> await client.revoke_token("5f0d4c7a91b2e836")
@@ -201,7 +205,7 @@ class Administration(Mixin):
         request = Request("DELETE", f"/v1/tokens/{quote(name, safe='')}")
         return integer_of((await self._requests.write(request, timeout_s=timeout_s)).json(), "revision")
 
-    async def roles(self, *, timeout_s: float | None = None) -> Sequence[Json]:
+    async def roles(self, *, timeout_s: Duration | None = None) -> Sequence[Json]:
         """Returns the roles that administrators have defined.
 
         >>> [role["name"] for role in await client.roles()]
@@ -209,7 +213,7 @@ class Administration(Mixin):
         return tuple((await self._get_document("/v1/roles", timeout_s=timeout_s)).get("roles", ()))
 
     async def set_role(
-        self, name: str, grants: Iterable[tuple[str, str] | str], *, timeout_s: float | None = None
+        self, name: str, grants: Iterable[tuple[str, str] | str], *, timeout_s: Duration | None = None
     ) -> int:
         """Defines a role, or changes it for every token that has it. Returns the revision. `grants` are those
         of `create_token`.
@@ -221,7 +225,7 @@ class Administration(Mixin):
         )
         return integer_of((await self._requests.write(request, timeout_s=timeout_s)).json(), "revision")
 
-    async def delete_role(self, name: str, *, timeout_s: float | None = None) -> int:
+    async def delete_role(self, name: str, *, timeout_s: Duration | None = None) -> int:
         """Deletes a role. Tokens that have it lose what it permits. Returns the revision. Raises NotFound.
 
         >>> await client.delete_role("on-call")
@@ -230,7 +234,7 @@ class Administration(Mixin):
         return integer_of((await self._requests.write(request, timeout_s=timeout_s)).json(), "revision")
 
     async def snapshots(
-        self, endpoint: str | None = None, *, timeout_s: float | None = None
+        self, endpoint: str | None = None, *, timeout_s: Duration | None = None
     ) -> Sequence[Json]:
         """Returns the snapshots in the store, in the format of `GET /v1/snapshots`.
 
@@ -241,7 +245,7 @@ class Administration(Mixin):
         )
 
     async def snapshot(
-        self, name: str, endpoint: str | None = None, *, timeout_s: float | None = None
+        self, name: str, endpoint: str | None = None, *, timeout_s: Duration | None = None
     ) -> Json:
         """Returns the details from a snapshot's manifest. Raises NotFound.
 
@@ -256,7 +260,7 @@ class Administration(Mixin):
         self,
         endpoint: str | None = None,
         *,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
         on_progress: Callable[[float], None] | None = None,
     ) -> Json:
         """Creates a snapshot. Returns when it is on disk, and also in the shared store if there is one.
@@ -268,7 +272,7 @@ class Administration(Mixin):
         """
         return await self._operation("/v1/snapshots", endpoint, timeout_s, on_progress)
 
-    async def start_snapshot(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
+    async def start_snapshot(self, endpoint: str | None = None, *, timeout_s: Duration | None = None) -> Json:
         """Starts a snapshot and returns the operation without waiting for it to finish.
 
         >>> (await client.start_snapshot())["state"]
@@ -282,7 +286,7 @@ class Administration(Mixin):
         name: str,
         endpoint: str | None = None,
         *,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
         on_progress: Callable[[float], None] | None = None,
     ) -> Json:
         """Makes a node read a snapshot and check all its hashes. Returns the result. `on_progress` is as for
@@ -297,7 +301,7 @@ class Administration(Mixin):
         )
 
     async def delete_snapshot(
-        self, name: str, endpoint: str | None = None, *, timeout_s: float | None = None
+        self, name: str, endpoint: str | None = None, *, timeout_s: Duration | None = None
     ) -> None:
         """Deletes a snapshot. Raises NotFound.
 
@@ -308,7 +312,7 @@ class Administration(Mixin):
         await self._requests.send(request, self._requests.deadline(timeout_s), only=endpoint)
 
     async def snapshot_manifest(
-        self, name: str, endpoint: str | None = None, *, timeout_s: float | None = None
+        self, name: str, endpoint: str | None = None, *, timeout_s: Duration | None = None
     ) -> bytes:
         """Returns a snapshot's manifest exactly as stored. Raises NotFound.
 
@@ -319,7 +323,7 @@ class Administration(Mixin):
         return (await self._requests.read(path, headers=_AS_STORED, only=endpoint, timeout_s=timeout_s)).body
 
     async def snapshot_chunk(
-        self, name: str, number: int, endpoint: str | None = None, *, timeout_s: float | None = None
+        self, name: str, number: int, endpoint: str | None = None, *, timeout_s: Duration | None = None
     ) -> bytes:
         """Returns one chunk of a snapshot exactly as stored. The manifest has its SHA-256. Raises NotFound.
 
@@ -333,7 +337,7 @@ class Administration(Mixin):
         self,
         path: str,
         endpoint: str | None,
-        timeout_s: float | None,
+        timeout_s: Duration | None,
         on_progress: Callable[[float], None] | None = None,
     ) -> Json:
         """Starts a long-running operation and polls for its result."""

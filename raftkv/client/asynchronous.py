@@ -12,6 +12,7 @@ from typing import Final, Self
 from raftkv.client.administration import Administration
 from raftkv.client.batch import Batches
 from raftkv.client.deprecated import DeprecatedCalls
+from raftkv.client.durations import Duration, seconds
 from raftkv.client.environment import (
     TokenFile,
     checked_token,
@@ -48,7 +49,7 @@ class Client(Queues, Mirrors, Batches, Administration, Quotas, DeprecatedCalls):
         self,
         endpoints: str | Iterable[str] | None = None,
         *,
-        timeout_s: float = DEFAULT_TIMEOUT_SECONDS,
+        timeout_s: Duration = DEFAULT_TIMEOUT_SECONDS,
         idempotent: bool = True,
         headers: Mapping[str, str] | None = None,
         cache_bytes_max: int = 0,
@@ -81,7 +82,7 @@ class Client(Queues, Mirrors, Batches, Administration, Quotas, DeprecatedCalls):
         self._requests = Requests(
             Nodes(parse_endpoints(endpoints)),
             Connections({"Raftkv-Route": "forward", **(headers or {})}, tls, _token_source(token)),
-            timeout_s=timeout_s,
+            timeout_s=seconds(timeout_s),
             idempotent=idempotent,
             patient=patient,
             random=random,

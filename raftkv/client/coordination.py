@@ -22,6 +22,7 @@ from types import TracebackType
 from typing import Any, Final, Literal, Protocol, Self
 from urllib.parse import quote
 
+from raftkv.client.durations import Duration, seconds, seconds_text
 from raftkv.client.encoding import Json, key_of
 from raftkv.client.responses import (
     NO_STATUS,
@@ -65,7 +66,7 @@ class Coordination(Mixin):
     _crowd_answered_at = -math.inf  # when a node last told one of many waiters to go on waiting
 
     async def grant_lease(
-        self, ttl_s: float, *, lease: str | None = None, timeout_s: float | None = None
+        self, ttl_s: Duration, *, lease: str | None = None, timeout_s: Duration | None = None
     ) -> str:
         """Creates a lease and returns its id, which is random unless you pass one as `lease`. The lease
         expires after `ttl_s` seconds unless `keep_lease` renews it. Its keys are deleted with it.
@@ -74,10 +75,10 @@ class Coordination(Mixin):
         >>> written = await client.put("workers/7", "here", lease=lease)
         """
         explicit_id = {} if lease is None else {"id": lease}
-        request = json_request("POST", "/v1/leases", {"ttl": f"{ttl_s:.3f}s", **explicit_id})
+        request = json_request("POST", "/v1/leases", {"ttl": seconds_text(ttl_s), **explicit_id})
         return str((await self._requests.write(request, timeout_s=timeout_s)).json()["id"])
 
-    async def keep_lease(self, lease: str, *, timeout_s: float | None = None) -> None:
+    async def keep_lease(self, lease: str, *, timeout_s: Duration | None = None) -> None:
         """Renews the lease for its full TTL, counted from before this call. Raises NotFound if it is gone.
 
         >>> lease = await client.grant_lease(30)
@@ -87,7 +88,7 @@ class Coordination(Mixin):
             Request("POST", f"/v1/leases/{quote(str(lease), safe='')}/keepalive"), timeout_s
         )
 
-    async def end_lease(self, lease: str, *, timeout_s: float | None = None) -> int:
+    async def end_lease(self, lease: str, *, timeout_s: Duration | None = None) -> int:
         """Revokes the lease and returns how many keys were deleted with it. Raises NotFound.
 
         >>> lease = await client.grant_lease(30)
@@ -100,7 +101,7 @@ class Coordination(Mixin):
         )
         return integer_of(response.json(), "deleted")
 
-    async def leases(self, *, timeout_s: float | None = None) -> Sequence[Json]:
+    async def leases(self, *, timeout_s: Duration | None = None) -> Sequence[Json]:
         """Returns all leases, in order of their ids.
 
         >>> lease = await client.grant_lease(30)
@@ -116,7 +117,7 @@ class Coordination(Mixin):
                 return tuple(leases)
             query = {"cursor": page["next_cursor"]}
 
-    async def lease(self, lease: str, *, timeout_s: float | None = None) -> Json:
+    async def lease(self, lease: str, *, timeout_s: Duration | None = None) -> Json:
         """Returns the remaining time of the lease, and its keys. Raises NotFound.
 
         >>> lease = await client.grant_lease(30)
@@ -127,12 +128,14 @@ class Coordination(Mixin):
         document["keys"] += [key_of({"key_base64": encoded}) for encoded in document.pop("keys_base64", ())]
         return document
 
-    async def _get_from_leader(self, path: str, timeout_s: float | None, query: Query | None = None) -> Json:
+    async def _get_from_leader(
+        self, path: str, timeout_s: Duration | None, query: Query | None = None
+    ) -> Json:
         """Only the leader knows how much time a lease has left."""
         return (await self._requests.send_to_leader(Request("GET", path, query or {}), timeout_s)).json()
 
     def lock(
-        self, name: str, *, ttl_s: float = 10.0, wait_s: float | None = None, value: str | None = None
+        self, name: str, *, ttl_s: Duration = 10.0, wait_s: Duration | None = None, value: str | None = None
     ) -> Lock:
         """Acquires the lock and holds it for the block. Waiters get the lock in the order of their requests.
 
@@ -157,7 +160,7 @@ class Coordination(Mixin):
         """
         return Lock(self, "locks", name, ttl_s=ttl_s, wait_s=wait_s, value=value)
 
-    async def lock_holder(self, name: str, *, timeout_s: float | None = None) -> Json:
+    async def lock_holder(self, name: str, *, timeout_s: Duration | None = None) -> Json:
         """Returns who holds the lock: `token`, `value` and `lease`, each None if nobody does. `waiting` lists
         the clients that wait for it.
 
@@ -167,7 +170,7 @@ class Coordination(Mixin):
         return (await self._requests.read(f"/v1/locks/{quote(name, safe='')}", timeout_s=timeout_s)).json()
 
     def election(
-        self, name: str, value: str | None = None, *, ttl_s: float = 10.0, wait_s: float | None = None
+        self, name: str, value: str | None = None, *, ttl_s: Duration = 10.0, wait_s: Duration | None = None
     ) -> Lock:
         """Waits until this process is elected, and holds leadership for the block. `leader_of` reports
         `value`. Otherwise like `lock`.
@@ -178,7 +181,7 @@ class Coordination(Mixin):
         """
         return Lock(self, "elections", name, ttl_s=ttl_s, wait_s=wait_s, value=value)
 
-    async def leader_of(self, name: str, *, timeout_s: float | None = None) -> str | None:
+    async def leader_of(self, name: str, *, timeout_s: Duration | None = None) -> str | None:
         """Returns the value of the election's leader, or None if there is no leader.
 
         >>> await client.leader_of("db") is None
@@ -268,15 +271,15 @@ class Lock:
         kind: Literal["locks", "elections"],
         name: str,
         *,
-        ttl_s: float,
-        wait_s: float | None,
+        ttl_s: Duration,
+        wait_s: Duration | None,
         value: str | None,
     ) -> None:
         self._client = client
         self._requests = requests_of(client)
         self._path = f"/v1/{kind}/{quote(name, safe='')}"
-        self._ttl_s = ttl_s
-        self._wait_s = wait_s
+        self._ttl_s = seconds(ttl_s)
+        self._wait_s = seconds(wait_s)
         self._value = f"{socket.gethostname()}:{os.getpid()}" if value is None else value
         self.name = name
         self.token = 0  # 0 until the lock is granted
@@ -394,8 +397,8 @@ class Lock:
     async def _try_acquire(self, wait_s: float, *, in_crowd: bool = False) -> Json:
         """Joins the lock's queue, or resumes this lease's place in it. Raises LockHeld after `wait_s`."""
         body = {
-            "ttl": f"{self._ttl_s:.3f}s",
-            "wait": f"{wait_s:.3f}s" if wait_s >= TIMEOUT_SECONDS_MIN else 0,
+            "ttl": seconds_text(self._ttl_s),
+            "wait": seconds_text(wait_s) if wait_s >= TIMEOUT_SECONDS_MIN else 0,
             "value": self._value,
             "lease": self.lease,
         }

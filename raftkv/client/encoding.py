@@ -16,10 +16,12 @@ import base64
 import binascii
 import json
 from collections.abc import Mapping
+from datetime import timedelta
 from typing import Any, Final
 
 import msgspec
 
+from raftkv.client.durations import seconds_text
 from raftkv.client.responses import Item, not_a_raftkv
 from raftkv.model import key_fields
 
@@ -140,7 +142,7 @@ def to_json(part: Any) -> Any:
     if isinstance(part, bytes):
         raise TypeError("only a value can be bytes: everything else is text, a number or a list")
     if not isinstance(part, Mapping):
-        return part
+        return seconds_text(part) if isinstance(part, timedelta) else part
     if any(name in part or f"{name}_base64" in part for name in _KEY_FIELDS):
         return _operands_to_json(part)
     return {name: to_json(member) for name, member in part.items()}

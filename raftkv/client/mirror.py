@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
 from typing import Any, Final, Self
 
+from raftkv.client.durations import Duration
 from raftkv.client.responses import ClientError, Item, Unavailable, transient
 from raftkv.client.transport.requests import Mixin, Requests
 from raftkv.client.watching import OpenWatch, Update, follow
@@ -166,7 +167,7 @@ class Mirror:
         if self._fork_error() is None:
             await self._stop()
 
-    async def wait(self, revision: int = 0, *, timeout_s: float | None = None) -> Snapshot:
+    async def wait(self, revision: int = 0, *, timeout_s: Duration | None = None) -> Snapshot:
         """Returns the current snapshot, once the mirror is ready and has reached `revision`. Pass the
         revision of a write under the prefix to see that write. Raises Unavailable after `timeout_s`, by
         default the client's."""

@@ -44,6 +44,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client.compat import Compat
 from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination, release_lease
+from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import Json, bytes_of, fields_of_key
 from raftkv.client.queue_backlog import Backlogs, free_jobs
 from raftkv.client.reads import Reads
@@ -131,10 +132,10 @@ class Queues(Backlogs, Writes, Coordination):
         self,
         name: str,
         *,
-        ttl_s: float = 10.0,
+        ttl_s: Duration = 10.0,
         attempts_max: int | None = _DEFAULT,
-        backoff_s: float = BACKOFF_S,
-        backoff_s_max: float = BACKOFF_S_MAX,
+        backoff_s: Duration = BACKOFF_S,
+        backoff_s_max: Duration = BACKOFF_S_MAX,
     ) -> Queue:
         """Returns a queue. Jobs are handed out oldest first, each to one worker at a time.
 
@@ -168,18 +169,18 @@ class Queue:
         client: Queues,
         name: str,
         *,
-        ttl_s: float,
+        ttl_s: Duration,
         attempts_max: int | None = _DEFAULT,
-        backoff_s: float = BACKOFF_S,
-        backoff_s_max: float = BACKOFF_S_MAX,
+        backoff_s: Duration = BACKOFF_S,
+        backoff_s_max: Duration = BACKOFF_S_MAX,
     ) -> None:
         if attempts_max is _DEFAULT:
             attempts_max = default_attempts_max()
-        policy = _RetryPolicy(attempts_max, backoff_s, backoff_s_max)
+        policy = _RetryPolicy(attempts_max, seconds(backoff_s), seconds(backoff_s_max))
         self._client = client
         self._requests = requests_of(client)
         self._name = name
-        self._ttl_s = ttl_s
+        self._ttl_s = seconds(ttl_s)
         self._outcomes = _Outcomes(client, name, policy)
         self._claimer = _Claimer(client, name)
 
@@ -203,7 +204,7 @@ class Queue:
         return number
 
     @asynccontextmanager
-    async def take(self, *, timeout_s: float | None = None) -> AsyncIterator[Job]:
+    async def take(self, *, timeout_s: Duration | None = None) -> AsyncIterator[Job]:
         """Waits for a job and gives it to the block. The job is done if the block ends normally.
 
         With `timeout_s`, raises QueueEmpty if no job is ready within that time; 0 does not wait. If no node
@@ -214,6 +215,7 @@ class Queue:
         cancelled or interrupted, the attempt counts, but another worker may take the job at once. Raises
         LockLost at the end if the claim expired during the block.
         """
+        timeout_s = seconds(timeout_s)
         if timeout_s is not None and (timeout_s < 0 or math.isnan(timeout_s)):
             raise ValueError(f"timeout_s must be at least 0, or None, not {timeout_s}")
         until = math.inf if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
@@ -544,9 +546,9 @@ class _RetryPolicy:
     def __post_init__(self) -> None:
         if self.attempts_max is not None and self.attempts_max < 1:
             raise ValueError(f"attempts_max must be at least 1, or None, not {self.attempts_max}")
-        for parameter, seconds in (("backoff_s", self.backoff_s), ("backoff_s_max", self.backoff_s_max)):
-            if not 0 <= seconds <= _TTL_S_MAX:
-                raise ValueError(f"{parameter} must be between 0 and {_TTL_S_MAX}, not {seconds}")
+        for parameter, delay_s in (("backoff_s", self.backoff_s), ("backoff_s_max", self.backoff_s_max)):
+            if not 0 <= delay_s <= _TTL_S_MAX:
+                raise ValueError(f"{parameter} must be between 0 and {_TTL_S_MAX}, not {delay_s}")
 
     def is_last(self, attempt: int) -> bool:
         return self.attempts_max is not None and attempt >= self.attempts_max

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, Literal
 from urllib.parse import quote
 
+from raftkv.client.durations import Duration, seconds, seconds_text
 from raftkv.client.encoding import Json, fields_of_key
 from raftkv.client.responses import integer_of
 from raftkv.client.transport.requests import TIMEOUT_SECONDS_MIN, Mixin, Request, json_request
@@ -23,7 +24,7 @@ class Quotas(Mixin):
         depth: int = 1,
         limit: int = 20,
         by: Literal["bytes", "keys"] = "bytes",
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Json:
         """Counts the keys and bytes under a prefix, and in its `limit` largest folders down to `depth`.
         Returns them in the format of `GET /v1/usage`.
@@ -32,19 +33,21 @@ class Quotas(Mixin):
         """
         requests, deadline = self._requests, self._requests.deadline(timeout_s)
         # Counting millions of keys takes seconds, and a second attempt would have to start over.
-        wait_s = max(TIMEOUT_SECONDS_MIN, min(timeout_s or requests.timeout_s, _NODE_TIMEOUT_SECONDS_MAX))
+        wait_s = max(
+            TIMEOUT_SECONDS_MIN, min(seconds(timeout_s) or requests.timeout_s, _NODE_TIMEOUT_SECONDS_MAX)
+        )
         query = {**fields_of_key(prefix, "prefix"), "depth": str(depth), "limit": str(limit), "by": by}
-        request = Request("GET", "/v1/usage", {**query, "timeout": f"{wait_s:.3f}s"}, wait_s=wait_s)
+        request = Request("GET", "/v1/usage", {**query, "timeout": seconds_text(wait_s)}, wait_s=wait_s)
         return (await requests.send(request, deadline)).json()
 
-    async def client_usage(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
+    async def client_usage(self, endpoint: str | None = None, *, timeout_s: Duration | None = None) -> Json:
         """Returns what each client holds on one node, in the format of `GET /v1/usage/clients`.
 
         >>> {each["client"]: each["watches"] for each in (await client.client_usage())["clients"]}
         """
         return (await self._requests.read("/v1/usage/clients", only=endpoint, timeout_s=timeout_s)).json()
 
-    async def quotas(self, *, timeout_s: float | None = None) -> Json:
+    async def quotas(self, *, timeout_s: Duration | None = None) -> Json:
         """Returns the quotas and how much of each is used, in the format of `GET /v1/quotas`.
 
         >>> [quota["prefix"] for quota in (await client.quotas())["prefixes"]]
@@ -57,7 +60,7 @@ class Quotas(Mixin):
         *,
         bytes_max: int | None = None,
         keys_max: int | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> int:
         """Replaces the quota of a prefix, and returns the revision. None is no limit. A write that would
         exceed the quota raises OverQuota.
@@ -68,7 +71,7 @@ class Quotas(Mixin):
         request = json_request("PUT", _PREFIX_QUOTA, limits, fields_of_key(prefix, "prefix"))
         return await self._change_quota(request, timeout_s)
 
-    async def delete_prefix_quota(self, prefix: str, *, timeout_s: float | None = None) -> int:
+    async def delete_prefix_quota(self, prefix: str, *, timeout_s: Duration | None = None) -> int:
         """Removes the quota of a prefix, and returns the revision. Raises NotFound.
 
         >>> await client.delete_prefix_quota("shop/")
@@ -82,7 +85,7 @@ class Quotas(Mixin):
         *,
         leases_max: int | None = None,
         watches_max: int | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> int:
         """Replaces the quota of a token, and returns the revision. None is no limit. `watches_max` applies to
         each node. Raises NotFound.
@@ -92,14 +95,14 @@ class Quotas(Mixin):
         limits = {"leases_max": leases_max, "watches_max": watches_max}
         return await self._change_quota(json_request("PUT", _token_path(token_id), limits), timeout_s)
 
-    async def delete_token_quota(self, token_id: str, *, timeout_s: float | None = None) -> int:
+    async def delete_token_quota(self, token_id: str, *, timeout_s: Duration | None = None) -> int:
         """Removes the quota of a token, and returns the revision. Raises NotFound.
 
         >>> await client.delete_token_quota("5f0d4c7a91b2e836")
         """
         return await self._change_quota(Request("DELETE", _token_path(token_id)), timeout_s)
 
-    async def _change_quota(self, request: Request, timeout_s: float | None) -> int:
+    async def _change_quota(self, request: Request, timeout_s: Duration | None) -> int:
         return integer_of((await self._requests.write(request, timeout_s=timeout_s)).json(), "revision")
 
 

@@ -14,13 +14,14 @@ import json
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from http import HTTPStatus
 from typing import Any, Final, Literal, TypeVar
 
 import aiohttp
 import msgspec
 
+from raftkv.client.durations import Duration, whole_milliseconds
 from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of
 from raftkv.client.responses import (
     Item,
@@ -68,9 +69,9 @@ class Reads(Mixin):
         *,
         stale: bool = False,
         min_revision: int | None = None,
-        max_staleness_ms: int | None = None,
+        max_staleness_ms: int | timedelta | None = None,
         revision: int | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Value | Default:
         """Returns the value of the key with its content type and revision. If the key doesn't exist, returns
         `default`, or raises NotFound if there is no default.
@@ -108,9 +109,9 @@ class Reads(Mixin):
         *,
         stale: bool = False,
         min_revision: int | None = None,
-        max_staleness_ms: int | None = None,
+        max_staleness_ms: int | timedelta | None = None,
         revision: int | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> AsyncIterator[ValueReader]:
         """Gives the block a value of any size as a seekable binary file. Takes the same options as `get`, but
         `timeout_s` limits only the time without progress, and no cache is used. Raises NotFound.
@@ -134,9 +135,9 @@ class Reads(Mixin):
         *,
         stale: bool = False,
         min_revision: int | None = None,
-        max_staleness_ms: int | None = None,
+        max_staleness_ms: int | timedelta | None = None,
         revision: int | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Any:
         """Returns the value of the key, parsed as JSON. Otherwise like `get`. Raises ValueError if the value
         isn't JSON.
@@ -164,9 +165,9 @@ class Reads(Mixin):
         *,
         stale: bool = False,
         min_revision: int | None = None,
-        max_staleness_ms: int | None = None,
+        max_staleness_ms: int | timedelta | None = None,
         revision: int | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Item:
         """Returns the key with its value, revisions and version. Takes the same options as `get`, but uses no
         cache. Raises NotFound.
@@ -190,7 +191,7 @@ class Reads(Mixin):
         limit: int | None = None,
         keys_only: bool = False,
         stale: bool = False,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> AsyncIterator[Item]:
         """Yields up to `limit` items with the prefix in key order, from `start` up to but excluding `end`.
 
@@ -226,7 +227,7 @@ class Reads(Mixin):
                 remaining -= len(items)
 
     async def history(
-        self, key: str, *, limit: int | None = None, stale: bool = False, timeout_s: float | None = None
+        self, key: str, *, limit: int | None = None, stale: bool = False, timeout_s: Duration | None = None
     ) -> AsyncIterator[PastChange]:
         """Yields up to `limit` changes of the key, newest first, as far back as the cluster keeps them.
 
@@ -278,7 +279,11 @@ class Reads(Mixin):
                 yield line
 
     async def _get_latest(
-        self, key: str, min_revision: int | None, max_staleness_ms: int | None, timeout_s: float | None
+        self,
+        key: str,
+        min_revision: int | None,
+        max_staleness_ms: int | timedelta | None,
+        timeout_s: Duration | None,
     ) -> Value:
         """Reads linearizably, unless the cache has a value that `max_staleness_ms` allows."""
         query = _freshness(stale=False, min_revision=min_revision)
@@ -286,12 +291,14 @@ class Reads(Mixin):
         if cache is None:
             return await self._get(key, query, timeout_s)
         if max_staleness_ms is not None:
-            value = cache.fresh_value(key, age_ms_max=max_staleness_ms, min_revision=min_revision)
+            value = cache.fresh_value(
+                key, age_ms_max=whole_milliseconds(max_staleness_ms), min_revision=min_revision
+            )
             if value is not None:
                 return value
         return await self._revalidate(cache, key, query, timeout_s)
 
-    async def _revalidate(self, cache: Cache, key: str, query: Query, timeout_s: float | None) -> Value:
+    async def _revalidate(self, cache: Cache, key: str, query: Query, timeout_s: Duration | None) -> Value:
         """Reads the key into the cache. The node sends the value only if the cached one is outdated."""
         with cache.reading(key) as read:
             headers = {} if read.known is None else {"If-None-Match": f'"{read.known.revision}"'}
@@ -307,37 +314,40 @@ class Reads(Mixin):
             cache.keep(read, value, store_revision_of(response.headers))
             return value
 
-    async def _get(self, key: str, query: Query, timeout_s: float | None) -> Value:
+    async def _get(self, key: str, query: Query, timeout_s: Duration | None) -> Value:
         response = await self._read_key(key, query, timeout_s=timeout_s)
         return await self._value_of(key, query, response, timeout_s)
 
     async def _read_key(
-        self, key: str, query: Query, *, headers: dict[str, str] | None = None, timeout_s: float | None
+        self, key: str, query: Query, *, headers: dict[str, str] | None = None, timeout_s: Duration | None
     ) -> Response:
         return await self._requests.read(*at_key(key, query), headers=headers, timeout_s=timeout_s)
 
-    async def _value_of(self, key: str, query: Query, response: Response, timeout_s: float | None) -> Value:
+    async def _value_of(
+        self, key: str, query: Query, response: Response, timeout_s: Duration | None
+    ) -> Value:
         """Returns the whole value. The rest of a large one is downloaded first."""
         if response.stream is None:
             return _inline_value(response)
         with closing(self._reader(key, query, response, timeout_s)) as reader:
             return Value(await reader.read(), reader.content_type, reader.revision)
 
-    def _reader(self, key: str, query: Query, response: Response, timeout_s: float | None) -> ValueReader:
+    def _reader(self, key: str, query: Query, response: Response, timeout_s: Duration | None) -> ValueReader:
         return ValueReader(self._requests, Request("GET", *at_key(key, query)), response, timeout_s)
 
 
 def _freshness(
     stale: bool,
     min_revision: int | None = None,
-    max_staleness_ms: int | None = None,
+    max_staleness_ms: int | timedelta | None = None,
     revision: int | None = None,
 ) -> dict[str, str | int]:
     """Returns the query parameters for the options of `get`."""
     query: dict[str, str | int] = {"consistency": "stale"} if stale else {}
     numbers = {"revision": revision, "min_revision": min_revision}
-    if stale:  # A linearizable read meets any bound, and a node rejects one that names a bound.
-        numbers["max_staleness_ms"] = max_staleness_ms
+    # A linearizable read meets any bound, and a node rejects one that names a bound.
+    if stale and max_staleness_ms is not None:
+        numbers["max_staleness_ms"] = whole_milliseconds(max_staleness_ms)
     return query | {name: value for name, value in numbers.items() if value is not None}
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, fields
 from typing import Final, Literal
 
 from raftkv.client.coordination import Fence, fence
+from raftkv.client.durations import Duration
 from raftkv.client.encoding import Json, from_json, to_json
 from raftkv.client.responses import TransactionResult, integer_of
 from raftkv.client.transport.requests import Mixin, json_request
@@ -29,7 +30,7 @@ class Put:
     value: bytes | str
     content_type: str | None = None
     previous: bool = False
-    ttl_s: float | None = None
+    ttl_s: Duration | None = None
     lease: str | None = None
 
 
@@ -74,7 +75,7 @@ class Transactions(Mixin):
         *,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> TransactionResult:
         """Atomically runs `success` if all comparisons hold, and `failure` otherwise.
 

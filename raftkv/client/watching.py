@@ -34,6 +34,7 @@ import aiohttp
 import msgspec
 
 from raftkv.client.coordination import WAIT_S
+from raftkv.client.durations import Duration, seconds, seconds_text
 from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of, key_of
 from raftkv.client.reads import PAGE_ITEMS
 from raftkv.client.responses import Compacted, Item, Problem, Unavailable, deadline_exceeded, integer_of
@@ -142,7 +143,7 @@ class Watching(Mixin):
         after: int | str | bytes | None = None,
         initial: bool = False,
         previous: bool = False,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> AsyncIterator[Change]:
         """Yields each change after `after`, by default from the start of the iteration. Changes arrive in
         order, each exactly once. If a node fails, the watch resumes on another one.
@@ -171,7 +172,7 @@ class Watching(Mixin):
         position = _Position.at(after)
         return _Changes(lambda: _watch(self._requests, query, position, initial=initial, timeout_s=timeout_s))
 
-    async def changed(self, prefix: str, *, after: int, timeout_s: float) -> bool:
+    async def changed(self, prefix: str, *, after: int, timeout_s: Duration) -> bool:
         """Waits until a key with the prefix changes after the revision `after`. Returns False if no change is
         seen within `timeout_s`. Raises Compacted if the history no longer reaches back that far.
 
@@ -184,10 +185,10 @@ class Watching(Mixin):
         True
         """
         clock = asyncio.get_running_loop().time
-        until = clock() + timeout_s
+        until = clock() + seconds(timeout_s)
         query: dict[str, str | int] = {**fields_of_key(prefix, "prefix"), "after": after, "limit": 1}
         while True:
-            query["timeout"] = f"{max(TIMEOUT_SECONDS_MIN, min(WAIT_S, until - clock())):.3f}s"
+            query["timeout"] = seconds_text(max(TIMEOUT_SECONDS_MIN, min(WAIT_S, until - clock())))
             asked_at = clock()
             try:
                 async with asyncio.timeout_at(max(until, asked_at) + ANSWER_SECONDS):
@@ -322,7 +323,7 @@ class _Position:
 
 
 async def _watch(
-    requests: Requests, query: Query, position: _Position, *, initial: bool, timeout_s: float | None
+    requests: Requests, query: Query, position: _Position, *, initial: bool, timeout_s: Duration | None
 ) -> AsyncGenerator[Change, None]:
     """Yields the changes from one node after another. All progress is recorded in `position`, so that a new
     generator can continue where a cancelled one has stopped."""
@@ -366,7 +367,7 @@ async def _watch(
 
 
 async def _rest_of_listing(
-    requests: Requests, query: Query, position: _Position, timeout_s: float | None
+    requests: Requests, query: Query, position: _Position, timeout_s: Duration | None
 ) -> AsyncIterator[Change]:
     """Yields the initial items that a cursor has not reached, as they were at its revision."""
     cursor = position.resumes_at

@@ -30,6 +30,7 @@ from functools import partial, wraps
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, cast
 
+from raftkv.client.durations import seconds
 from raftkv.client.loop_thread import LoopThread
 from raftkv.client.transport.downloads import BLOCK_BYTES, ValueReader
 
@@ -327,8 +328,8 @@ def converting(
 
 def _timeout_of(kwargs: dict[str, Any]) -> float | None:
     """Returns a call's own time limit, if it has one. The call itself rejects an invalid one."""
-    seconds = kwargs.get("timeout_s", kwargs.get("wait_s"))
-    return seconds if isinstance(seconds, int | float) and seconds >= 0 else None
+    limit_s = seconds(kwargs.get("timeout_s", kwargs.get("wait_s")))
+    return limit_s if isinstance(limit_s, int | float) and limit_s >= 0 else None
 
 
 def _copy_metadata(method: Callable[..., Any], call: Callable[P, T]) -> Callable[P, T]:

@@ -14,6 +14,7 @@ from http import HTTPStatus
 from typing import IO, Any, Final, NamedTuple, cast
 
 from raftkv.client.coordination import Fence, fence
+from raftkv.client.durations import Duration, seconds_text
 from raftkv.client.encoding import Json, bytes_of, fields_of_key, item_of, json_bytes
 from raftkv.client.responses import (
     Appended,
@@ -43,11 +44,11 @@ class Writes(Mixin):
         if_revision: int | None = None,
         if_exists: bool | None = None,
         previous: bool = False,
-        ttl_s: float | None = None,
+        ttl_s: Duration | None = None,
         lease: str | None = None,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Written:
         """Writes the key. A `str` is stored as UTF-8, and a binary file is read to its end.
 
@@ -89,11 +90,11 @@ class Writes(Mixin):
         if_revision: int | None = None,
         if_exists: bool | None = None,
         previous: bool = False,
-        ttl_s: float | None = None,
+        ttl_s: Duration | None = None,
         lease: str | None = None,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Written:
         """Stores a document as JSON. Takes the same options as `put`.
 
@@ -122,7 +123,7 @@ class Writes(Mixin):
         previous: bool = False,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Deleted:
         """Deletes the key. `deleted` in the result is 0 if it didn't exist. Takes the conditions of `put`.
 
@@ -146,7 +147,7 @@ class Writes(Mixin):
         if_exists: bool | None = None,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Appended:
         """Adds bytes to the end of the value. Creates the key if it doesn't exist. Takes the same conditions
         as `put`.
@@ -166,12 +167,12 @@ class Writes(Mixin):
         self,
         key: str,
         *,
-        ttl_s: float | None = None,
+        ttl_s: Duration | None = None,
         lease: str | None = None,
         if_revision: int | None = None,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Written:
         """Sets the TTL or lease of an existing key without changing its value. Without `ttl_s` and `lease`
         the key no longer expires. Raises PreconditionFailed if there is no such key.
@@ -195,7 +196,7 @@ class Writes(Mixin):
         if_exists: bool | None = None,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Incremented:
         """Increments a value that is a decimal integer. A missing key counts as 0. Takes the same conditions
         as `put`. Raises BadRequest if the value isn't an integer.
@@ -219,7 +220,7 @@ class Writes(Mixin):
         limit: int | None = None,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Deleted:
         """Atomically deletes the keys with the prefix, up to a limit: if `more` in the result is true, call
         again. `all=True` allows an empty prefix.
@@ -243,7 +244,7 @@ class Writes(Mixin):
         key: str,
         request: Request,
         idempotency_key: str | None,
-        timeout_s: float | None,
+        timeout_s: Duration | None,
         body: bytes | Source = b"",
     ) -> Response:
         """Sends the request with this body, and invalidates the key in the cache."""
@@ -302,7 +303,7 @@ def _deleted(response: Response) -> Deleted:
     )
 
 
-def _lifetime(ttl_s: float | None, lease: str | None) -> dict[str, str]:
+def _lifetime(ttl_s: Duration | None, lease: str | None) -> dict[str, str]:
     """Returns the query parameters for a key's TTL and lease."""
-    ttl = {} if ttl_s is None else {"ttl": f"{ttl_s:.3f}s"}
+    ttl = {} if ttl_s is None else {"ttl": seconds_text(ttl_s)}
     return ttl if lease is None else {**ttl, "lease": lease}

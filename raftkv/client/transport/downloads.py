@@ -18,6 +18,7 @@ from typing import Final
 
 import aiohttp
 
+from raftkv.client.durations import Duration, seconds
 from raftkv.client.responses import (
     NotFound,
     PreconditionFailed,
@@ -45,11 +46,11 @@ class ValueReader:
     """
 
     def __init__(
-        self, requests: Requests, request: Request, response: Response, timeout_s: float | None
+        self, requests: Requests, request: Request, response: Response, timeout_s: Duration | None
     ) -> None:
         self._requests = requests
         self._request = request
-        self.timeout_s = timeout_s  # for each wait without progress; None means the client's
+        self.timeout_s = seconds(timeout_s)  # for each wait without progress; None means the client's
         # Where the next `read` begins. After a `seek` it may lie outside the block, or beyond the value.
         self._position = 0
         # The part of the value that is in memory, and its offset. A small value is one block.

@@ -40,6 +40,7 @@ import aiohttp
 import msgspec
 from yarl import URL
 
+from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import Json, fields_of_key
 from raftkv.client.responses import Response, deadline_exceeded
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, origin_of
@@ -132,7 +133,7 @@ class Requests:
         *,
         headers: Mapping[str, str] | None = None,
         only: str | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Response:
         """Sends a GET to any node, or to the node with the URL `only`. That node responds even if its cluster
         has a successor, or tools would report the original as down once they have seen a copy of it."""
@@ -150,11 +151,11 @@ class Requests:
         attempts = Attempts(write=False, keyed=False, random=self.random)
         return await self._run(attempts, request, deadline, to_leader=to_leader, only=only)
 
-    async def send_to_leader(self, request: Request, timeout_s: float | None) -> Response:
+    async def send_to_leader(self, request: Request, timeout_s: Duration | None) -> Response:
         """Like `send`, but prefers the leader."""
         return await self.send(request, self.deadline(timeout_s), to_leader=True)
 
-    async def renew(self, request: Request, timeout_s: float | None) -> Response:
+    async def renew(self, request: Request, timeout_s: Duration | None) -> Response:
         """Like `send_to_leader`, for a request that is harmless even if two attempts run at once."""
         attempts = Attempts(write=False, keyed=False, random=self.random)
         return await self._race(attempts, request, self.deadline(timeout_s), to_leader=True, pace=Pace.URGENT)
@@ -165,7 +166,7 @@ class Requests:
         *,
         key: str | None = None,
         idempotency_key: str | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Response:
         """Sends a write. Meanwhile the cache does not serve `key`, or any key if none is given."""
         deadline = self.deadline(timeout_s)
@@ -236,9 +237,9 @@ class Requests:
         """Keeps the cache from serving the key while the block writes it. None stands for any key."""
         return nullcontext() if self.cache is None else self.cache.writing(key)
 
-    def deadline(self, timeout_s: float | None = None) -> float:
+    def deadline(self, timeout_s: Duration | None = None) -> float:
         """Returns the deadline on the event loop's clock. `timeout_s` defaults to the client's."""
-        allowed_s = self.timeout_s if timeout_s is None else _checked_timeout(timeout_s)
+        allowed_s = self.timeout_s if timeout_s is None else _checked_timeout(seconds(timeout_s))
         return asyncio.get_running_loop().time() + allowed_s
 
     async def _race(

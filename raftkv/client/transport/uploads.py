@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import IO, Final
 
+from raftkv.client.durations import Duration
 from raftkv.client.responses import NO_STATUS, OutcomeUnknown, Problem, Response
 from raftkv.client.retry import CUT_OFF, Accept, Attempts, Fail
 from raftkv.client.transport.connections import Connections, NoResponse, Span
@@ -80,7 +81,11 @@ class Source:
 
 
 async def upload(
-    requests: Requests, request: Request, source: Source, idempotency_key: str | None, timeout_s: float | None
+    requests: Requests,
+    request: Request,
+    source: Source,
+    idempotency_key: str | None,
+    timeout_s: Duration | None,
 ) -> Response:
     """Returns the successful response. Raises ClientError, or the error of the file."""
     loop = asyncio.get_running_loop()
