@@ -339,8 +339,8 @@ def error_of(problem: Problem, headers: Mapping[str, str]) -> ClientError:
 
 
 def revision_of(headers: Mapping[str, str]) -> int | None:
-    """Returns the revision in the ETag header, or None."""
-    return _parse_revision(headers.get("etag", "").strip('"'))
+    """Returns the revision in the ETag header, or None. A proxy that compresses makes the tag weak."""
+    return _parse_revision(headers.get("etag", "").removeprefix("W/").strip('"'))
 
 
 def store_revision_of(headers: Mapping[str, str]) -> int:

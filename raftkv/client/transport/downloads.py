@@ -34,6 +34,8 @@ from raftkv.system.threads import in_thread
 
 BLOCK_BYTES: Final = 1 << 20
 RESUMES_MAX: Final = 3  # Consecutive connections that may end without delivering a byte.
+# A proxy that compresses a value drops its length and its ranges, and may rewrite its ETag.
+UNCOMPRESSED: Final = {"Accept-Encoding": "identity"}
 
 _DIGEST: Final = re.compile(r"sha-256=:([A-Za-z0-9+/]{43}=):")
 
@@ -144,7 +146,7 @@ class ValueReader:
 
     async def _resume(self, at: int) -> aiohttp.ClientResponse:
         """Opens `_stream` at this offset of the same revision, from the history if the key has changed."""
-        headers = {"Range": f"bytes={at}-", "If-Match": f'"{self.revision}"'}
+        headers = {**UNCOMPRESSED, "Range": f"bytes={at}-", "If-Match": f'"{self.revision}"'}
         request = self._request
         query = {**request.query, "min_revision": self.revision}  # A stale read may reach a lagging node.
         try:
