@@ -10,7 +10,6 @@ from raftkv.client.encoding import Json, fields_of_key
 from raftkv.client.responses import integer_of
 from raftkv.client.transport.requests import TIMEOUT_SECONDS_MIN, Mixin, Request, json_request
 
-_NODE_TIMEOUT_SECONDS_MAX: Final = 60.0  # the default of --timeout-seconds-max
 _PREFIX_QUOTA: Final = "/v1/quotas/prefix"
 
 
@@ -33,9 +32,7 @@ class Quotas(Mixin):
         """
         requests, deadline = self._requests, self._requests.deadline(timeout_s)
         # Counting millions of keys takes seconds, and a second attempt would have to start over.
-        wait_s = max(
-            TIMEOUT_SECONDS_MIN, min(seconds(timeout_s) or requests.timeout_s, _NODE_TIMEOUT_SECONDS_MAX)
-        )
+        wait_s = max(TIMEOUT_SECONDS_MIN, seconds(timeout_s) or requests.timeout_s)
         query = {**fields_of_key(prefix, "prefix"), "depth": str(depth), "limit": str(limit), "by": by}
         request = Request("GET", "/v1/usage", {**query, "timeout": seconds_text(wait_s)}, wait_s=wait_s)
         return (await requests.send(request, deadline)).json()

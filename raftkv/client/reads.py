@@ -36,13 +36,14 @@ from raftkv.client.responses import (
 )
 from raftkv.client.transport.cache import Cache
 from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_lines
-from raftkv.client.transport.downloads import ValueReader
+from raftkv.client.transport.downloads import UNCOMPRESSED, ValueReader
+from raftkv.client.transport.limits import PageSize
 from raftkv.client.transport.requests import Mixin, Query, Request, at_key
 
 Default = TypeVar("Default")
 RAISE: Final[Any] = NotFound  # the sentinel for "no default", since None is a useful default
 
-PAGE_ITEMS: Final = 1000  # in one request of `list`
+PAGE_ITEMS: Final = 1000  # in one request of `list`, unless the node allows fewer
 SILENCE_S: Final = 25.0  # the read timeout during an export
 
 
@@ -215,7 +216,7 @@ class Reads(Mixin):
         if keys_only:
             query["keys_only"] = "true"
         while remaining is None or remaining > 0:
-            query["limit"] = PAGE_ITEMS if remaining is None else min(remaining, PAGE_ITEMS)
+            query["limit"] = PageSize(PAGE_ITEMS if remaining is None else min(remaining, PAGE_ITEMS))
             page = (await self._requests.read("/v1/kv", query, timeout_s=timeout_s)).json()
             items = [item_of(document) for document in page.get("items", ())]
             for item in items:
@@ -239,7 +240,7 @@ class Reads(Mixin):
         remaining = limit
         query = _freshness(stale) | fields_of_key(key)
         while remaining is None or remaining > 0:
-            query["limit"] = PAGE_ITEMS if remaining is None else min(remaining, PAGE_ITEMS)
+            query["limit"] = PageSize(PAGE_ITEMS if remaining is None else min(remaining, PAGE_ITEMS))
             page = (await self._requests.read("/v1/history", query, timeout_s=timeout_s)).json()
             changes = [_past_change(key, document) for document in page["changes"]]
             if not changes:  # A short page is no sign of the end, because its bytes are limited too.
@@ -321,6 +322,7 @@ class Reads(Mixin):
     async def _read_key(
         self, key: str, query: Query, *, headers: dict[str, str] | None = None, timeout_s: Duration | None
     ) -> Response:
+        headers = UNCOMPRESSED if headers is None else UNCOMPRESSED | headers
         return await self._requests.read(*at_key(key, query), headers=headers, timeout_s=timeout_s)
 
     async def _value_of(

@@ -39,6 +39,7 @@ from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of, key_o
 from raftkv.client.reads import PAGE_ITEMS
 from raftkv.client.responses import Compacted, Item, Problem, Unavailable, deadline_exceeded, integer_of
 from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_lines
+from raftkv.client.transport.limits import PageSize
 from raftkv.client.transport.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, Mixin, Query, Requests
 
 log = logging.getLogger("raftkv.client")
@@ -374,7 +375,7 @@ async def _rest_of_listing(
     if cursor is None or not cursor.items or "key" in query or "key_base64" in query:
         return
     selection = {name: value for name, value in query.items() if name != "previous"}
-    listing = {**selection, "revision": cursor.revision, "limit": PAGE_ITEMS}
+    listing = {**selection, "revision": cursor.revision, "limit": PageSize(PAGE_ITEMS)}
     count = 0
     while True:
         page = (await requests.read("/v1/kv", listing, timeout_s=timeout_s)).json()

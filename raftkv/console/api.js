@@ -9,6 +9,7 @@ const RETRY_MS = 500;
 const WATCH_TIMEOUT_MS = 25_000; // A watch sends progress every 10 s.
 const END_LINE_BYTES_MAX = 1024;
 const SEARCHED_BYTES = 4 << 20;
+const LIMITED_BY = { limit: 'list_items_max', timeout: 'timeout_seconds_max' };
 
 export const token = {
   get: () => sessionStorage.getItem(TOKEN),
@@ -27,10 +28,23 @@ export class Problem extends Error {
   }
 }
 
-/** Reads JSON. Parameters that are null are left out. */
+/** Reads JSON. Parameters that are null are left out. `limit` and `timeout` are lowered to what the node allows, so a
+ * caller that needs all of its `limit` follows the cursor. */
 export async function read(path, query = {}, signal = null) {
-  const response = await send('GET', path, query, { signal: withTimeout(READ_MS, signal) });
+  const fitted = { ...query };
+  for (const [name, limit] of Object.entries(LIMITED_BY)) {
+    if (query[name] != null) fitted[name] = Math.min(query[name], (await readLimits())[limit]);
+  }
+  const response = await send('GET', path, fitted, { signal: withTimeout(READ_MS, signal) });
   return parsed(await response.text());
+}
+
+let knownLimits = null; // A failed request resets it, because the node may have restarted with other limits.
+
+/** Returns the node's limits by name. */
+export async function readLimits() {
+  knownLimits ??= Object.fromEntries((await read('/v1/limits')).limits.map(({ name, value }) => [name, value]));
+  return knownLimits;
 }
 
 /** Returns a page of keys, without their values. */
@@ -180,9 +194,11 @@ async function send(method, path, query, { body, headers = {}, signal }) {
     });
   } catch (error) {
     if (error.name === 'AbortError') throw error; // The caller cancelled the request.
+    knownLimits = null;
     throw new Problem(0, { detail: 'the node is not responding', code: 'unreachable' });
   }
   if (response.ok) return response;
+  knownLimits = null;
   throw new Problem(response.status, await response.json().catch(() => ({})));
 }
 

@@ -11,8 +11,7 @@ import { count, counted, bytes as size } from './units.js';
 import { bytesOf, textOf, visible } from './values.js';
 
 const PAGE = 100;
-const PAGE_MAX = 1000; // The API's default limit.
-const COUNTED_PAGES_MAX = 20;
+const COUNTED_KEYS_MAX = 20_000;
 const PREVIEW_LENGTH = 120;
 const IDLE_FACTOR = 10; // Refreshing a large folder takes at most a tenth of the time.
 
@@ -75,7 +74,7 @@ class FolderPage extends Part {
   async list() {
     const listing = { items: [], prefixes: [], cursor: null };
     for (let left = this.limit; left > 0; ) {
-      const query = { prefix: this.path, delimiter: '/', limit: Math.min(left, PAGE_MAX), cursor: listing.cursor };
+      const query = { prefix: this.path, delimiter: '/', limit: left, cursor: listing.cursor };
       const page = await read('/v1/kv', query, this.ending.signal);
       listing.items.push(...page.items);
       listing.prefixes.push(...page.prefixes);
@@ -89,8 +88,8 @@ class FolderPage extends Part {
   async count() {
     const counts = { total: 0, folders: new Map(), more: false, partial: null };
     let cursor = null;
-    for (let pages = 0; pages < COUNTED_PAGES_MAX; pages += 1) {
-      const page = await readKeys({ prefix: this.path, cursor }, this.ending.signal);
+    while (counts.total < COUNTED_KEYS_MAX) {
+      const page = await readKeys({ prefix: this.path, limit: COUNTED_KEYS_MAX - counts.total, cursor }, this.ending.signal);
       for (const key of page.keys) {
         counts.partial = key.slice(0, key.indexOf('/', this.path.length) + 1);
         counts.folders.set(counts.partial, (counts.folders.get(counts.partial) ?? 0) + 1);

@@ -1,6 +1,6 @@
 // The page of one key: its value and history. Saving never overwrites another client's change unasked.
 
-import { Problem, follow, read, readKeys, transfer, write } from './api.js';
+import { Problem, follow, read, readKeys, readLimits, transfer, write } from './api.js';
 import { choose } from './dialogs.js';
 import { sideBySide, differenceOf } from './difference.js';
 import { Part, make } from './elements.js';
@@ -279,7 +279,7 @@ class KeyPage extends Part {
   async upload() {
     const file = await chooseFile();
     if (!file) return;
-    const limits = Object.fromEntries((await read('/v1/limits')).limits.map(({ name, value }) => [name, value]));
+    const limits = await readLimits();
     const { values } = await read('/v1/status');
     const limit = Math.max(limits.value_bytes_max, values?.enabled ? limits.large_value_bytes_max : 0);
     if (file.size > limit) throw new Error(`${file.name} is too large: a value can have at most ${size(limit)}.`);

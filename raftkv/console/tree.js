@@ -8,7 +8,6 @@ import { whenChanged } from './pulse.js';
 import { readable } from './session.js';
 
 const PAGE = 200;
-const PAGE_MAX = 1000; // the API's own limit
 const ARROW_PX = 22; // The width of the arrow in front of a folder.
 
 /** The keys that begin with `prefix`, up to the next slash. */
@@ -37,7 +36,7 @@ class Folder {
     const entries = [];
     let cursor = null;
     do {
-      const limit = Math.min(PAGE_MAX, count - entries.length);
+      const limit = count - entries.length;
       const page = await readKeys({ prefix: this.prefix, delimiter: '/', limit, cursor });
       entries.push(...page.keys.map((key) => [key, false]), ...page.prefixes.map((prefix) => [prefix, true]));
       cursor = page.next_cursor;

@@ -9,5 +9,6 @@ one node. An attempt reports whether the node may have received it, which decide
     sessions.py       sets up aiohttp, so that it never resends a request by itself
     uploads.py        streams a large value to a node
     downloads.py      reads a large value like a file, and resumes on another node
+    limits.py         fits pages and waits to a node's limits                  PURE
     cache.py          caches values and tracks their age                       PURE
 """

@@ -32,6 +32,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractContextManager, asynccontextmanager, closing, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
+from http import HTTPStatus
 from random import Random
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlencode
@@ -42,11 +43,12 @@ from yarl import URL
 
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import Json, fields_of_key
-from raftkv.client.responses import Response, deadline_exceeded
+from raftkv.client.responses import Response, deadline_exceeded, problem_of
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, origin_of
 from raftkv.client.transport.cache import Cache
 from raftkv.client.transport.connections import PREDECESSORS, Connections, NoResponse, Race, Span
 from raftkv.client.transport.failover import Nodes, Pace, Timeouts, fail_over, note_no_response
+from raftkv.client.transport.limits import NodeLimits, PageSize
 
 TIMEOUT_SECONDS_MIN: Final = 0.001  # for a request whose time has run out, since a timeout must be positive
 TIMEOUT_SECONDS_MAX: Final = 100.0  # the cluster retains an idempotency key's outcome for 2 minutes
@@ -75,6 +77,17 @@ class Request:
     def waits_on_node(self) -> bool:
         """Whether it is a long poll, during which a healthy node is silent."""
         return self.wait_s > 0 or "timeout" in self.query
+
+    @property
+    def can_ask_for_less(self) -> bool:
+        return self.waits_on_node or isinstance(self.query.get("limit"), PageSize)
+
+    def within(self, limits: NodeLimits) -> Request:
+        """Returns the request with a page size and a wait that the limits allow."""
+        if not self.can_ask_for_less:
+            return self
+        body = self.body and msgspec.json.encode(limits.fit(msgspec.json.decode(self.body)))
+        return replace(self, query=limits.fit(self.query), body=body)
 
     def url(self, origin: str) -> URL:
         tail = "?" + urlencode(self.query, quote_via=quote) if self.query else ""
@@ -124,6 +137,7 @@ class Requests:
         self._patient = patient  # whether `read` retries
         self.has_reached_a_node = False  # Until then, silence may mean that the endpoints are wrong.
         self._stream_opened_at = -math.inf  # when `open` last succeeded
+        self._limits = NodeLimits()
         self.idempotency_keys = IdempotencyKeys(connections)
 
     async def read(
@@ -273,17 +287,30 @@ class Requests:
         attempt goes to the leader if it is known. With `only`, all go to the node with that URL."""
         send = race.request if race else partial(self.connections.request, fresh=not attempts.repeatable)
         send = partial(send, span=Span.WAIT if request.waits_on_node else Span.BRIEF)
+        limits, clock = self._limits, asyncio.get_running_loop().time
 
         async def attempt(origin: str, timeout_s: float) -> Response | Again | Fail:
-            url = request.url(origin)
-            response = await send(request.method, url, request.body, request.headers, timeout_s=timeout_s)
+            sent = request.within(limits) if limits.are_known(clock()) else request
+            response = await send(sent.method, sent.url(origin), sent.body, sent.headers, timeout_s=timeout_s)
             self._note_response(response)
+            if response.status == HTTPStatus.BAD_REQUEST and request.can_ask_for_less:
+                reported = await self._get_limits(origin, min(timeout_s, deadline - clock()))
+                if reported.status == HTTPStatus.OK:
+                    limits.note(reported.json(), clock())
+                    if request.within(limits) != sent:
+                        return await attempt(origin, min(timeout_s, deadline - clock()))
+                elif problem_of(reported, write=False).retryable:  # such as a token's rate limit
+                    response = reported
             step = attempts.responded(response)
             return response if isinstance(step, Accept) else step
 
         has_other_node = only is None and len(self.nodes.endpoints) > 1
         timeouts = _timeouts(attempts, request, deadline, pace, has_other_node=has_other_node)
         return await fail_over(attempt, attempts, timeouts, self.nodes, to_leader=to_leader, only=only)
+
+    async def _get_limits(self, origin: str, timeout_s: float) -> Response:
+        url = Request("GET", "/v1/limits").url(origin)
+        return await self.connections.request("GET", url, b"", {}, fresh=False, timeout_s=timeout_s)
 
     async def _open_at(
         self,

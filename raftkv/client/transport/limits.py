@@ -1,0 +1,53 @@
+"""Fits requests to nodes whose limits are lower than usual. PURE.
+
+Two amounts in a request are the client's own choice: the size of a page, and how long a node may wait. Less
+of either only means more requests. So when a node refuses a request that has one, the client reads that
+node's limits, and asks for less. A cluster that accepts the usual amounts is never asked for its limits.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Final
+
+from raftkv.client.durations import seconds_text
+
+KEPT_S: Final = 60.0  # An operator may raise a limit again while the client runs.
+
+_WAITS: Final = ("timeout", "wait")
+
+
+class PageSize(int):
+    """A `limit` that may be lowered, because its caller goes on to the next page."""
+
+
+class NodeLimits:
+    """The lowest limits that nodes have reported lately."""
+
+    def __init__(self) -> None:
+        self._lowest: dict[str, int] = {}
+        self._known_until = -math.inf
+
+    def are_known(self, now: float) -> bool:
+        return now < self._known_until
+
+    def note(self, document: Mapping[str, Any], now: float) -> None:
+        """Takes a response of `GET /v1/limits`."""
+        if not self.are_known(now):
+            self._lowest.clear()
+        for limit in document.get("limits", ()):
+            name, value = limit["name"], limit["value"]
+            self._lowest[name] = min(value, self._lowest.get(name, value))
+        self._known_until = now + KEPT_S
+
+    def fit(self, fields: Mapping[str, Any]) -> dict[str, Any]:
+        """Lowers the amounts in a query or a JSON body. A wait must come from `seconds_text`."""
+        fitted = dict(fields)
+        for name, value in fields.items():
+            if isinstance(value, PageSize):
+                fitted[name] = min(value, self._lowest.get("list_items_max", value))
+            elif name in _WAITS and value:
+                wait_s = float(value.removesuffix("s"))
+                fitted[name] = seconds_text(min(wait_s, self._lowest.get("timeout_seconds_max", wait_s)))
+        return fitted
