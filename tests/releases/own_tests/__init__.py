@@ -67,7 +67,7 @@ def run(release: Release, part: str, *options: str) -> int:
         del environment["RAFTKV_COMPAT"]  # A commit from before that variable would warn about it.
     command = [
         *(sys.executable, "-m", "pytest", "-q", "-rfE", "--tb=short"),
-        *("--disable-plugin-autoload", "-p", "asyncio", "-p", "hypothesispytest"),
+        *("--disable-plugin-autoload", "-p", "pytest_asyncio.plugin", "-p", "hypothesispytest"),
         # A test that is skipped halfway leaves its sockets open. Today's tests look for such leaks.
         *("-p", "no:unraisableexception"),
         *(files or [stage / "tests" / part]),
