@@ -296,6 +296,8 @@ def send(cluster: MixedCluster, line: str, variables: dict[str, Any]) -> dict[st
 
     def attempt() -> tuple[http.client.HTTPResponse, str] | None:
         response, text = fetch(cluster.api_port(node), request, body, headers, lines)
+        if response.status == 429 and _field(text, "code") == "overloaded":
+            return None  # On a busy machine, a short timeout can end before the node begins the request.
         return None if until and _field(text, until[0]) != until[1] else (response, text)
 
     response, text = wait_until(attempt, line)
