@@ -42,8 +42,22 @@ class Holder(Protocol):
         ...
 
 
+class _Gone:
+    """Stands in for the holder of a part that was released."""
+
+    @property
+    def is_idle(self) -> bool:
+        return True
+
+    def evict(self) -> bool:
+        return True
+
+
+_GONE: Final[Holder] = _Gone()
+
+
 class Part:
-    """One holder's allocation. Call `release` when done; releasing twice is harmless."""
+    """One holder's allocation. Call `release` when done, even if it is empty; releasing twice is harmless."""
 
     __slots__ = ("_budget", "caller", "holder", "size", "use")
 
@@ -55,11 +69,13 @@ class Part:
         self.size = 0
 
     def resize(self, size: int) -> bool:
-        """Returns False if there is no room to grow."""
+        """Returns False if there is no room to grow, or if the part was released."""
         growth = size - self.size
         budget = self._budget
         if growth > 0 and budget.taken + growth > budget.capacity and not budget.make_room(self, growth):
             return False
+        if self.holder is _GONE:  # Making room may have evicted the connection that this part belongs to.
+            return size == 0
         self.size += growth
         budget.account(self, growth)
         return True
@@ -67,14 +83,17 @@ class Part:
     def move(self, caller: str) -> None:
         """Reassigns the allocation to another caller."""
         size = self.size
-        self.release()
+        self.resize(0)
         self.caller = caller
         self.size = size
         self._budget.account(self, size)
 
     def release(self) -> None:
+        """Ends the allocation for good, and forgets the holder. The two refer to each other, so a closed
+        connection and its buffers would otherwise stay in memory until the cycle collector runs."""
         size, self.size = self.size, 0
         self._budget.account(self, -size)
+        self.holder = _GONE
 
 
 class Budget:
@@ -156,5 +175,5 @@ class Budget:
 def _try_evict(part: Part) -> bool:
     if not part.holder.evict():
         return False
-    part.release()
+    part.resize(0)
     return True

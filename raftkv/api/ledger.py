@@ -158,10 +158,11 @@ class WatchCharge:
         self._shrink()
 
     def release(self) -> None:
-        """Undoes every `add`. Releasing twice is harmless."""
+        """Undoes every `add`, for good. Releasing twice is harmless."""
         self._ledger.count_watches(self._owner, -self._count)
         self._count = self._bytes = 0
-        self._shrink()
+        self._memory.release()
+        self._slots.release()
 
     def _shrink(self) -> None:
         """A part that was evicted is empty already, and must not grow again."""

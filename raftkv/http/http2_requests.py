@@ -141,6 +141,7 @@ class RequestStream(Stream):
     def _on_end(self) -> None:
         self._forget()
         self.resume_body()  # An unread body would otherwise shrink the connection's window for good.
+        self._body = None  # It refers back to this stream.
         super()._on_end()
 
     def lose(self) -> None:

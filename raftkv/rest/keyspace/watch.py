@@ -305,7 +305,7 @@ class WatchStream(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._paused = False
-        self._memory.release()
+        self._memory.resize(0)
         if not self._ended:
             self._server.service.watches.resume(self._feed, self)
 

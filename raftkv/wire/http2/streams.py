@@ -341,7 +341,7 @@ class Stream:
         self._send_data(self._unsent, ends=ends_with_data)
         self._unsent = _NOTHING
         if self._memory is not None:
-            self._memory.release()
+            self._memory.resize(0)
         wake(self._writer)
         if ends_with_data:
             self._on_end()
@@ -381,15 +381,18 @@ class Stream:
         self.state = LOST
         self._unsent = _NOTHING
         wake(self._writer)
+        on_lost = self._on_lost
         self._on_end()
-        if self._on_lost is not None:
-            self._on_lost()
+        if on_lost is not None:
+            on_lost()
 
     def _on_end(self) -> None:
         """Runs once, when the last frame is sent or the stream is lost. Releases what the stream holds."""
         if self.state is not LOST:
             self.state = COMPLETE
         self.ended = True
+        self._on_lost = None  # The subscriber refers to this stream, and a cycle would keep both in memory.
+        self._on_sent = None
         if not self.client_ended:
             self.moved_at = monotonic()  # The connection allows some time for the rest of the request.
         if self._memory is not None:
@@ -426,6 +429,8 @@ class Stream:
 
     def charge_memory(self, size: int) -> bool:
         """Sets the stream's charge to the memory budget. Returns False if it doesn't fit."""
+        if self.ended:  # Nothing would release the charge.
+            return False
         if self._memory is None:
             self._memory = Part(self.link.memory, self.who, self)
         return self._memory.resize(size)
