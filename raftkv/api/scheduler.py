@@ -17,7 +17,8 @@ of the loop are a *round*.
 - A write of many keys blocks every node's loop when it is applied, which is after its turn. The next long
   request waits until that is over.
 - While others send short requests, a caller is throttled after each long request for three times its
-  duration. So a caller that sends them back to back gets a quarter of the time.
+  duration. So a caller that sends them back to back gets a quarter of the time. What it has used while
+  it was alone is not held against it, and no pause lasts longer than `PAUSE_S_MAX`.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from raftkv.system.futures import wake
 ROUND_S: Final = 0.005
 LONG_S: Final = 0.002  # shorter requests cause no throttling
 THROTTLE_FACTOR: Final = 3
+PAUSE_S_MAX: Final = 1.0  # well below a request's default timeout
 THROTTLED_MAX: Final = 256  # at this many throttled callers, expired entries are dropped
 ACCOUNTED_MAX: Final = 4_096  # at this many callers in `spent_s`, the cheaper half is forgotten
 OTHERS_S: Final = 0.1  # how long other callers count as active after a short request
@@ -79,6 +81,7 @@ class Scheduler:
             resumed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._later(delay_s, partial(wake, resumed))
             await resumed
+        self._throttled_until.pop(caller, None)  # It has waited, or nobody needed it to.
         if caller in self._waiting or self._is_full():
             await self._wait(caller, continuation)
         if self._round_began is None:
@@ -103,9 +106,8 @@ class Scheduler:
             self._throttled_until = {
                 name: until for name, until in self._throttled_until.items() if until > now
             }
-        self._throttled_until[caller] = (
-            max(self._throttled_until.get(caller, now), now) + THROTTLE_FACTOR * seconds
-        )
+        owed_s = max(0.0, self._throttled_until.get(caller, now) - now) + THROTTLE_FACTOR * seconds
+        self._throttled_until[caller] = now + min(owed_s, PAUSE_S_MAX)
 
     def _throttle_s(self, caller: str) -> float:
         """Returns how much longer the caller is throttled, or 0 if no other caller is active."""
@@ -153,7 +155,7 @@ class Scheduler:
             self._grant_is_scheduled = True
             delay_s = self._blocked_until - self._clock()
             if self._busy_s >= ROUND_S and self._shared():
-                delay_s = max(delay_s, self._busy_s)
+                delay_s = max(delay_s, min(self._busy_s, PAUSE_S_MAX))
                 self._busy_s = 0.0
             if delay_s > 0:
                 self._later(delay_s, self._grant_turn)

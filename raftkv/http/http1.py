@@ -419,8 +419,8 @@ class Http1Connection:
         # The request must be pending first, because it may get its response during `start`.
         requests.append(request)
         server.requests_in_flight += 1
-        server.last_client = self.who
         if pipeline.start(request):
+            server.last_client = self.who  # Only now does a new connection belong to its token.
             return True
         requests.pop()
         server.requests_in_flight -= 1

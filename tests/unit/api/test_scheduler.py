@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from raftkv.api.scheduler import ROUND_S, Scheduler
+from raftkv.api.scheduler import PAUSE_S_MAX, ROUND_S, Scheduler
 
 
 @dataclass
@@ -79,6 +79,36 @@ async def test_back_to_back_requests_leave_time_for_others() -> None:
         assert [round(time_s, 3) for _, time_s in loop.finished] == [
             round(n * (0.02 + pause), 3) for n in range(3)
         ]
+
+
+async def test_time_that_nobody_else_wanted_is_no_debt() -> None:
+    loop = SimulatedLoop(shared=False)
+    for _ in range(100):
+        loop.submit("a", 0.02)
+        await loop.run_until_idle()
+    loop.busy_caller, ended_at = "b", loop.now
+    loop.submit("a", 0)
+    await loop.run_until_idle()
+    assert round(loop.now - ended_at, 3) == 0.06, "only its last request counts"
+
+
+async def test_a_burst_is_paid_for_within_a_bounded_time() -> None:
+    loop = SimulatedLoop(busy_caller="b")
+    for _ in range(100):
+        loop.submit("a", 0.1)
+    await loop.run_until_idle()
+    ended_at = loop.now
+    loop.submit("a", 0)
+    await loop.run_until_idle()
+    assert round(loop.now - ended_at, 3) == PAUSE_S_MAX
+
+
+async def test_a_process_that_froze_in_a_turn_does_not_pause_as_long_again() -> None:
+    loop = SimulatedLoop()
+    loop.submit("a", 60)
+    loop.submit("b", 0)
+    await loop.run_until_idle()
+    assert loop.finished[-1] == ("b", 60 + PAUSE_S_MAX)
 
 
 async def test_a_write_is_charged_for_its_apply_time() -> None:
