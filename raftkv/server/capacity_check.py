@@ -17,7 +17,7 @@ from raftkv.disk.space import DiskSpace
 from raftkv.node.raft_node import RaftNode
 from raftkv.raft.health.records import tightest_voter
 from raftkv.service import resources
-from raftkv.service.capacity import memory_of
+from raftkv.service.capacity import is_dispensable, memory_of
 from raftkv.service.kv_service import KVService
 from raftkv.service.resources import Reading
 
@@ -72,6 +72,7 @@ class CapacityCheck:
             disk_free=host.disk_free,
             memory_available=host.memory_available,
             memory_resident=host.memory_resident,
+            memory_crowded_out=host.memory_crowded_out,
             memory_reserved=RESERVED_BYTES_PER_KEY * service.machine.keys if self._memory_bytes_max else 0,
             taken_at=asyncio.get_running_loop().time(),
         )
@@ -93,6 +94,7 @@ class CapacityCheck:
             return
         records = engine.fitness.records if engine.core.is_leader else ()
         followers = [each for each in records if each.name != engine.name]
+        capacity.read_majority(is_dispensable=is_dispensable(engine.name, engine.fitness.records))
         capacity.read_voter(tightest_voter(followers), machine.bytes)
         self._service.writes.keys.read_followers(followers)
         if self._measured_space is None:

@@ -11,6 +11,11 @@ Every voter holds all the data, so the leader also stops for the one with the le
 how much data it can hold (`data_bytes_max`). Unlike an amount of free memory, that figure does not go stale
 during a burst of writes, or while the member is behind.
 
+Rejecting writes does not bring back memory that another program has taken. So while the other voters form a
+majority with room, a node is *dispensable*, and only its own memory (`resources.py`) stops the data from
+growing. It still raises the alarm and gives up the leadership. At worst it is killed, which the cluster
+survives.
+
 Only the leader checks, when it admits a write. Nodes must agree on a command's effect, but their disks
 differ, so nothing is checked when a command is applied. Writes in flight can therefore slightly exceed the
 quota.
@@ -27,6 +32,7 @@ from raftkv.errors import MemoryLow, NoRoom, Overloaded, QuotaExceeded
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.operation import Sizes
+from raftkv.raft.core.quorum import majority
 from raftkv.raft.health.records import MemberRecord
 from raftkv.service.resources import Reading
 
@@ -65,6 +71,8 @@ class Capacity:
         self.quota = Quota(quota_bytes, has_margin=full_near_quota)
         self.disks = Disks(disk_free_bytes_min)
         self._memory = Memory()
+        self._own_memory = Memory()
+        self._limiting_memory = self._memory  # the one of these two that the data must fit into
         self.memory_available_bytes_min = memory_available_bytes_min
         self.refused = 0  # the writes that got a NoRoom error, for the metrics
         # While it is False, no limit can be reached before the next reading, so writes skip `fits`.
@@ -86,6 +94,11 @@ class Capacity:
         self._tightest, self._state_bytes = VoterMemory(tightest), state_bytes
         self._update_bounded()
 
+    def read_majority(self, *, is_dispensable: bool) -> None:
+        """Records whether the other voters form a majority that has room."""
+        self._limiting_memory = self._own_memory if is_dispensable else self._memory
+        self._update_bounded()
+
     def _update_bounded(self) -> None:
         self.bounded = (
             self.quota.limit_bytes > 0
@@ -101,11 +114,12 @@ class Capacity:
         The figure includes half of the minimum, so it stops only a burst that outruns the readings. Otherwise
         the memory becomes low first, at the same point as on a leader.
         """
-        if self._memory.is_low:
+        memory = self._limiting_memory
+        if memory.is_low:
             return 0
         limits = [self.quota.limit_bytes] if self._quota_guards_memory and self.quota.limit_bytes else []
         if self.reading.memory_available is not None and self.memory_available_bytes_min:
-            limits.append(state_bytes + self._memory.left_bytes - self.memory_available_bytes_min // 2)
+            limits.append(state_bytes + memory.left_bytes - self.memory_available_bytes_min // 2)
         return min(limits, default=None)
 
     def check_voters_hold(self, state_bytes: int) -> None:
@@ -115,7 +129,7 @@ class Capacity:
 
     @property
     def _stops_growth(self) -> bool:
-        return self._memory.is_low or self.disks.stage >= Stage.RECLAIMING
+        return self._limiting_memory.is_low or self.disks.stage >= Stage.RECLAIMING
 
     def successor_room_bytes_min(self, state_bytes: int) -> int | None:
         """Returns the room on disk that makes another member a better leader. Returns None unless this node's
@@ -143,13 +157,16 @@ class Capacity:
     def _read_memory(self, reading: Reading, data_bytes: int) -> None:
         memory, minimum = self._memory, self.memory_available_bytes_min
         was_low = memory.is_low
-        memory.update(
-            available=reading.memory_available,
-            reserved=reading.memory_reserved,
-            resident=reading.memory_resident or 0,
-            data_bytes=data_bytes,
-            minimum=minimum,
-        )
+        available = reading.memory_available
+        own = None if available is None else available + reading.memory_crowded_out
+        for each, free in ((memory, available), (self._own_memory, own)):
+            each.update(
+                available=free,
+                reserved=reading.memory_reserved,
+                resident=reading.memory_resident or 0,
+                data_bytes=data_bytes,
+                minimum=minimum,
+            )
         log_shortage("memory", memory.left_bytes, minimum, was_low=was_low, is_low=memory.is_low)
 
     def refusing(self, state_bytes: int) -> dict[str, str]:
@@ -169,8 +186,18 @@ class Capacity:
         if self.disks.own_stage >= Stage.LOW:
             reasons["disk"] = self.disks.describe_shortage()
         if self._memory.is_low:
-            reasons["memory"] = self._memory.describe_shortage()
+            reasons["memory"] = self._describe_memory_shortage()
         return reasons
+
+    def _describe_memory_shortage(self) -> str:
+        if self._own_memory.is_low:
+            return self._memory.describe_shortage()
+        return (
+            f"other programs have left the node only {self.reading.memory_available} bytes of memory, and it "
+            f"needs {clear_level(self.memory_available_bytes_min)} (--memory-available-bytes-min). Writes "
+            "that add data are rejected unless a majority of the voters has room: stop those programs, or "
+            "add memory"
+        )
 
     def fits(
         self, commands: Sequence[Command], machine: Machine, in_flight_bytes: int, size_bytes: int
@@ -216,8 +243,8 @@ class Capacity:
 
     def _reject_for_good(self, command: Command, machine: Machine, in_flight_bytes: int) -> NoRoom | None:
         """Returns the error for a shortage that somebody must resolve, or None if it ends by itself."""
-        if self._memory.is_low and self.disks.own_stage < Stage.LOW:
-            return MemoryLow(self._memory.describe_shortage())
+        if self._limiting_memory.is_low and self.disks.own_stage < Stage.LOW:
+            return MemoryLow(self._describe_memory_shortage())
         error = self.disks.error_for(command.size_bytes)
         if error is not None or self.disks.stage is Stage.RECLAIMING:
             return error
@@ -356,6 +383,16 @@ class Memory:
         freed = self._peak_data_bytes - data_bytes
         returned = max(0, self._resident_at_peak - resident)
         return max(0, freed - returned)
+
+
+def is_dispensable(name: str, records: Sequence[MemberRecord]) -> bool:
+    """Whether this is a voter without which a majority still has room for more data.
+
+    A voter that is down counts as having room. Otherwise a restart that seems safe could stop writes.
+    """
+    voters = {record.name: record for record in records if record.is_voter}
+    with_room = sum(other != name and "no_room" not in voter.unfit for other, voter in voters.items())
+    return name in voters and with_room >= majority(len(voters))
 
 
 def memory_of(machine: Machine) -> int:

@@ -1,6 +1,10 @@
 """Reads free disk space and memory from the kernel. These functions block if the file system does.
 
 Free memory is the smaller of the system's and what is left below the process's cgroup limits.
+
+A node's **own** memory tells a node that is too small for its data from one whose neighbour has taken the
+memory. It is what would be free if other programs used at most half of the machine and of each cgroup. They
+can't be ignored altogether, because the operating system needs a good part of a small machine.
 """
 
 from __future__ import annotations
@@ -11,6 +15,7 @@ from pathlib import Path
 
 from raftkv.disk.admission import DiskReading
 from raftkv.system import cgroups
+from raftkv.system.cgroups import MemoryPool
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,15 +25,22 @@ class Reading(DiskReading):
     memory_available: int | None = None
     memory_resident: int | None = None
     memory_reserved: int = 0  # must stay available too, on top of the minimum
+    memory_crowded_out: int = 0  # The node's own memory is this much more than what is available.
 
 
 def read(data_dir: Path, root: Path = Path("/"), *, memory_bytes_max: int = 0) -> Reading:
     """`memory_bytes_max` limits this process's memory; 0 means no limit."""
-    available, resident = memory_available(root), memory_resident(root)
+    pools, resident = memory_pools(root), memory_resident(root)
     if memory_bytes_max and resident is not None:
-        free = max(0, memory_bytes_max - resident)
-        available = free if available is None else min(available, free)
-    return Reading(disk_free(data_dir), memory_available=available, memory_resident=resident)
+        pools.append(MemoryPool(memory_bytes_max, max(0, memory_bytes_max - resident)))
+    available = min((pool.available for pool in pools), default=None)
+    own = min((max(pool.available, pool.size // 2 - (resident or 0)) for pool in pools), default=0)
+    return Reading(
+        disk_free(data_dir),
+        memory_available=available,
+        memory_resident=resident,
+        memory_crowded_out=own - (available or 0),
+    )
 
 
 def disk_free(path: Path) -> int | None:
@@ -41,8 +53,17 @@ def disk_free(path: Path) -> int | None:
 
 
 def memory_available(root: Path = Path("/")) -> int | None:
-    estimates = (_system_available(root), cgroups.memory_available(root))
-    return min((free for free in estimates if free is not None), default=None)
+    return min((pool.available for pool in memory_pools(root)), default=None)
+
+
+def memory_pools(root: Path) -> list[MemoryPool]:
+    """Returns the memory of the process's cgroups and of the machine, as far as it is known."""
+    pools = list(cgroups.memory_pools(root))
+    meminfo = cgroups.read_or_empty(root / "proc/meminfo")
+    available = _meminfo_bytes(meminfo, "MemAvailable")
+    if available is not None:
+        pools.append(MemoryPool(_meminfo_bytes(meminfo, "MemTotal") or available, available))
+    return pools
 
 
 def memory_limit(root: Path = Path("/")) -> int:
@@ -56,9 +77,9 @@ def memory_resident(root: Path = Path("/")) -> int | None:
     return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if len(fields) > 1 else None
 
 
-def _system_available(root: Path) -> int | None:
-    for line in cgroups.read_or_empty(root / "proc/meminfo").splitlines():
+def _meminfo_bytes(meminfo: str, field: str) -> int | None:
+    for line in meminfo.splitlines():
         name, _, rest = line.partition(":")
-        if name == "MemAvailable":
+        if name == field:
             return int(rest.split()[0]) * 1024
     return None

@@ -11,6 +11,7 @@ import os
 from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
+from typing import NamedTuple
 
 UNLIMITED_BYTES = 1 << 60  # version 1 shows "no limit" as a number above this
 
@@ -19,27 +20,40 @@ _MEMORY_LIMIT_FILES = ("memory.max", "memory.high", "memory.limit_in_bytes")
 _READ_BYTES = 1 << 14
 
 
+class MemoryPool(NamedTuple):
+    """Memory that this process may share with others, in bytes. Reclaimable page cache is available."""
+
+    size: int
+    available: int
+
+
 def memory_limit(root: Path) -> int | None:
     """Returns the tightest memory limit in bytes, or None without one. `root` holds `proc` and `sys`."""
     return min((limit for _, limit in _memory_limits(root)), default=None)
 
 
-def memory_available(root: Path) -> int | None:
-    """Returns the bytes left below the limits, or None if there is no limit or the usage can't be read. Page
-    cache that the kernel would reclaim counts as free."""
-    available = []
+def memory_pools(root: Path) -> Iterator[MemoryPool]:
+    """Yields each group that has a limit, unless its usage can't be read."""
     for group, limit in _memory_limits(root):
         usage = read_or_empty(group / "memory.current") or read_or_empty(group / "memory.usage_in_bytes")
         if usage.strip():
-            available.append(max(0, limit - int(usage) + _reclaimable_bytes(group)))
-    return min(available, default=None)
+            yield MemoryPool(limit, max(0, limit - int(usage) + _reclaimable_bytes(group)))
 
 
 def _reclaimable_bytes(group: Path) -> int:
+    """Returns the page cache that the kernel would give up before it kills a process.
+
+    It reclaims from both lists of file pages, and a snapshot that was read twice is on the active one. The
+    counter `file` would be wrong, because it includes tmpfs, which needs swap (see `memory.stat` in the
+    kernel's cgroup-v2.rst). Active pages that are mapped hold running code, so they don't count.
+    """
     fields = _read_fields(group / "memory.stat")  # a name and a number on each line
     stat = dict(zip(fields[::2], fields[1::2], strict=False))
     # In version 1, only the names with "total_" include the groups below.
-    return int(stat.get("total_inactive_file", stat.get("inactive_file", 0)))
+    inactive = int(stat.get("total_inactive_file", stat.get("inactive_file", 0)))
+    active = int(stat.get("total_active_file", stat.get("active_file", 0)))
+    mapped = int(stat.get("total_mapped_file", stat.get("file_mapped", 0)))
+    return inactive + max(0, active - mapped)
 
 
 def _memory_limits(root: Path) -> Iterator[tuple[Path, int]]:

@@ -92,7 +92,7 @@ class Sceptic(Writer):
                 world.faults.cut_link(victim.name, other.name, lasts_s)
             case "small_memory":
                 minimum = world.shape.limits.memory_available_bytes_min
-                victim.host.memory_available = victim.data_memory_bytes + self.rng.randint(2, 6) * minimum
+                victim.host.cgroup_bytes = victim.data_memory_bytes + self.rng.randint(2, 6) * minimum
 
     @property
     def _running(self) -> list[Node]:
@@ -142,7 +142,7 @@ class Sceptic(Writer):
         rejections = 0
         while rejections < REJECTIONS:
             rejections += not await self._put(self.rng.choice(self._nodes))
-            if small.data_memory_bytes > small.host.memory_available:
+            if small.data_memory_bytes > small.host.cgroup_bytes:
                 raise Violation("memory", f"{small.name} has run out of memory")
             await asyncio.sleep(PAUSE_S)
         self._kill(small)

@@ -106,6 +106,7 @@ class Host:
         self.hangs_until = 0.0  # Until this time, no job of the journal ends.
         self.memory_bytes = 1 << 33
         self.memory_available = self.memory_bytes  # What other programs leave of it.
+        self.cgroup_bytes = 0  # A limit for its node alone, unless it is 0.
         self.data_memory_bytes: Callable[[], int] = lambda: 0  # What its node's data takes of that.
         self.reads_memory = True  # If False, the attempt raises an error that no code expects.
         self.busy = False  # Its processes take time for their work.
@@ -138,7 +139,7 @@ class Host:
         self.sync_s = self.hangs_until = 0.0
         self.memory_available, self.foreign_bytes = self.memory_bytes, 0
         self.reaches_store = self.reads_memory = True
-        self.blocked_port = 0
+        self.blocked_port = self.cgroup_bytes = 0
 
     def disk(self, directory: Path) -> MemoryDisk:
         """Returns the directory's disk. A marker file names it, so it is moved and deleted with the

@@ -86,7 +86,7 @@ def _install_in_libraries() -> None:
     watched_files.Watcher.start = lambda self: None
     threads.ExecutorThread = ExecutorThread  # type: ignore[assignment,misc]  # runs without a real thread
     resources.disk_free = lambda path: _running().host.disk_free
-    resources.memory_available = _memory_available
+    resources.memory_pools = _memory_pools
     resources.memory_resident = lambda root=None: 1 << 27
     measures.disk_room = lambda path: (_running().host.disk_free, 1 << 40)
 
@@ -106,11 +106,14 @@ def _timed_upload(transfer: Callable[..., Any]) -> Callable[..., Any]:
     return timed
 
 
-def _memory_available(root: object = None) -> int:
+def _memory_pools(root: object) -> list[Any]:
+    from raftkv.system.cgroups import MemoryPool
+
     host = _running().host
     if not host.reads_memory:
         raise ValueError("/proc/meminfo has an unknown format")
-    return max(0, host.memory_available - host.data_memory_bytes())
+    pools = [(host.memory_bytes, host.memory_available), (host.cgroup_bytes, host.cgroup_bytes)]
+    return [MemoryPool(size, max(0, left - host.data_memory_bytes())) for size, left in pools if size]
 
 
 class OrderedSet(dict[Any, None]):

@@ -61,7 +61,7 @@ class Affliction(Writer):
         if ailment != "blocked_raft":  # Its reports still arrive, but it gets none.
             self._check_status(ailment, victims)
         self._check_leadership(term, leader if target == "leader" and ailment != "blocked_api" else None)
-        if ailment == "low_memory":
+        if ailment == "low_memory" and target == "all":
             await self._check_only_growth_stops()
         if ailment == "full_disk":
             await self._check_recovery(victims)
@@ -71,7 +71,7 @@ class Affliction(Writer):
         put = await self.call(Put("witness/new", "v"))
         delete = await self.call(Delete(Range.prefix("witness/")))
         if succeeded(put) or not succeeded(delete):
-            raise Violation("memory", f"a voter is short of memory, and yet: {put}; {delete}")
+            raise Violation("memory", f"all voters are short of memory, and yet: {put}; {delete}")
 
     async def _check_recovery(self, victims: list[Node]) -> None:
         """Nodes without a free byte must start again and accept a delete. The auditor checks their data."""
@@ -99,7 +99,7 @@ class Affliction(Writer):
         world.record_fault(lasts_s)
         if DEFECTS[ailment] == "no_room":
             world.history.lacks_room_since = world.scheduler.now
-        if ailment == "low_memory":  # One such voter stops the data from growing: docs/running.md.
+        if ailment == "low_memory" and len(victims) > 1:  # The data stops growing: docs/running.md.
             world.promises.excuse(lasts_s)
         elif ailment in HARMFUL and strikes_leader:
             world.promises.excuse(STEP_ASIDE_S if len(victims) == 1 else lasts_s)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -30,7 +31,7 @@ from raftkv.kv.operations.operation import Sizes
 from raftkv.raft.health.records import MemberRecord
 from raftkv.raft.status import Room
 from raftkv.service import resources
-from raftkv.service.capacity import Capacity
+from raftkv.service.capacity import Capacity, is_dispensable
 from raftkv.service.resources import Reading
 from tests.unit.kv.test_machine_model import Commands
 
@@ -420,3 +421,50 @@ def test_a_node_says_how_much_data_it_holds(available: int | None, has_limit: bo
     capacity = Capacity(quota_bytes=500, memory_available_bytes_min=100, quota_guards_memory=has_limit)
     capacity.read(Reading(memory_available=available))
     assert capacity.data_bytes_max(state_bytes=30) == expected
+
+
+@pytest.mark.parametrize(
+    "stat",
+    [
+        "file 900\nshmem 300\nfile_mapped 50\ninactive_file 100\nactive_file 500\n",
+        "active_file 1\ntotal_mapped_file 50\ntotal_inactive_file 100\ntotal_active_file 500\n",
+    ],
+    ids=["v2", "v1"],
+)
+def test_active_page_cache_is_free_but_code_and_tmpfs_are_not(tmp_path: Path, stat: str) -> None:
+    write(tmp_path, "sys/fs/cgroup/memory.max", "1000\n")
+    write(tmp_path, "sys/fs/cgroup/memory.current", "1000\n")
+    write(tmp_path, "sys/fs/cgroup/memory.stat", stat)
+    assert resources.memory_available(tmp_path) == 550
+
+
+@pytest.mark.parametrize("shared", ["machine", "cgroup"])
+@pytest.mark.parametrize(
+    ("resident_mib", "limit_mib", "others", "grows"),
+    [
+        (100, 0, [{}, {}], True),
+        (100, 256, [{}, {}], True),
+        (100, 0, [{}, {"responds": False}], True),
+        (100, 0, [{}, {"unfit": ("no_room",)}], False),
+        (100, 0, [{}, {"is_voter": False}], False),
+        (100, 0, [], False),
+        (250, 256, [{}, {}], False),
+        (3000, 0, [{}, {}], False),
+    ],
+)
+def test_a_neighbour_stops_growth_only_if_no_majority_has_room(
+    tmp_path: Path, shared: str, resident_mib: int, limit_mib: int, others: list[dict[str, Any]], grows: bool
+) -> None:
+    if shared == "machine":
+        write(tmp_path, "proc/meminfo", "MemTotal: 4194304 kB\nMemAvailable: 0 kB\n")
+    else:
+        write(tmp_path, "sys/fs/cgroup/memory.max", f"{4096 * MIB}\n")
+        write(tmp_path, "sys/fs/cgroup/memory.current", f"{4096 * MIB}\n")
+    write(tmp_path, "proc/self/statm", f"0 {resident_mib * MIB // os.sysconf('SC_PAGE_SIZE')}\n")
+    records = [MemberRecord(f"n{number}", **fields) for number, fields in enumerate([{}, *others])]
+    machine, capacity = machine_with(a=100), Capacity(memory_available_bytes_min=64 * MIB)
+    capacity.read(resources.read(tmp_path, tmp_path, memory_bytes_max=limit_mib * MIB))
+    capacity.read_majority(is_dispensable=is_dispensable("n0", records))
+    assert fits(capacity, machine, Put(b"b", b"v")) == grows, "as the leader"
+    assert bool(capacity.data_bytes_max(machine.bytes)) == grows, "as a follower"
+    assert ("other programs" in capacity.own_shortages(machine.bytes)["memory"]) == (resident_mib == 100)
