@@ -11,7 +11,7 @@ import json
 import logging
 import math
 import os
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import aclosing
 from typing import Any, Final, Self
 
@@ -186,18 +186,20 @@ class Mirror:
             raise self._unavailable(f"{late} in time") from self.error
         return self._current
 
-    async def updates(self) -> AsyncIterator[Snapshot]:
+    def updates(self) -> AsyncIterator[Snapshot]:
         """Yields the current snapshot, and another one whenever the values have changed, until the mirror's
-        block ends. A slow reader skips to the newest snapshot."""
+        block ends. A slow reader skips to the newest snapshot. After a timeout or Ctrl-C, iterate again to go
+        on. Raises RuntimeError if the mirror stops early, as when its client is closed."""
+        return _Updates(self._snapshot_after)
+
+    async def _snapshot_after(self, seen: Snapshot | None) -> Snapshot | None:
+        """Waits for a snapshot with other values. Returns None outside the block."""
         self._check_not_forked()
-        yielded: _Values | None = None
-        while self._task is not None and not self._task.done():
-            current = self._current
-            if current is None or self._values is yielded:
-                await self._updated.wait()
-            else:
-                yielded = self._values
-                yield current
+        while self._pid is not None and self._task is not None and not self._task.cancelled():
+            if self._current is not None and (seen is None or seen._values is not self._values):
+                return self._current
+            await self._wait_for_update()
+        return None
 
     async def _follow(self) -> None:
         """Applies updates until the block ends. After a ClientError it resumes from the last snapshot."""
@@ -261,6 +263,25 @@ class Mirror:
     def _unavailable(self, reason: str) -> Unavailable:
         detail = f"the mirror of {self.prefix!r} {reason}" + (f": {self.error}" if self.error else "")
         return Unavailable(transient("not_ready", detail))
+
+
+class _Updates(AsyncGenerator[Snapshot, None]):
+    """The iterator of `Mirror.updates`. A real generator would be finished by its first cancellation."""
+
+    def __init__(self, snapshot_after: Callable[[Snapshot | None], Awaitable[Snapshot | None]]) -> None:
+        self._snapshot_after = snapshot_after
+        self._seen: Snapshot | None = None
+        self._is_closed = False
+
+    async def asend(self, value: None) -> Snapshot:
+        self._seen = None if self._is_closed else await self._snapshot_after(self._seen)
+        if self._seen is None:
+            raise StopAsyncIteration
+        return self._seen
+
+    async def athrow(self, kind: Any, error: Any = None, trace: Any = None) -> Snapshot:
+        self._is_closed = True
+        raise kind if error is None else error
 
 
 def _values_after(before: _Values, update: Update, prefix: str) -> _Values:

@@ -24,6 +24,7 @@ import asyncio
 import logging
 import math
 import re
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -40,11 +41,19 @@ from raftkv.client.reads import PAGE_ITEMS
 from raftkv.client.responses import Compacted, Item, Problem, Unavailable, deadline_exceeded, integer_of
 from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.transport.limits import PageSize
-from raftkv.client.transport.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, Mixin, Query, Requests
+from raftkv.client.transport.requests import (
+    ANSWER_SECONDS,
+    TIMEOUT_SECONDS_MIN,
+    Mixin,
+    Query,
+    Requests,
+    Stream,
+)
 
 log = logging.getLogger("raftkv.client")
 
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
+RETRY_S: Final = 0.1  # after a failure that has outlasted the retries of its request
 _NDJSON: Final = "application/x-ndjson"
 _CURSOR: Final = re.compile(r"(?P<revision>[0-9]+)(?:\.(?P<changes>[1-9][0-9]*)|:(?P<items>[1-9][0-9]*))?")
 
@@ -164,6 +173,9 @@ class Watching(Mixin):
         changes: then start again. With `timeout_s`, raises Unavailable once no node has accepted the watch
         for that long. Without it, only a limit keeps a watch from starting: it raises Unavailable, which
         names the limit, after the client's timeout.
+
+        A timeout, Ctrl-C or an error loses nothing: iterate again to go on. The watch keeps its connection
+        until you close or drop the iterator.
         """
         query: dict[str, str | int] = {**fields_of_keys(key=key, prefix=prefix, start=start, end=end)}
         if glob is not None:
@@ -231,25 +243,73 @@ class Watching(Mixin):
 
 
 class _Changes:
-    """Restarts the watch's generator after a cancellation, such as a timeout. A cancelled generator is
-    finished, so the next call would otherwise look like the end of the watch."""
+    """The iterator of a watch. Only `aclose` ends it: after an error, the next call tries again.
 
-    def __init__(self, begin: Callable[[], AsyncGenerator[Change, None]]) -> None:
+    A task of its own waits for the next changes, and goes on if the caller is cancelled. If each timeout of
+    the caller closed the stream instead, a watch that is polled would never finish a long listing, and would
+    miss the progress messages that keep it ahead of compaction.
+    """
+
+    def __init__(self, begin: Callable[[], AsyncGenerator[list[Change], None]]) -> None:
+        self._step: asyncio.Task[list[Change] | None] | None = None  # until a caller has taken its result
         self._begin = begin
-        self._changes = begin()
+        self._batches = begin()
+        self._ready: deque[Change] = deque()
+        self._is_closed = False
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Change:
         try:
-            return await anext(self._changes)
-        except asyncio.CancelledError:
-            self._changes = self._begin()
-            raise
+            while not self._is_closed:
+                if self._ready:
+                    return self._ready.popleft()
+                if self._step is None:
+                    self._step = asyncio.create_task(_next_batch(self._batches))
+                    self._step.add_done_callback(_mark_error_as_seen)
+                if self._step.done():
+                    self._finish(self._step)
+                else:
+                    await asyncio.wait([self._step])
+            raise StopAsyncIteration
+        finally:
+            del self  # A cancelled task keeps its traceback, which must not keep the watch open.
+
+    def _finish(self, step: asyncio.Task[list[Change] | None]) -> None:
+        """Takes the step's changes, or raises its error. An event loop that shuts down cancels the step or
+        closes the generator, and the client may then move to another loop."""
+        self._step = changes = None
+        try:
+            changes = None if step.cancelled() else step.result()
+        finally:
+            if changes is None:
+                self._batches = self._begin()
+        self._ready += changes or ()
 
     async def aclose(self) -> None:
-        await self._changes.aclose()
+        self._is_closed = True
+        if self._step is not None and self._step.cancel():
+            await asyncio.wait([self._step])
+        await self._batches.aclose()
+
+    def __del__(self) -> None:
+        if self._step is not None:
+            with suppress(RuntimeError):  # Its loop is closed.
+                self._step.get_loop().call_soon_threadsafe(self._step.cancel)
+
+
+async def _next_batch(batches: AsyncIterator[list[Change]]) -> list[Change] | None:
+    async for changes in batches:
+        if changes:
+            return changes
+    return None
+
+
+def _mark_error_as_seen(step: asyncio.Task[Any]) -> None:
+    """Keeps asyncio from logging the error of a watch that nobody reads any more."""
+    if not step.cancelled():
+        step.exception()
 
 
 class _Cursor(NamedTuple):
@@ -295,8 +355,25 @@ class _Position:
         cursor = _Cursor.parse(after)
         return cls(cursor.revision - 1 if cursor.changes else cursor.revision, resumes_at=cursor)
 
-    def new_in(self, message: Mapping[str, Any]) -> list[Change]:
-        """Returns the changes of a message that have not been delivered."""
+    def step_over_missing_revision(self, message: Mapping[str, Any]) -> bool:
+        """A cursor inside a transaction asks for that revision again, so the node has checked only the one
+        before it. If the stream skips the transaction, a restore has probably undone it. This then moves the
+        position there and returns True, and the node judges that revision in the next request."""
+        cursor, after = self.resumes_at, self.after
+        if cursor is None or after is None or not after < cursor.revision < message["revision"]:
+            return False
+        self.after = cursor.revision
+        return True
+
+    def take(self, message: Mapping[str, Any]) -> list[Change]:
+        """Moves past a message, and returns its changes that have not been delivered."""
+        changes = self._new_in(message)
+        if "items" not in message:
+            return changes + self._advance(message["revision"])
+        self.listed.update(map(key_of, message["items"]))  # There may be more pages.
+        return changes
+
+    def _new_in(self, message: Mapping[str, Any]) -> list[Change]:
         changes = _changes_in(message, items_before=len(self.listed))
         if "items" not in message:
             cursor = self.resumes_at
@@ -311,7 +388,7 @@ class _Position:
         self.listed_before |= self.listed
         self.listed.clear()
 
-    def advance(self, revision: int) -> list[Change]:
+    def _advance(self, revision: int) -> list[Change]:
         """Records a complete revision or listing. Returns the deletes that an interruption has hidden."""
         self.after = revision
         vanished = sorted(self.listed_before - self.listed)
@@ -325,51 +402,55 @@ class _Position:
 
 async def _watch(
     requests: Requests, query: Query, position: _Position, *, initial: bool, timeout_s: Duration | None
-) -> AsyncGenerator[Change, None]:
-    """Yields the changes from one node after another. All progress is recorded in `position`, so that a new
-    generator can continue where a cancelled one has stopped."""
-    async for change in _rest_of_listing(requests, query, position, timeout_s):
-        yield change
+) -> AsyncGenerator[list[Change], None]:
+    """Yields the changes of each message, from one node after another. All progress is recorded in
+    `position`, so that a new generator can continue where a failed one has stopped."""
     while True:
-        parameters = dict(query)
-        if position.after is not None:
-            parameters["after"] = position.after
-        elif initial:
-            parameters["initial"] = "true"
-        deadline = None if timeout_s is None else requests.deadline(timeout_s)
         try:
-            response, origin = await requests.open(
-                "/v1/watch", parameters, accept=_NDJSON, waits=True, deadline=deadline
-            )
+            response, origin = await _open(requests, query, position, initial=initial, timeout_s=timeout_s)
+            async with response:
+                async for changes in _rest_of_listing(requests, query, position, timeout_s):
+                    yield changes
+                async for message in _messages(response):
+                    if message.get("code") == "compacted":
+                        raise Compacted(_problem(message))
+                    if "code" in message:  # for example an expired token; the next request sends the new one
+                        break
+                    if position.step_over_missing_revision(message):
+                        break
+                    yield position.take(message)
+            requests.nodes.skip_node(origin)
         except Unavailable as error:
             if timeout_s is not None or not position.has_started or not error.problem.retryable:
                 raise
             # After an outage all watches return at once. That overload must not end those that have run.
             log.warning("watch_interrupted reason=%s", error)
-            continue
-        position.has_started = True
-        if position.after is None and not initial:
-            position.after = int(response.headers["Raftkv-Revision"])  # the watch starts at this revision
-        position.restart_listing()
-        async with response:
-            async for message in _messages(response):
-                if message.get("code") == "compacted":
-                    raise Compacted(_problem(message))
-                if "code" in message:  # for example an expired token; the next request sends the new one
-                    break
-                for change in position.new_in(message):
-                    yield change
-                if "items" in message:  # there may be more pages
-                    position.listed.update(map(key_of, message["items"]))
-                else:
-                    for change in position.advance(message["revision"]):
-                        yield change
-        requests.nodes.skip_node(origin)
+            await asyncio.sleep(RETRY_S)
+
+
+async def _open(
+    requests: Requests, query: Query, position: _Position, *, initial: bool, timeout_s: Duration | None
+) -> Stream:
+    """Opens a stream at the position. Raises Compacted if the node's history doesn't have that."""
+    parameters = dict(query)
+    if position.after is not None:
+        parameters["after"] = position.after
+    elif initial:
+        parameters["initial"] = "true"
+    deadline = None if timeout_s is None else requests.deadline(timeout_s)
+    response, origin = await requests.open(
+        "/v1/watch", parameters, accept=_NDJSON, waits=True, deadline=deadline
+    )
+    position.has_started = True
+    if position.after is None and not initial:
+        position.after = int(response.headers["Raftkv-Revision"])  # the watch starts at this revision
+    position.restart_listing()
+    return Stream(response, origin)
 
 
 async def _rest_of_listing(
     requests: Requests, query: Query, position: _Position, timeout_s: Duration | None
-) -> AsyncIterator[Change]:
+) -> AsyncIterator[list[Change]]:
     """Yields the initial items that a cursor has not reached, as they were at its revision."""
     cursor = position.resumes_at
     if cursor is None or not cursor.items or "key" in query or "key_base64" in query:
@@ -379,11 +460,12 @@ async def _rest_of_listing(
     count = 0
     while True:
         page = (await requests.read("/v1/kv", listing, timeout_s=timeout_s)).json()
-        for change in _changes_in({**page, "revision": cursor.revision}, items_before=count):
-            count += 1
-            if count > cursor.items:
-                position.resumes_at = cursor._replace(items=count)
-                yield change
+        changes = _changes_in({**page, "revision": cursor.revision}, items_before=count)
+        new = changes[max(0, cursor.items - count) :]
+        count += len(changes)
+        if new:
+            position.resumes_at = cursor._replace(items=count)
+            yield new
         if not page.get("next_cursor"):
             position.resumes_at = None
             return

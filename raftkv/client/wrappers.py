@@ -17,6 +17,7 @@ import inspect
 import io
 import os
 import re
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -57,30 +58,73 @@ class Synchronous:
     def _iterate(
         self, items: AsyncIterator[T], batch_window_s: float, timeout_s: float | None = None
     ) -> Iterator[T]:
-        """Fetches items on demand, batching those that arrive within `batch_window_s`. On a busy machine each
-        handoff between threads takes a millisecond or more. With `timeout_s`, the caller gives up if the loop
-        is stalled after that time."""
+        """With `timeout_s`, the caller gives up if the loop is stalled after that time."""
+        run = self.run if timeout_s is None else partial(self._thread.run_within, timeout_s=timeout_s)
+        return _Items(_Fetcher(items, batch_window_s), run)
 
-        async def fetch(ready: list[T]) -> bool:
-            """Adds one batch to `ready`. Returns False once there are no more items."""
+
+class _Fetcher(Generic[T]):
+    """Reads an asynchronous iterator on the loop. It keeps the outcome instead of returning it, because a
+    caller that is interrupted would drop that.
+
+    Items that arrive within `batch_window_s` are fetched together, since on a busy machine each handoff
+    between threads takes a millisecond or more.
+    """
+
+    def __init__(self, items: AsyncIterator[T], batch_window_s: float) -> None:
+        self._items = items
+        self._batch_window_s = batch_window_s
+        self._mutex = asyncio.Lock()  # The fetch of an interrupted caller may still be running.
+        self.ready: deque[T] = deque()
+        self.errors: list[Exception] = []  # at most one, which follows the items; StopIteration at the end
+
+    async def fetch(self) -> None:
+        """Waits until there is an item or an error."""
+        if inspect.isasyncgen(self._items):  # A cancellation would finish it, and so cut a listing short.
+            await asyncio.shield(self._fetch())
+        else:
+            await self._fetch()
+
+    async def _fetch(self) -> None:
+        async with self._mutex:
+            if self.ready or self.errors:
+                return
             clock = asyncio.get_running_loop().time
-            until = clock() + batch_window_s
-            async for item in items:
-                ready.append(item)
-                if clock() >= until:
-                    return True
-            return False
-
-        more = True
-        while more:
-            ready: list[T] = []
+            until = clock() + self._batch_window_s
             try:
-                call = fetch(ready)
-                more = self.run(call) if timeout_s is None else self._thread.run_within(call, timeout_s)
-            except Exception:  # the items before an error are still valid
-                yield from ready
-                raise
-            yield from ready
+                async for item in self._items:
+                    self.ready.append(item)
+                    if clock() >= until:
+                        return
+                self.errors.append(StopIteration())
+            except Exception as error:  # noqa: BLE001 (the caller's thread raises it)
+                self.errors.append(error)
+
+
+class _Items(Generator[T, None, None]):
+    """A blocking iterator. A real generator would be finished by Ctrl-C, and then look complete."""
+
+    def __init__(self, fetcher: _Fetcher[T], run: Callable[[Coroutine[Any, Any, None]], None]) -> None:
+        self._fetcher: _Fetcher[T] | None = fetcher  # Dropping it closes the iterator on its loop.
+        self._run = run
+
+    def send(self, value: None) -> T:
+        while self._fetcher is not None:
+            # The loop adds an error after its items, so this order of reading skips none of them.
+            has_error = bool(self._fetcher.errors)
+            if self._fetcher.ready:
+                return self._fetcher.ready.popleft()
+            if not has_error:
+                self._run(self._fetcher.fetch())
+            elif isinstance(self._fetcher.errors[0], StopIteration):
+                break
+            else:
+                raise self._fetcher.errors.pop()
+        raise StopIteration
+
+    def throw(self, kind: Any, error: Any = None, trace: Any = None) -> T:
+        self._fetcher = None
+        raise kind if error is None else error
 
 
 def thread_of(wrapper: Synchronous) -> LoopThread:

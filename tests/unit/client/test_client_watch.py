@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from random import Random
 from typing import Any, Self, cast
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 
-from raftkv.client.responses import Compacted, Response
+from raftkv.client import watching
+from raftkv.client.responses import Compacted, Response, deadline_exceeded
 from raftkv.client.transport.failover import Nodes
 from raftkv.client.transport.requests import Requests
 from raftkv.client.watching import Change, OpenWatch, Watching, follow
@@ -77,16 +80,103 @@ async def test_watch_lost_before_its_first_message_resumes_from_its_start() -> N
     assert streams.queries == [{}, {"after": 7}]
 
 
-async def test_watch_continues_after_a_reader_timeout() -> None:
-    """The timeout used to look like the end of the watch, so later changes were missed."""
-    quiet = Stream(7)
-    quiet.readany = asyncio.Event().wait  # type: ignore[method-assign, assignment]
-    streams = ScriptedClient(quiet, Stream(9, deleted(8, "a")))
+class Live(Stream):
+    """A stream that stays open, and delivers what the test sends."""
+
+    def __init__(self, revision: int) -> None:
+        super().__init__(revision)
+        self._lines = asyncio.Queue()
+        self.readany = self._lines.get
+        self.closed = asyncio.Event()
+
+    def send(self, message: dict[str, Any]) -> None:
+        self._lines.put_nowait(msgspec.json.encode(message) + b"\n")
+
+    async def __aexit__(self, *_: object) -> None:
+        self.closed.set()
+
+
+async def poll(changes, turns: int) -> list[Change]:
+    """Waits for a change, and gives up after so many turns of the event loop."""
+    waiting = asyncio.create_task(anext(changes))
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    waiting.cancel()
+    await asyncio.wait([waiting])
+    return [] if waiting.cancelled() else [waiting.result()]
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_timeouts_at_any_moment_lose_and_repeat_nothing(seed: int) -> None:
+    random, received = Random(seed), []
+    changes = ScriptedClient(stream := Live(5)).watch(initial=True)
+    ready, progress = {"revision": 5, "ready": True}, {"revision": 6}
+    for message in (items(5, "a", "b"), items(5, "c"), ready, progress, deleted(7, "a"), deleted(8, "b")):
+        for _ in range(random.randrange(4)):
+            received += await poll(changes, random.randrange(6))
+        stream.send(message)
+    while len(received) < 5:
+        received += await poll(changes, turns=1)
+    assert [change.cursor for change in received] == ["5:1", "5:2", "5:3", "7", "8"]
+
+
+async def test_progress_counts_while_the_reader_is_away() -> None:
+    """Otherwise a polled watch of quiet keys would fall behind the history."""
+    streams = ScriptedClient(stream := Live(7), Stream(99, deleted(99, "a")))
     changes = streams.watch()
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(anext(changes), 0.01)
-    assert (await anext(changes)).revision == 8
-    assert streams.queries == [{}, {"after": 7}]
+    assert await poll(changes, turns=1) == []
+    stream.send({"revision": 90})
+    stream.send({"code": "draining"})
+    await stream.closed.wait()
+    assert ((await anext(changes)).revision, streams.queries) == (99, [{}, {"after": 90}])
+
+
+async def test_a_cancelled_loop_over_a_watch_closes_its_stream() -> None:
+    async def consume() -> None:
+        async for _ in ScriptedClient(stream).watch():
+            received.set()
+
+    stream, received = Live(7), asyncio.Event()
+    stream.send(deleted(8, "a"))
+    consumer = asyncio.create_task(consume())
+    await received.wait()
+    await asyncio.sleep(0)
+    consumer.cancel()
+    await stream.closed.wait()
+
+
+async def test_closing_a_watch_ends_a_wait_that_was_interrupted() -> None:
+    changes = ScriptedClient(stream := Live(7)).watch()
+    await poll(changes, turns=3)
+    await changes.aclose()
+    assert (stream.closed.is_set(), await anext(changes, None)) == (True, None)
+
+
+def test_a_watch_moves_to_the_next_event_loop() -> None:
+    changes = ScriptedClient(Stream(7, deleted(8, "a")), Live(8), Stream(9, deleted(9, "b"))).watch()
+    polled = []
+    for _ in range(3):
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            polled.append([change.key for change in runner.run(poll(changes, turns=20))])
+    assert polled == [["a"], [], ["b"]]
+
+
+@pytest.mark.parametrize("following", [deleted(1001, "b"), {"revision": 1000}], ids=["change", "progress"])
+async def test_a_cursor_inside_a_transaction_that_was_undone_is_compacted(following: dict) -> None:
+    streams = ScriptedClient(Stream(1000, following), Stream(1000, {"code": "compacted"}))
+    with pytest.raises(Compacted):
+        await anext(streams.watch(after="8.1"))
+    assert streams.queries == [{"after": 7}, {"after": 8}]
+
+
+async def test_the_rest_of_a_listing_outlasts_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watching, "RETRY_S", 0)
+    first = Response(200, {}, msgspec.json.encode({**items(5, "a", "b"), "next_cursor": "c"}))
+    second = Response(200, {}, msgspec.json.encode(items(5, "c")))
+    streams = ScriptedClient(Stream(6), Stream(6, deleted(6, "a")))
+    streams.read = AsyncMock(side_effect=[first, deadline_exceeded(), first, second])
+    changes = streams.watch(after="5:1")
+    assert [(await anext(changes)).cursor for _ in range(3)] == ["5:2", "5:3", "6"]
 
 
 async def test_keys_removed_during_an_interrupted_list_are_reported_as_deleted() -> None:
