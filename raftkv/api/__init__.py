@@ -18,6 +18,7 @@ here. Consistency and the outcome of writes are the job of `service/`.
     reads.py           freshness parameters and long polls
     writes.py          prepares a write: fencing, authorization and the idempotency key
     leases.py          grants, revokes and lists leases
+    token_slots.py     frees the slots of expired tokens
     relay/             relays whole requests that need the leader, such as membership changes
     telemetry/         metrics, the request log, traces and alarms
 

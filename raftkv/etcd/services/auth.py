@@ -24,6 +24,7 @@ import msgspec
 from raftkv.access.caller import ANYONE, roles_of
 from raftkv.access.guard import unknown_token
 from raftkv.access.secret import TOKEN, new_token, with_bcrypt, with_password, without_password
+from raftkv.api import token_slots
 from raftkv.api.reads import linearizable_read
 from raftkv.api.request import Request
 from raftkv.api.writes import write
@@ -140,6 +141,7 @@ async def add_user(request: Request, message: pb.AuthUserAddRequest) -> pb.AuthU
     user = _new_user(request, message.name, no_password=message.options.no_password)
     if not user.no_password:
         user = await _with_password(request, user, message.password)
+    await token_slots.make_room(request)
     return pb.AuthUserAddResponse(
         header=await _change(request, users.AddUser(_anonymous(request), user), user.name)
     )

@@ -25,6 +25,7 @@ from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, spli
 from raftkv.api.authorization import permit
 from raftkv.api.reads import leader_read, linearizable_read
 from raftkv.api.request import Request, no_body, path_parameter, read_body
+from raftkv.api.token_slots import TOKENS_KEPT, free_identity, make_room
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
 from raftkv.kv.operations import CreateIdentityToken, CreateToken, DeleteRole, RevokeToken, SetRole
@@ -53,8 +54,6 @@ from raftkv.wire.responses import Response, json_response
 TOKEN_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}", re.ASCII)
 RATE_MAX = 1_000_000
 EXPIRES_SECONDS_MAX = 100 * 366 * 86_400
-# Reserved for administrators of every key, so that prefix administrators can't use up `TOKENS_MAX`.
-TOKENS_KEPT = TOKENS_MAX // 4
 IDENTITY_CHARACTERS_MAX = 255  # OpenID Connect Core 1.0, section 2
 _TOKEN_BODY = (
     '{"name": NAME, "grants": [{"role": "read|write|admin", "prefix": PREFIX}, {"role": ROLE}, …], "rate": '
@@ -122,7 +121,7 @@ async def _create_secret_token(text: str, token: Token, request: Request) -> sch
     """`text` is what its owner will present. Only the hash of its secret part is stored."""
     permit(request, CreateToken(token))
     request.service.check_leads()
-    _check_token_count(request)
+    _check_token_count(request, await make_room(request))
     await _check_roles(request, token.grants)
     parts = split(text)
     assert parts is not None
@@ -177,8 +176,7 @@ def _capped_expiry_ms(expires_ms: int, caller: Caller) -> int:
     return min(expires_ms or INTEGER_MAX, round(caller.expires_s * 1000), INTEGER_MAX)
 
 
-def _check_token_count(request: Request) -> None:
-    count = request.service.machine.tokens.count
+def _check_token_count(request: Request, count: int) -> None:
     administers_every_key = b"" in request.caller.admins
     if count >= TOKENS_MAX - TOKENS_KEPT and not administers_every_key:
         raise TooManyTokens(
@@ -203,6 +201,8 @@ async def _create_identity_token(
     permit(request, CreateIdentityToken(record))
     request.service.check_leads()
     await _check_roles(request, record.grants)
+    await free_identity(request, *record.identity)
+    await make_room(request)
     result = await write(request, CreateIdentityToken(record))
     assert isinstance(result, TokenCreated)
     return cast(schemas.TokenCreated, {**_described_token(record), "revision": result.revision})

@@ -1,0 +1,55 @@
+"""Frees the slots of tokens that nobody can use any more, when a new token or user needs one.
+
+While there is room, an expired token stays in the list, so that its owner can see why it stopped working.
+Expiry is judged by a node's clock, which the state machine must not read. So the leader revokes such tokens
+with ordinary commands.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable
+from typing import Final
+
+from raftkv.api.request import Request
+from raftkv.kv.operations import RevokeToken
+from raftkv.kv.tokens import TOKENS_MAX, Token, TokenTable
+
+# Reserved for administrators of every key, so that prefix administrators can't use up `TOKENS_MAX`.
+TOKENS_KEPT: Final = TOKENS_MAX // 4
+REMOVED_MAX: Final = 32  # for one request, so that it stays short
+
+
+async def make_room(request: Request) -> int:
+    """Call this before a token or a user is added. Returns how many hold a slot. Raises NotLeader."""
+    tokens = request.service.machine.tokens
+    if tokens.count < TOKENS_MAX - TOKENS_KEPT:
+        return tokens.count
+    request.service.check_leads()
+    ended = [token for token in tokens if _has_ended(token, tokens)]
+    count = tokens.count - len(ended)
+    await _remove(request, sorted(ended, key=lambda token: token.expires_ms)[:REMOVED_MAX])
+    return count
+
+
+async def free_identity(request: Request, issuer: str, subject: str) -> None:
+    """An identity has only one token, so one that has ended must go before it can get another."""
+    tokens = request.service.machine.tokens
+    token = tokens.of_identity(issuer, subject)
+    if token is not None and _has_ended(token, tokens):
+        await _remove(request, [token])
+
+
+def _has_ended(token: Token, tokens: TokenTable) -> bool:
+    """Whether it has expired, or was left behind by the token or user that it ends with."""
+    is_orphan = bool(token.ends_with) and tokens.get(token.ends_with) is None
+    return is_orphan or 0 < token.expires_ms <= time.time() * 1000
+
+
+async def _remove(request: Request, tokens: Iterable[Token]) -> None:
+    """Errors are ignored: the request's own write follows, and only its outcome concerns the client."""
+    await asyncio.gather(
+        *(request.service.write(RevokeToken(token.id), deadline=request.deadline) for token in tokens),
+        return_exceptions=True,
+    )
