@@ -70,3 +70,8 @@ FENCE = (
     Parameter("lock", "key", "Only while `token` holds this lock."),
     Parameter("token", "integer", "The fencing token of the lock's holder."),
 )
+IDEMPOTENCY_TTL = Parameter(
+    "idempotency_ttl",
+    "ttl",
+    "Keep the Idempotency-Key this long instead of 2 minutes: 1h, 24h, at most 7d.",
+)

@@ -15,9 +15,10 @@ from raftkv.api import turns
 from raftkv.api.authorization import leases_used_by, permit, permit_lease
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, NotReady
+from raftkv.kv.long_lived import TTL_MS_MAX
 from raftkv.kv.operations import Command, Condition, Fenced, KeyWrites, Put
 from raftkv.kv.record import Key
-from raftkv.levels import WITH_HISTORY
+from raftkv.levels import WITH_HISTORY, WITH_LONG_LIVED_KEYS
 from raftkv.model import Applied, Result
 from raftkv.service.lock_queue import lock_prefix
 from raftkv.service.reads.barrier import LINEARIZABLE, Freshness
@@ -58,7 +59,8 @@ async def write(
         command = prepare(request, command, key, extra=extra, requested=requested)
     else:
         authorized = prepare(request, command)  # This reads the state, so it must run on the event loop.
-        command = await asyncio.to_thread(_under_key, request, authorized, key, extra, requested)
+        ttl_ms = request.query.get("idempotency_ttl", 0)
+        command = await asyncio.to_thread(_under_key, request, authorized, key, extra, requested, ttl_ms)
     if conditions is not None and conditions.revisions:
         command = await choose_revision(request, command, conditions.revisions)
     scanned = await turns.range_turn(request, command)
@@ -97,31 +99,51 @@ def prepare(
     extra: bytes = b"",
     requested: Command | None = None,
     is_checked: bool = True,
+    ttl_ms: int = 0,
 ) -> Command:
     """Returns the command as it is proposed: fenced, authorized, and under the idempotency `key`, if any.
 
     `extra` and `requested` are as for `keyed`. The fast path clears `is_checked` if it has just seen that
     authentication is off and that keys are not audited. Raises BadRequest, NotReady and the errors of
-    `permit`.
+    `permit`. A line of a batch may have a `ttl_ms` for its key, which overrides that of the request.
 
     Lock claims and lease renewals don't pass through here, because `service/` builds their commands.
     """
     if request.parsed.values:
         command = fenced(request, command)
+        ttl_ms = ttl_ms or request.parsed.values.get("idempotency_ttl", 0)
+    if ttl_ms:
+        if key is None and "Idempotency-Key" not in request.headers:
+            raise BadRequest(
+                "idempotency_ttl: it says how long to keep an idempotency key, but there is none"
+            )
+        check_key_lifetime(request, ttl_ms)
     if is_checked:
         permit(request, command)
     if type(command) is not Put:  # Every release knows a put, and it names no lease.
         check_history_and_leases(request, command)
-    return command if key is None else _under_key(request, command, key, extra, requested)
+    return command if key is None else _under_key(request, command, key, extra, requested, ttl_ms)
+
+
+def check_key_lifetime(request: Request, ttl_ms: int) -> None:
+    """Raises BadRequest or NotReady unless the cluster can keep an idempotency key for that long."""
+    if ttl_ms > TTL_MS_MAX:
+        raise BadRequest(f"idempotency_ttl: must be at most 7d, not {ttl_ms / 1000:.15g}s")
+    check_level(request, WITH_LONG_LIVED_KEYS)
+
+
+def check_level(request: Request, level: int) -> None:
+    if level > request.service.leadership.level:
+        raise NotReady("a member runs a release that does not support this yet: upgrade all members first")
 
 
 def _under_key(
-    request: Request, command: Command, key: bytes, extra: bytes, requested: Command | None
+    request: Request, command: Command, key: bytes, extra: bytes, requested: Command | None, ttl_ms: int
 ) -> Command:
     """Adds the idempotency key and the fingerprint. For a large write, this runs in a worker thread."""
     if requested is not None:
         requested = fenced(request, requested)
-    return keyed(command, key, extra, requested, owner=request.owner)
+    return keyed(command, key, extra, requested, owner=request.owner, ttl_ms=ttl_ms)
 
 
 def result_of(request: Request, applied: Applied, *, first: bool = True) -> Result:
@@ -143,8 +165,8 @@ def check_history_and_leases(request: Request, command: Command) -> None:
     level = command.level
     if level < WITH_HISTORY:
         return
-    if level > WITH_HISTORY and level > request.service.leadership.level:
-        raise NotReady("a member runs a release that does not support this yet: upgrade all members first")
+    if level > WITH_HISTORY:
+        check_level(request, level)
     check_kept(request.pipeline.service.consensus.machine)
     for lease in set(command.leases()):
         permit_lease(request, lease)

@@ -158,7 +158,8 @@ class Limits:
         "bytes",
         within=(MIB, TIB),
         help="Maximum memory for the results stored under idempotency keys. Beyond it, writes with such a "
-        "key get 429. Each token can use as much as remains free.",
+        "key get 429. Each token can use as much as remains free. Keys with an idempotency_ttl have as much "
+        "again, and get 507 beyond it.",
     )
     history_changes_max: int = _limit(
         100_000,

@@ -16,6 +16,7 @@ import msgspec
 
 from raftkv import errors
 from raftkv.errors import LimitExceeded, Outcome, RaftkvError
+from raftkv.kv.idempotency import WINDOW
 from raftkv.kv.operations import fenced
 from raftkv.kv.operations.append import ResultTooLarge
 from raftkv.kv.operations.history import NotInHistory
@@ -360,8 +361,10 @@ def _refusal(result: Result) -> RaftkvError | None:
             return idempotency_mismatch()
         case IdempotencyExpired(lowest=lowest):
             return IdempotencyKeyExpired(
-                "the outcome for this idempotency key is no longer kept: the request may have been applied "
-                f"long ago, so read before writing again. The lowest n accepted from this client is {lowest}"
+                "an idempotency key of the form NAME/NUMBER counts as a sequence, of which only the highest "
+                f"{WINDOW:,} numbers are kept. If your numbers are no sequence, write NAME-NUMBER or add "
+                "idempotency_ttl. If this is a retry, the request may have been applied long ago, so read "
+                f"before writing again. The lowest n accepted from this client is {lowest}"
             )
         case NotInHistory(revision=revision, oldest=oldest, newest=newest):
             if revision > newest:

@@ -15,6 +15,7 @@ from raftkv.wire.responses import JSON, NDJSON
 CONDITION_HEADERS = ("If-Match", "If-None-Match")
 KEY_TEMPLATE = "/v1/kv/{key}"
 STORE_TEMPLATE = "/v1/kv"
+_ON_WRITES = (*query.FENCE, query.IDEMPOTENCY_TTL)
 
 # Single-key writes. Put and delete have their own HTTP methods; the others share POST, selected by `op`.
 WRITES: dict[str, type[KeyWrites]] = {kind.name: kind for kind in get_args(KeyWrites) if kind.name}
@@ -53,7 +54,7 @@ ON_KEY: tuple[Route, ...] = (
         {200: "Replaced.", 201: "Created."},
         access="write_key",
         body="*/*",
-        parameters=(query.IF_REVISION, *_in_query(Put), *query.FENCE),
+        parameters=(query.IF_REVISION, *_in_query(Put), *_ON_WRITES),
         headers=CONDITION_HEADERS,
         problems=(
             *codes.WRITE,
@@ -73,9 +74,9 @@ ON_KEY: tuple[Route, ...] = (
         "Delete one key",
         {200: "`deleted` is 1, or 0 if the key didn't exist."},
         access="write_key",
-        parameters=(query.IF_REVISION, *_in_query(Delete), *query.FENCE),
+        parameters=(query.IF_REVISION, *_in_query(Delete), *_ON_WRITES),
         headers=CONDITION_HEADERS,
-        problems=(*codes.WRITE, "precondition_failed", "lock_lost"),
+        problems=(*codes.WRITE, *codes.GROW, "precondition_failed", "lock_lost"),
     ),
     write_route(
         "change_key",
@@ -84,7 +85,7 @@ ON_KEY: tuple[Route, ...] = (
         {200: "The revision, and the result: the value's new length, or the sum."},
         access="write_key",
         body="*/*",
-        parameters=(OP, *_in_query(*POSTED.values()), query.IF_REVISION, *query.FENCE),
+        parameters=(OP, *_in_query(*POSTED.values()), query.IF_REVISION, *_ON_WRITES),
         headers=CONDITION_HEADERS,
         problems=(
             *codes.WRITE,
@@ -95,6 +96,8 @@ ON_KEY: tuple[Route, ...] = (
             "value_too_large",
             *codes.COLD,
             "not_a_number",
+            "lease_not_found",
+            "too_many_leases",
         ),
     ),
 )
@@ -148,9 +151,9 @@ ROUTES: tuple[Route, ...] = (
             Parameter("all", "boolean", "Delete every key."),
             query.START,
             query.END,
-            *query.FENCE,
+            *_ON_WRITES,
         ),
-        problems=(*codes.WRITE, "lock_lost"),
+        problems=(*codes.WRITE, *codes.GROW, "lock_lost"),
     ),
     write_route(
         "transact",
@@ -159,7 +162,7 @@ ROUTES: tuple[Route, ...] = (
         {200: "The branch that ran, and a response for each of its operations."},
         access="operations",
         body=JSON,
-        parameters=query.FENCE,
+        parameters=_ON_WRITES,
         problems=(
             *codes.WRITE,
             *codes.GROW,
@@ -181,7 +184,7 @@ ROUTES: tuple[Route, ...] = (
         {200: "One result per line, in order, each with its own status."},
         access="operations",
         body=NDJSON,
-        parameters=query.FENCE,
+        parameters=_ON_WRITES,
         produces=(NDJSON,),
     ),
     read_route(

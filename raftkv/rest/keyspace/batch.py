@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from raftkv.api import turns
 from raftkv.api.authorization import audit_operation, check_auditable, permit
 from raftkv.api.request import Request, Streamed, refuse_media_type
-from raftkv.api.writes import fence_of, prepare
+from raftkv.api.writes import check_key_lifetime, fence_of, prepare
 from raftkv.config.limits import Limits
 from raftkv.errors import BodyTooLarge, InternalErrorOnWrite, Overloaded, RaftkvError
 from raftkv.kv import record
@@ -65,6 +65,8 @@ async def batch(request: Request) -> Streamed:
     refuse_media_type(request, NDJSON, JSON, "application/jsonl", "application/octet-stream")
     # A malformed idempotency key or lock is an error of the whole batch, not of each line.
     parse_idempotency_key(request.headers)
+    if ttl_ms := request.query.get("idempotency_ttl"):
+        check_key_lifetime(request, ttl_ms)
     fence_of(request)
     request.check_writable()
     request.body.send_continue()  # the response starts before the body is read
@@ -190,7 +192,7 @@ class BatchRunner:
                 key = line.idempotency_key
                 if key is None and self._idempotency_key is not None:
                     key = _key_of_line(self._idempotency_key, number)
-                operation = prepare(request, operation, key)
+                operation = prepare(request, operation, key, ttl_ms=line.idempotency_ttl_ms)
             if admission.audit.writes:
                 check_auditable(request, operation)
             return line if operation is line.operation else replace(line, operation=operation)

@@ -30,6 +30,7 @@ from raftkv.rest.keyspace.bodies import (
     Number,
     StrictBody,
     Text,
+    Ttl,
     check_utf8,
     decode_json,
     key_operation,
@@ -38,7 +39,7 @@ from raftkv.rest.keyspace.bodies import (
 )
 from raftkv.service.lock_queue import lock_prefix
 from raftkv.wire.headers import check_idempotency_key
-from raftkv.wire.parsing import check_key, lease_of, quoted
+from raftkv.wire.parsing import check_key, lease_of, parse_ttl_ms, quoted
 
 PIECE_BYTES_MIN = 4 << 10  # smaller pieces of an unfinished line are joined, since each has an overhead
 
@@ -102,6 +103,7 @@ class Line(msgspec.Struct, frozen=True, gc=False):
     operation: KeyWrites | Fenced | Get | None
     idempotency_key: bytes | None = None
     prev: bool = False  # The response includes the item that was replaced.
+    idempotency_ttl_ms: int = 0
 
 
 class PlainPut(StrictBody, gc=False):
@@ -134,7 +136,7 @@ def _line_body(name: str) -> type[msgspec.Struct]:
     members = list(members_of(kind.takes).values())
     if issubclass(kind, KeyWrite):
         members += [Member("if_revision", Number), Member("idempotency_key", Text)]
-        members += [Member("lock", Text), Member("token", Number)]
+        members += [Member("lock", Text), Member("token", Number), Member("idempotency_ttl", Ttl)]
     if kind is Put:  # lines of an export are puts as well, with more members
         members += [Member(field, Number) for field in ("create_revision", "mod_revision", "version")]
         return defstruct("PutLine", [("op", Literal["put"], "put"), *members], bases=(KeyBody,))
@@ -207,7 +209,10 @@ def parse_line(line: bytes, limits: Limits) -> Line:
         body.lease = UNSET  # an export names a lease of the cluster that it came from
     condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
     operation = _fenced(key_operation(head.op, body, "line", limits, condition), body, limits)
-    return Line(operation, _idempotency_key(body.idempotency_key), getattr(body, "prev", False))
+    ttl_ms = (
+        0 if body.idempotency_ttl is UNSET else parse_ttl_ms(body.idempotency_ttl, "line.idempotency_ttl")
+    )
+    return Line(operation, _idempotency_key(body.idempotency_key), getattr(body, "prev", False), ttl_ms)
 
 
 def _fenced(operation: KeyWrites, body: Any, limits: Limits) -> KeyWrites | Fenced:

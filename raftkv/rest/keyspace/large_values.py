@@ -28,6 +28,7 @@ from raftkv.api.request import Request, RequestConnection, Streamed
 from raftkv.budget import Budget, Part
 from raftkv.errors import NoLeader, NotLeader, NotReady, Overloaded, ValueTooLarge
 from raftkv.kv import record
+from raftkv.kv.idempotency import digest_of
 from raftkv.kv.operations import Idempotency, Put
 from raftkv.kv.operations.leases import LeaseRefused
 from raftkv.kv.operations.operation import PreconditionFailed
@@ -196,7 +197,8 @@ class _Attempt:
         """Returns the earlier result. Raises its error, or a mismatch if that was another request."""
         request = self._request
         prepared = writes.prepare(request, command, self._client_key, extra=self._conditions.fingerprint)
-        if prepared.idempotency != earlier.idempotency:
+        assert prepared.idempotency is not None
+        if digest_of(prepared.idempotency.fingerprint) != earlier.idempotency.fingerprint:
             return writes.result_of(request, Applied(index=0, result=IdempotencyMismatch()))
         return writes.result_of(request, earlier.outcome)
 

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raftkv.api.routes import POSTED
+from raftkv.model import IdempotencyExpired
 from raftkv.raft.core.quorum import Quorum
 from raftkv.raft.health.verdict import ClusterHealth
 from raftkv.raft.status import NodeStatus, PeerStatus
@@ -22,6 +23,7 @@ from raftkv.rest.keyspace.leases import LeaseBody
 from raftkv.rest.keyspace.locks import LockBody
 from raftkv.rest.keyspace.transaction_body import TransactionBody
 from raftkv.rest.schemas import access, keys, leases, node, quotas, snapshots
+from raftkv.wire.problems import refusal
 
 
 class AllOf(tuple[Any, ...]):
@@ -225,9 +227,7 @@ PROBLEM_DETAILS: dict[str, str] = {
     "give its name with --allow-host",
     "headers_too_large": "the headers have more than 32768 bytes (--header-bytes-max)",
     "http_version": "HTTP/0.9 is not supported; use HTTP/1.1 or HTTP/1.0",
-    "idempotency_expired": "the outcome for this idempotency key is no longer kept: the request may have "
-    "been applied long ago, so read before writing again. The lowest n accepted from this client is "
-    "3977",
+    "idempotency_expired": str(refusal(IdempotencyExpired(lowest=3977))),
     "idempotency_mismatch": "this idempotency key was already used for a different request; use a new key "
     "for a new request",
     "in_flight": "the first request with this idempotency key is still in progress; retry to get its outcome",

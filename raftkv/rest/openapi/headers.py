@@ -44,7 +44,8 @@ RESPONSE_HEADERS = {
 REQUEST_HEADERS = {
     "Accept": "application/x-ndjson for one item per line.",
     "Content-Type": "Stored with the value, and returned with it.",
-    "Idempotency-Key": "1 to 128 printable bytes. A repeated request gets the first response.",
+    "Idempotency-Key": "1 to 128 printable bytes. For 2 minutes or `idempotency_ttl`, a repeated request "
+    "gets the first response. Without the latter, `NAME/NUMBER` is a sequence.",
     "If-Match": 'Only if the key\'s revision is this ETag, such as "57", or * for any.',
     "If-None-Match": "On a write, *: only if the key doesn't exist. On a read: 304 if the ETag matches.",
     "If-Range": "An ETag. If the key has another revision, Range is ignored.",

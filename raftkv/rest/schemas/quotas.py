@@ -35,6 +35,8 @@ class ClientUsage(TypedDict):
     waiters: Annotated[Count, doc("Requests that wait for a lock, a change or a revision.", 0)]
     buffer_bytes: Annotated[Count, doc("Unfinished requests and unread responses.", 0)]
     leases: Annotated[Count, doc("In the whole cluster. It may miss those from before a restart.", 3)]
+    idempotency_keys: Annotated[Count, doc("Those with an `idempotency_ttl`, in the whole cluster.", 100)]
+    idempotency_bytes: Annotated[Count, doc("Their memory. Without tokens, `anyone` holds it.", 31_000)]
 
 
 class ClientUsageList(TypedDict):

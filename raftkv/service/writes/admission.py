@@ -9,6 +9,7 @@ writes bound the node's memory when clients send faster than the cluster commits
     the quota, the disks and the memory (`capacity.py`)     NoRoom, or Overloaded if the shortage will pass
     the size of one response                                BadRequest
     the size of the responses to all writes in flight       Overloaded
+    the outcomes of long-lived keys (`long_lived.py`)       QuotaExceeded
 
 A follower that forwards a write applies only the first check. Of several commands, only the leading ones are
 ever admitted, which keeps them in order. The limits on what is in flight are shared by token (`shares.py`).
@@ -36,6 +37,7 @@ from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
 from raftkv.service.shares import BYTES_DIVISOR, Shares
 from raftkv.service.writes.idempotency import IdempotencyKeys, keys_of
+from raftkv.service.writes.long_lived import is_long_lived
 
 
 class Admission:
@@ -99,6 +101,10 @@ class Admission:
         is_plain_put = count == 1 and type(first) is Put and not first.return_previous
         if not is_plain_put:  # That is the common case, and its response holds no item.
             count, response_bytes = self._responses_that_fit(commands[:count], owner)
+        for idempotency in keys:
+            if not isinstance(idempotency.fingerprint, bytes):  # It is long-lived.
+                count = self.keys.reserve_long_lived(commands[:count], owner)
+                break
         if count < len(commands):
             keys, size_bytes = keys_of(commands[:count]), size_of(commands[:count])
         return self._reserve(Admitted(self, done, owner, count, size_bytes, response_bytes, keys))
@@ -143,7 +149,7 @@ class Admission:
         """Returns how many leading commands have space for their outcomes and their data. Raises Overloaded
         or NoRoom if none has."""
         if keys and self.keys.has_no_room_for(owner):
-            commands = list(takewhile(lambda command: command.idempotency is None, commands))
+            commands = list(takewhile(lambda each: each.idempotency is None or is_long_lived(each), commands))
             if not commands:
                 raise self.keys.refusal()
         capacity = self._capacity

@@ -18,13 +18,14 @@ import msgspec
 
 from raftkv.errors import Draining, InFlight, NoLeader, NotLeader, Overloaded, RaftkvError
 from raftkv.kv.command import meaning
-from raftkv.kv.idempotency import KEEP_MS
+from raftkv.kv.idempotency import KEEP_MS, Fingerprint, LongLived, digest_of
 from raftkv.kv.operations import Command, Idempotency, RenewLeases
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, IdempotencyMismatch
 from raftkv.raft.health.records import MemberRecord
 from raftkv.raft.requests.proposals import Done
 from raftkv.service.consensus import Consensus
+from raftkv.service.writes.long_lived import LongLivedExpiry, LongLivedRoom
 from raftkv.system.clock import Deadline
 
 C = TypeVar("C", bound=Command)
@@ -38,13 +39,21 @@ COMMANDS_AT_ONCE: Final = 64
 
 
 def keyed(
-    command: C, key: bytes, extra: bytes = b"", requested: Command | None = None, *, owner: str = ""
+    command: C,
+    key: bytes,
+    extra: bytes = b"",
+    requested: Command | None = None,
+    *,
+    owner: str = "",
+    ttl_ms: int = 0,
 ) -> C:
     """Returns the command with an idempotency key and a fingerprint. `owner` is the token's id.
 
     `extra` covers parts of the request that are not in the command. `requested` is fingerprinted instead of
-    `command` if this node's settings filled in something that the client left open."""
-    fingerprint = hashlib.blake2b(meaning(requested or command) + extra, digest_size=16).digest()
+    `command` if this node's settings filled in something that the client left open. With `ttl_ms`, the key
+    is long-lived."""
+    digest = hashlib.blake2b(meaning(requested or command) + extra, digest_size=16).digest()
+    fingerprint = LongLived(digest, ttl_ms) if ttl_ms else digest
     # Each token has its own keys, so that no client can get the stored response of another.
     owned = b"%b\0%b" % (owner.encode(), key) if owner else key
     return msgspec.structs.replace(command, idempotency=Idempotency(owned, fingerprint))
@@ -69,7 +78,8 @@ class IdempotencyKeys:
         self._own_bytes_max = outcome_bytes_max
         self._limited_by = ""  # the follower whose limit is `outcome_bytes_max`, or empty for this node
         self._shares = Shares(lambda: consensus.machine.log_time_ms)
-        self._in_flight: dict[bytes, bytes] = {}  # key to fingerprint
+        self._long_lived = LongLivedRoom(consensus)
+        self._in_flight: dict[bytes, Fingerprint] = {}  # by key
         self._waiters: dict[bytes, list[Callable[[], None]]] = {}  # by key in flight
         # Keys of writes with an unknown outcome, each with the last log index at that time. The outcome is
         # decided once that index is applied, so there are never more of these keys than commands in the log.
@@ -90,7 +100,7 @@ class IdempotencyKeys:
         pending_fingerprint = self._in_flight.get(idempotency.key)
         if outcome is not None or pending_fingerprint is None:
             return outcome
-        if pending_fingerprint != idempotency.fingerprint:
+        if digest_of(pending_fingerprint) != digest_of(idempotency.fingerprint):
             return Applied(0, IdempotencyMismatch())  # No log entry has decided this, so it has no index.
         raise InFlight(
             "the first request with this idempotency key is still in progress; retry to get its outcome"
@@ -119,6 +129,20 @@ class IdempotencyKeys:
     def end(self, keys: Sequence[Idempotency]) -> None:
         for idempotency in keys:
             del self._in_flight[idempotency.key]
+        if self._long_lived.reserved:
+            self._long_lived.release(keys)
+
+    def reserve_long_lived(self, commands: Sequence[Command], owner: str) -> int:
+        """Returns how many leading commands have room for their long-lived outcomes, and keeps it for them
+        until `end`. Raises QuotaExceeded if the first has none."""
+        count = self._long_lived.reserve(commands, owner, self.outcome_bytes_max)
+        if not count:
+            raise self._long_lived.refusal(owner, self.outcome_bytes_max, self._where)
+        return count
+
+    @property
+    def _where(self) -> str:
+        return f" on {self._limited_by}" if self._limited_by else ""
 
     def wait(self, idempotency: Idempotency, resume: Callable[[], None]) -> bool:
         """Returns whether a write is in flight under this key. If so, `resume` is called after it ends."""
@@ -217,17 +241,20 @@ class IdempotencyKeys:
 
     def charge(self, owner: str, keys: Sequence[Idempotency], response_bytes: int) -> None:
         """Charges the owner for storing these writes' outcomes. Most replace the client's older outcomes."""
+        if reserved := self._long_lived.reserved:  # Those are charged by what the state machine stores.
+            keys = [each for each in keys if each.key not in reserved]
+            if not keys:
+                return
         added_outcomes = sum(map(self._consensus.machine.idempotency.adds_outcome, keys))
         self._shares.note(owner, added_outcomes * OUTCOME_BYTES + response_bytes)
 
     def refusal(self) -> Overloaded:
         """Returns the error for a new key whose outcome can't be stored."""
         machine = self._consensus.machine
-        where = f" on {self._limited_by}" if self._limited_by else ""
         return Overloaded(
             f"outcomes of {machine.idempotency.records} keyed writes take "
             f"{machine.idempotency.memory_bytes} bytes "
-            f"(--idempotency-bytes-max {self.outcome_bytes_max}{where}); one more would shorten the promise "
+            f"(--idempotency-bytes-max {self.outcome_bytes_max}{self._where}); one more would shorten the promise "
             "to keep each for 2 minutes. They expire within 4 minutes. Until then, write without an "
             "idempotency key. If this recurs, raise the flag, or read large values outside of transactions "
             "that write"
@@ -248,9 +275,11 @@ class OutcomeExpiry:
         self._write = write
         self._keys = keys
         self._in_flight = 0
+        self._long_lived = LongLivedExpiry(consensus, write)
 
     def check(self, log_time_ms: int) -> None:
         """Call it regularly, with the leader's current log time."""
+        self._long_lived.check(log_time_ms)
         machine = self._consensus.machine
         if (
             self._consensus.leadership.role != "leader"

@@ -1,0 +1,113 @@
+"""The leader's part in long-lived idempotency keys (`kv/long_lived.py`): their memory, and their expiry.
+
+Their outcomes stay for days, and none may be dropped early. So they don't compete with other outcomes, but
+have the same amount of memory for themselves. A token may hold as much as remains free. So the largest holder
+is always the first to be refused, and whoever holds little still finds room.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from raftkv.errors import QuotaExceeded, RaftkvError
+from raftkv.kv.idempotency import LongLived
+from raftkv.kv.long_lived import Holding
+from raftkv.kv.operations import Command, ExpireOutcomes, Fenced, Idempotency, Transaction
+from raftkv.kv.operations.operation import Incoming
+from raftkv.kv.operations.values import WithValues
+from raftkv.raft.requests.proposals import Done
+from raftkv.service.consensus import Consensus
+
+OUTCOME_BYTES: Final = 330  # of an outcome without values
+STEP_BYTES: Final = 16  # what each step of a transaction adds to that
+EXPIRED_AT_ONCE: Final = 256  # This takes about a millisecond.
+
+
+def is_long_lived(command: Command) -> bool:
+    return command.idempotency is not None and isinstance(command.idempotency.fingerprint, LongLived)
+
+
+class LongLivedRoom:
+    """Decides which new long-lived keys there is memory for.
+
+    Writes in flight count too. Otherwise one burst could take the room of all other tokens, for a week.
+    """
+
+    def __init__(self, consensus: Consensus) -> None:
+        self._consensus = consensus
+        self.reserved: dict[bytes, tuple[str, int]] = {}  # the owner and the bytes of each key in flight
+        self._reserved_bytes: Counter[str] = Counter()  # the same, by owner
+
+    def reserve(self, commands: Sequence[Command], owner: str, bytes_max: int) -> int:
+        """Returns how many leading commands fit, and reserves their memory until `release`."""
+        machine = self._consensus.machine
+        stored = machine.idempotency.long_lived
+        free = bytes_max - stored.memory_bytes - self._reserved_bytes.total()
+        held = stored.holdings.get(owner, Holding()).bytes + self._reserved_bytes[owner]
+        room = (free - held) // 2 if owner else free  # Without tokens, there is nobody to share with.
+        for number, command in enumerate(commands):
+            idempotency = command.idempotency
+            if idempotency is None or not is_long_lived(command):
+                continue
+            size = OUTCOME_BYTES + STEP_BYTES * _steps(command) + command.response_bytes(Incoming(machine))
+            room -= size
+            if room < 0:
+                return number
+            self.reserved[idempotency.key] = owner, size
+            self._reserved_bytes[owner] += size
+        return len(commands)
+
+    def release(self, keys: Sequence[Idempotency]) -> None:
+        for idempotency in keys:
+            if idempotency.key in self.reserved:
+                owner, size = self.reserved.pop(idempotency.key)
+                self._reserved_bytes[owner] -= size
+                if not self._reserved_bytes[owner]:
+                    del self._reserved_bytes[owner]
+
+    def refusal(self, owner: str, bytes_max: int, where: str) -> QuotaExceeded:
+        """It is no Overloaded, because waiting for a moment does not help."""
+        stored = self._consensus.machine.idempotency.long_lived
+        held = stored.holdings.get(owner, Holding()).bytes
+        share = f" This token holds {held}, and may hold only as much as remains free." if owner else ""
+        return QuotaExceeded(
+            f"there is no room to keep this response: long-lived idempotency keys take {stored.memory_bytes} "
+            f"of {bytes_max} bytes (--idempotency-bytes-max{where}).{share} Write without idempotency_ttl "
+            "until some have expired, or raise the flag",
+            limit=bytes_max,
+            size=stored.memory_bytes,
+            flag="--idempotency-bytes-max",
+        )
+
+
+def _steps(operation: object) -> int:
+    """Counts the steps of a transaction, also if another command wraps it."""
+    if isinstance(operation, Transaction):
+        return sum(1 + _steps(step) for step in operation.success + operation.failure)
+    return _steps(operation.command) if isinstance(operation, Fenced | WithValues) else 0
+
+
+class LongLivedExpiry:
+    """Proposes one small `ExpireOutcomes` after another while outcomes are due. So a client's write waits for
+    at most one of them, however many outcomes end together. `write` is `Writes.write_own`."""
+
+    def __init__(self, consensus: Consensus, write: Callable[[Command, Done], None]) -> None:
+        self._consensus = consensus
+        self._write = write
+        self._is_in_flight = False
+
+    def check(self, log_time_ms: int) -> None:
+        """Call it regularly, with the leader's current log time."""
+        if self._is_in_flight or self._consensus.leadership.role != "leader":
+            return
+        end_ms = self._consensus.machine.idempotency.long_lived.next_end_ms
+        if end_ms is not None and end_ms <= log_time_ms:
+            self._is_in_flight = True
+            self._write(ExpireOutcomes(EXPIRED_AT_ONCE), self._ended)
+
+    def _ended(self, outcome: object) -> None:
+        self._is_in_flight = False
+        if not isinstance(outcome, RaftkvError):  # After a failure, the next check tries again.
+            self.check(self._consensus.machine.log_time_ms)
