@@ -24,14 +24,14 @@ To add one, write its file (`increment.py` is a short example) and name it in on
 Finally, add a method to the client. Older releases stop at an unknown log entry: see `Operation.since`.
 """
 
-from raftkv.kv.operations.append import Append
+from raftkv.kv.operations.append import Append, ExpiringAppend
 from raftkv.kv.operations.compare import Compare, RangeCompare
 from raftkv.kv.operations.delete import Delete, DeletePrefix, DeleteRange
 from raftkv.kv.operations.fenced import Fenced
 from raftkv.kv.operations.forwarded import Forwarded
 from raftkv.kv.operations.get import Get, GetRange
 from raftkv.kv.operations.history import Adopt, BeginTerm, Compact, KeepHistory, MakeHistoryLast
-from raftkv.kv.operations.increment import Increment
+from raftkv.kv.operations.increment import ExpiringIncrement, Increment
 from raftkv.kv.operations.leases import EndLease, GrantLease, GrantOwnedLease, RenewLeases
 from raftkv.kv.operations.locks import AbandonLock, ClaimLock, OwnedClaim, ReleaseLock, RepeatableClaim
 from raftkv.kv.operations.operation import Condition, Idempotency
@@ -68,6 +68,8 @@ __all__ = [
     "DeleteRole",
     "EndLease",
     "ExpireOutcomes",
+    "ExpiringAppend",
+    "ExpiringIncrement",
     "Fenced",
     "Forwarded",
     "Get",
@@ -98,7 +100,7 @@ __all__ = [
 ]
 
 # Single-key writes, which can be sent alone, in a transaction or as a line of a batch.
-KeyWrites = Put | LeasedPut | Delete | Append | Increment | Touch
+KeyWrites = Put | LeasedPut | Delete | Append | ExpiringAppend | Increment | ExpiringIncrement | Touch
 
 # The operations allowed in a transaction.
 Step = KeyWrites | DeleteRange | Get | GetRange | RangeTransaction

@@ -7,7 +7,9 @@ from typing import ClassVar, Self
 import msgspec
 
 from raftkv.kv import record
+from raftkv.kv.leases import NO_LEASE
 from raftkv.kv.machine import Machine
+from raftkv.kv.operations.leases import LeaseRefused, refusal
 from raftkv.kv.operations.operation import (
     Condition,
     Given,
@@ -18,9 +20,10 @@ from raftkv.kv.operations.operation import (
     references,
     size_of,
 )
-from raftkv.kv.operations.parameter import VALUE, Parameter
+from raftkv.kv.operations.parameter import TTL, VALUE, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import StoredBlock
+from raftkv.levels import WITH_EXPIRING_COUNTERS
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
 
 
@@ -41,7 +44,7 @@ class Append(KeyWrite, frozen=True, tag="a"):
 
     name: ClassVar[str] = "append"
     does: ClassVar[str] = "adds the body to the end of the value"
-    takes: ClassVar[tuple[Parameter, ...]] = (VALUE,)
+    takes: ClassVar[tuple[Parameter, ...]] = (VALUE, TTL)
     result_type: ClassVar[type[Result]] = Appended
 
     key: Key
@@ -52,21 +55,29 @@ class Append(KeyWrite, frozen=True, tag="a"):
     idempotency: Idempotency | None = None
 
     @classmethod
-    def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Self:
-        return cls(key, given["value"], settings.value_bytes_max, given["content_type"], condition)
+    def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Append:
+        fields = key, given["value"], settings.value_bytes_max, given["content_type"], condition
+        return ExpiringAppend(*fields, ttl_ms=given["ttl"]) if given["ttl"] else cls(*fields)
 
     def write(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
-    ) -> Appended | ResultTooLarge:
+    ) -> Appended | Refused:
         size = len(self.value) + (0 if old is None else record.value_length(old))
         if size > self.value_bytes_max:
             return ResultTooLarge(size, self.value_bytes_max)
         if old is None:
-            new = record.pack(revision, revision, 1, self.content_type, self.value)
+            lease = self._new_lease(machine)
+            if isinstance(lease, LeaseRefused):
+                return lease
+            new = record.pack(revision, revision, 1, self.content_type, self.value, lease)
         else:
             new = record.replaced(old, revision, machine.value(old) + self.value)
         machine.write(block, self.key, old, revision, new)
         return Appended(revision, size)
+
+    def _new_lease(self, machine: Machine) -> int | LeaseRefused:
+        """Returns the lease of a key that this write creates."""
+        return NO_LEASE
 
     def needs(self, machine: Machine) -> list[Reference]:
         """A value that would become too long is not needed, because its length is enough to refuse."""
@@ -88,3 +99,15 @@ class Append(KeyWrite, frozen=True, tag="a"):
     @property
     def size_bytes(self) -> int:
         return len(self.key) + len(self.value)
+
+
+class ExpiringAppend(Append, frozen=True, tag="at"):
+    """Gives a key that it creates a time to live. An existing key keeps its own."""
+
+    name: ClassVar[str] = ""  # requested as append
+    since: ClassVar[int] = WITH_EXPIRING_COUNTERS
+
+    ttl_ms: int = 0
+
+    def _new_lease(self, machine: Machine) -> int | LeaseRefused:
+        return refusal(machine, NO_LEASE) or machine.add_own_lease(self.ttl_ms)

@@ -75,5 +75,9 @@ class Fenced(Operation, frozen=True, tag="f"):
         return self.command.leases()
 
     @property
+    def level(self) -> int:
+        return max(self.since, self.command.level)
+
+    @property
     def size_bytes(self) -> int:
         return self.command.size_bytes

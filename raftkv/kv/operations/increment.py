@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
-from typing import ClassVar, Self
+from typing import ClassVar
 
 from raftkv.kv import record
+from raftkv.kv.leases import NO_LEASE
 from raftkv.kv.machine import Machine
+from raftkv.kv.operations.leases import LeaseRefused, refusal
 from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings, references
-from raftkv.kv.operations.parameter import INTEGER_MAX, INTEGER_MIN, Parameter
+from raftkv.kv.operations.parameter import INTEGER_MAX, INTEGER_MIN, TTL, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import StoredBlock
+from raftkv.levels import WITH_EXPIRING_COUNTERS
 from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
 
 DIGITS_MAX = len(str(INTEGER_MIN))  # of a sum, with its sign
@@ -34,6 +37,7 @@ class Increment(KeyWrite, frozen=True, tag="i"):
     does: ClassVar[str] = "adds `by` to the number"
     takes: ClassVar[tuple[Parameter, ...]] = (
         Parameter("by", "integer", "Number to add.", minimum=INTEGER_MIN, default="1"),
+        TTL,
     )
     result_type: ClassVar[type[Result]] = Incremented
     reveals_value: ClassVar[bool] = True
@@ -44,12 +48,14 @@ class Increment(KeyWrite, frozen=True, tag="i"):
     idempotency: Idempotency | None = None
 
     @classmethod
-    def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Self:
+    def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Increment:
+        if given["ttl"]:
+            return ExpiringIncrement(key, given["by"], condition, ttl_ms=given["ttl"])
         return cls(key, given["by"], condition)
 
     def write(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
-    ) -> Incremented | NotANumber:
+    ) -> Incremented | Refused:
         current = 0
         if old is not None:
             size = record.value_length(old)
@@ -65,11 +71,18 @@ class Increment(KeyWrite, frozen=True, tag="i"):
             return NotANumber(f"{current} + {self.by} does not fit into 64 bits")
         text = b"%d" % total
         if old is None:
-            new = record.pack(revision, revision, 1, DEFAULT_CONTENT_TYPE, text)
+            lease = self._new_lease(machine)
+            if isinstance(lease, LeaseRefused):
+                return lease
+            new = record.pack(revision, revision, 1, DEFAULT_CONTENT_TYPE, text, lease)
         else:
             new = record.replaced(old, revision, text)
         machine.write(block, self.key, old, revision, new)
         return Incremented(revision, total)
+
+    def _new_lease(self, machine: Machine) -> int | LeaseRefused:
+        """Returns the lease of a key that this write creates."""
+        return NO_LEASE
 
     def needs(self, machine: Machine) -> list[Reference]:
         stored = references([machine.lookup(self.key)])
@@ -78,3 +91,15 @@ class Increment(KeyWrite, frozen=True, tag="i"):
     def size_after(self, before: int | None) -> int:
         """An existing number is assumed not to grow."""
         return len(self.key) + DIGITS_MAX if before is None else before
+
+
+class ExpiringIncrement(Increment, frozen=True, tag="it"):
+    """Gives a key that it creates a time to live. An existing key keeps its own, so a window never slides."""
+
+    name: ClassVar[str] = ""  # requested as incr
+    since: ClassVar[int] = WITH_EXPIRING_COUNTERS
+
+    ttl_ms: int = 0
+
+    def _new_lease(self, machine: Machine) -> int | LeaseRefused:
+        return refusal(machine, NO_LEASE) or machine.add_own_lease(self.ttl_ms)

@@ -45,5 +45,10 @@ class Parameter:
 
 VALUE = Parameter("value", "value", "The body, which is kept with its Content-Type.")
 PREV = Parameter("prev", "boolean", "Also return the previous value, as JSON.")
-TTL = Parameter("ttl", "ttl", "Delete the key after this time, unless it is written again: 30s, 5m, 12h.")
+TTL = Parameter(
+    "ttl",
+    "ttl",
+    "Delete the key after this time, unless it is put again: 30s, 5m, 12h. incr and append give it only to a "
+    "key that they create.",
+)
 LEASE = Parameter("lease", "lease", "Delete the key when this lease ends.")

@@ -197,7 +197,7 @@ async def _receive_write(request: Request) -> bytes:
     operation = _operation(request.method, request.parsed)
     if not operation.takes_value:
         kind = operation.kind
-        example = "".join(f"&{parameter.name}={parameter.default}" for parameter in kind.takes)
+        example = "".join(f"&{each.name}={each.default}" for each in kind.takes if each.default)
         posted = f"other arguments belong in the query, as in ?op={kind.name}{example}"
         await no_body(request, posted if request.method == "POST" else "send an empty body")
         return b""
