@@ -58,6 +58,19 @@ async def take_next(request: Request) -> None:
     await request.pipeline.turns.take(request.client, continuation=True)
 
 
+async def take_for_scan(request: Request) -> None:
+    """Waits for the turn of a further step through a range. Raises once nobody waits for the result any more,
+    or the caller may no longer see it."""
+    await take_next(request)
+    request.recheck_rights()
+    if request.connection.gone:
+        raise ConnectionResetError("the client is gone")
+    if not seconds_until(request.deadline):
+        raise Overloaded(
+            f"the keys were not counted within {request.timeout_s:g} s; use a longer timeout or prefix"
+        )
+
+
 def many_range_keys(request: Request, command: Command) -> int:
     """Returns the number of keys that every node will scan for this write, or 0 if they are few."""
     keys = command.range_keys(request.pipeline.service.consensus.machine)

@@ -13,6 +13,20 @@ def _locks(kind: str, what: str, *, take: str, get: str, release: str) -> tuple[
     """Returns the routes of locks or of elections, which differ only in their names."""
     template = f"/v1/{kind}/{{name}}"
     return (
+        read_route(
+            f"list_{kind}",
+            f"GET /v1/{kind}",
+            f"List the {kind} with their holders and waiters, in pages",
+            {200: "One page, as of its revision. An election is a lock, so the list has both."},
+            access="read_range",
+            parameters=(
+                Parameter("prefix", "bytes", "Only those whose name, followed by a slash, has this prefix."),
+                query.LIMIT,
+                Parameter("cursor", "text", "`next_cursor` of the previous page."),
+                *query.FRESHNESS,
+            ),
+            problems=("too_stale", *codes.COLD),
+        ),
         write_route(
             take,
             f"POST {template}",

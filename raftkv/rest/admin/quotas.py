@@ -19,7 +19,7 @@ from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.routes.quotas import BY, DEPTH, FOLDERS
 from raftkv.api.telemetry.usage import usage_by_client
 from raftkv.api.writes import write
-from raftkv.errors import BadRequest, Overloaded
+from raftkv.errors import BadRequest
 from raftkv.kv.operations import SetPrefixQuota, SetTokenQuota
 from raftkv.kv.operations.quotas import QuotaChanged
 from raftkv.kv.prefixes import prefix_end
@@ -29,7 +29,6 @@ from raftkv.kv.tokens import Token
 from raftkv.kv.usage import Breakdown, Usage
 from raftkv.model import Unsigned, key_fields
 from raftkv.rest.schemas import quotas as schemas
-from raftkv.system.clock import seconds_until
 from raftkv.wire.responses import Response, json_response
 
 HELD_LEASES_MAX: Final = 100_000  # in one `SetTokenQuota`, which keeps its log entry below 1 MiB
@@ -59,24 +58,12 @@ async def get_usage(request: Request) -> Response:
     items.copy_from(request.service.machine.items)
     breakdown = Breakdown(prefix, depth=depth, limit=limit, by=by)
     for block in items.blocks(prefix, prefix_end(prefix)):
-        await _next_turn(request)
+        await turns.take_for_scan(request)
         breakdown.add(block)
     folders = [_described(folder, usage) for folder, usage in breakdown.finish()]
     request.revision = revision
     body = {**_described(prefix, breakdown.total), "folders": folders, "folders_total": breakdown.folders}
     return json_response(200, {"revision": revision, **body})
-
-
-async def _next_turn(request: Request) -> None:
-    """Raises once nobody waits for the result any more, or the caller may no longer see it."""
-    await turns.take_next(request)
-    request.recheck_rights()
-    if request.connection.gone:
-        raise ConnectionResetError("the client is gone")
-    if not seconds_until(request.deadline):
-        raise Overloaded(
-            f"the keys were not counted within {request.timeout_s:g} s; use a longer timeout or prefix"
-        )
 
 
 def _described(prefix: bytes, usage: Usage) -> schemas.PrefixUsage:

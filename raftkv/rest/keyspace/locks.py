@@ -12,13 +12,16 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
-from typing import Final
+from functools import partial
+from typing import Final, cast
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from raftkv.api import turns
 from raftkv.api.authorization import permit, permit_renewal
 from raftkv.api.leases import acquire_lock, lock_turn
+from raftkv.api.parameters import LIMIT
 from raftkv.api.reads import linearizable_read, read_barrier
 from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import write
@@ -28,9 +31,11 @@ from raftkv.kv.operations import Command, Condition, Delete, EndLease, Put, Rele
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.leases import LeaseEnded
 from raftkv.kv.operations.locks import has_own_lease
-from raftkv.model import Item
+from raftkv.model import Item, key_fields
+from raftkv.rest.keyspace.ranges import ListedRange
 from raftkv.rest.schemas import leases as schemas
 from raftkv.service.kv_service import KVService
+from raftkv.service.lock_list import LockSearch
 from raftkv.service.lock_queue import claims, lock_prefix, was_released
 from raftkv.service.locks import Comeback, LockRequest
 from raftkv.service.reads.past import check_kept
@@ -39,6 +44,10 @@ from raftkv.wire.problems import idempotency_mismatch
 from raftkv.wire.responses import Response, json_response
 
 LEASE_DIGITS_MAX: Final = 16  # of the lease id at the end of a lock's key
+# These two keep one lock from filling a page.
+LISTED_WAITERS_MAX: Final = 100
+LISTED_VALUE_BYTES_MAX: Final = 4_096
+CLAIM_BYTES: Final = 64  # in a page, without its value
 
 
 class LockBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -157,6 +166,43 @@ async def get_lock(request: Request) -> Response:
         return json_response(200, schemas.Lock(token=None, value=None, lease=None, waiting=[]))
     holder, *waiting = map(_described, resolved)
     return json_response(200, schemas.Lock(**holder, waiting=waiting))
+
+
+async def list_locks(request: Request) -> Response:
+    listed = ListedRange(request.query.get("prefix", b""))
+    start, _ = listed.bounds(request.query.get("cursor"))
+    limit = request.query.get("limit", min(LIMIT.missing, request.limits.list_items_max))
+    await no_body(request)
+    await read_barrier(request)
+    revision = request.revision = request.service.machine.revision
+    search = LockSearch(request.service.machine.items, listed.prefix, partial(turns.take_for_scan, request))
+    page = schemas.LockPage(revision=revision, locks=[], next_cursor=None)
+    size = 0
+    for prefix in await search.prefixes(start, limit + 1):
+        if len(page["locks"]) == limit or size >= request.service.list_bytes_max:
+            page["next_cursor"] = listed.cursor(prefix)
+            break
+        queue = await search.queue(prefix, 1 + LISTED_WAITERS_MAX)
+        holder, *waiting = shown = await _listed_claims(request, queue.first)
+        size += len(prefix) + sum(CLAIM_BYTES + len(claim["value"] or "") for claim in shown)
+        lock = {**key_fields(prefix[:-1], "name"), **holder, "waiting": waiting, "waiters": queue.claims - 1}
+        page["locks"].append(cast(schemas.ListedLock, lock))
+    request.recheck_rights()
+    return json_response(200, page)
+
+
+async def _listed_claims(request: Request, pairs: list[tuple[bytes, record.Record]]) -> list[schemas.Claim]:
+    small = [
+        record.item(key, data) for key, data in pairs if record.value_length(data) <= LISTED_VALUE_BYTES_MAX
+    ]
+    resolved = await request.service.resolver.items(small, request.deadline)
+    values = {item.key: item.value.decode(errors="replace") for item in resolved}
+    return [
+        schemas.Claim(
+            token=record.create_revision(data), value=values.get(key), lease=f"{record.lease(data):x}"
+        )
+        for key, data in pairs
+    ]
 
 
 async def release_lock(request: Request) -> Response:

@@ -63,6 +63,7 @@ RESPONSES: Final[dict[str, Any]] = {
     "get_lease": leases.LeaseWithKeys,
     "end_lease": leases.LeaseRevoked,
     "keep_lease": leases.LeaseRenewed,
+    **dict.fromkeys(("list_locks", "list_elections"), leases.LockPage),
     **dict.fromkeys(("take_lock", "campaign"), leases.LockAcquired),
     **dict.fromkeys(("get_lock", "get_election"), leases.Lock),
     **dict.fromkeys(("release_lock", "resign"), leases.LockReleased),

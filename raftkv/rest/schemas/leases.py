@@ -68,6 +68,19 @@ class Lock(Claim):
     waiting: Annotated[list[Claim], example([])]
 
 
+class ListedLock(Lock):
+    """`waiting` has the first 100 waiters. A `value` of more than 4 KiB is null."""
+
+    name: NotRequired[Annotated[str, example("jobs")]]
+    name_base64: NotRequired[Base64]
+    waiters: Annotated[Count, doc("The number of all waiters.", 0)]
+
+
+class LockPage(AtRevision):
+    locks: list[ListedLock]
+    next_cursor: Cursor
+
+
 class LockReleased(AtRevision):
     """`released` is false if the token no longer held the lock."""
 
