@@ -197,6 +197,13 @@ class Administration(Mixin):
         """
         return tuple((await self._get_document("/v1/tokens", timeout_s=timeout_s)).get("tokens", ()))
 
+    async def own_token(self, *, timeout_s: Duration | None = None) -> Json:
+        """Returns this client's token without its secret. Its `grants` include those of its roles.
+
+        >>> (await client.own_token())["grants"]
+        """
+        return await self._get_document("/v1/tokens/self", timeout_s=timeout_s)
+
     async def revoke_token(self, name: str, *, timeout_s: Duration | None = None) -> int:
         """Revokes the token with this id. Returns the revision from which it is invalid. Raises NotFound.
 

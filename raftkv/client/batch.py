@@ -84,6 +84,9 @@ class Batches(Mixin):
         operation. If it raises, the batch stops. `SyncClient` runs `operations` and `on_result` on its own
         thread, where they can't call the same client. While they block, it renews no locks.
 
+        The client gives each line an idempotency key for this call. To repeat a whole batch safely, give each
+        line both an `idempotency_key` and an `idempotency_ttl`. The first has no effect without the second.
+
         An operation gets an error result after 100 seconds without a response. Until the batch's first
         response, the client's `timeout_s` applies instead.
         """
@@ -145,7 +148,7 @@ class _BatchSender:
         document = to_json(operation)
         number = self._window.take_number()
         writes = operation.get("op") != "get"
-        if writes:
+        if writes and "idempotency_ttl" not in document:
             document["idempotency_key"] = f"{self._client_id}/{number}"
         body = msgspec.json.encode(document) + b"\n"
         attempts = Attempts(write=writes, keyed=writes, random=self._requests.random)

@@ -143,6 +143,7 @@ class SyncClient(Synchronous):
     lease = reading(Client.lease)
     lock = entering(Client.lock)
     lock_holder = reading(Client.lock_holder)
+    locks = listing(Client.locks)
     election = entering(Client.election)
     leader_of = reading(Client.leader_of)
 
@@ -161,6 +162,7 @@ class SyncClient(Synchronous):
     transfer_leadership = writing(Client.transfer_leadership)
     create_token = writing(Client.create_token)
     tokens = reading(Client.tokens)
+    own_token = reading(Client.own_token)
     revoke_token = writing(Client.revoke_token)
     roles = reading(Client.roles)
     set_role = writing(Client.set_role)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from raftkv.client.coordination import Fence, fence
 from raftkv.client.durations import Duration
 from raftkv.client.encoding import Json, from_json, to_json
 from raftkv.client.responses import TransactionResult, integer_of
 from raftkv.client.transport.requests import Mixin, json_request
+from raftkv.client.writes import key_lifetime
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,16 +46,33 @@ class Delete:
     previous: bool = False
 
 
+class _WithOptionalTtl:
+    """A pickle from before 0.6.0 leaves the slot `ttl_s` empty."""
+
+    __slots__ = ()
+
+    if not TYPE_CHECKING:  # A type checker would take every attribute for valid.
+
+        def __getattr__(self, name: str) -> object:
+            return None if name == "ttl_s" else object.__getattribute__(self, name)
+
+
 @dataclass(frozen=True, slots=True)
-class Append:
+class Append(_WithOptionalTtl):
+    """Only a key that it creates gets `ttl_s`."""
+
     key: str
     value: bytes | str
+    ttl_s: Duration | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Increment:
+class Increment(_WithOptionalTtl):
+    """Only a key that it creates gets `ttl_s`."""
+
     key: str
     by: int = 1
+    ttl_s: Duration | None = None
 
 
 # The names that `POST /v1/txn` uses.
@@ -75,6 +93,7 @@ class Transactions(Mixin):
         *,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
+        idempotency_ttl_s: Duration | None = None,
         timeout_s: Duration | None = None,
     ) -> TransactionResult:
         """Atomically runs `success` if all comparisons hold, and `failure` otherwise.
@@ -96,8 +115,9 @@ class Transactions(Mixin):
         LockLost.
         """
         document = to_json(nested(compare, success, failure)["txn"])
+        query = {**fence(lock), **key_lifetime(idempotency_key, idempotency_ttl_s)}
         response = await self._requests.write(
-            json_request("POST", "/v1/txn", document, fence(lock)),
+            json_request("POST", "/v1/txn", document, query),
             idempotency_key=idempotency_key,
             timeout_s=timeout_s,
         )

@@ -10,6 +10,7 @@ The client never checks a condition itself. The cluster does, atomically with th
 from __future__ import annotations
 
 import io
+from dataclasses import replace
 from http import HTTPStatus
 from typing import IO, Any, Final, NamedTuple, cast
 
@@ -48,6 +49,7 @@ class Writes(Mixin):
         lease: str | None = None,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
+        idempotency_ttl_s: Duration | None = None,
         timeout_s: Duration | None = None,
     ) -> Written:
         """Writes the key. A `str` is stored as UTF-8, and a binary file is read to its end.
@@ -63,7 +65,10 @@ class Writes(Mixin):
         PreconditionFailed. `lock` writes only while the lock is held, and otherwise raises LockLost.
 
         The key expires after `ttl_s` seconds, or together with `lease`. `previous=True` returns the item that
-        was replaced. With your own `idempotency_key` you can retry the call, and the write is applied once.
+        was replaced.
+
+        With your own `idempotency_key` you can repeat the call for 2 minutes, or for `idempotency_ttl_s` of
+        up to a week, and the write is applied once. Without the latter, `NAME/NUMBER` counts as a sequence.
 
         A value above 1 MiB is streamed, and `timeout_s` then limits only the time without progress. Nodes
         accept it with `--values-in-store`. A file that cannot seek is not sent again after a failure.
@@ -73,7 +78,7 @@ class Writes(Mixin):
         body = await _body_of(value)
         conditions = _Conditions(if_revision, if_exists, lock)
         request = _write_request("PUT", key, query, conditions, content_type or _BINARY)
-        response = await self._write_key(key, request, idempotency_key, timeout_s, body)
+        response = await self._write_key(key, request, idempotency_key, idempotency_ttl_s, timeout_s, body)
         document = response.json()
         return Written(
             revision=integer_of(document, "revision"),
@@ -94,6 +99,7 @@ class Writes(Mixin):
         lease: str | None = None,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
+        idempotency_ttl_s: Duration | None = None,
         timeout_s: Duration | None = None,
     ) -> Written:
         """Stores a document as JSON. Takes the same options as `put`.
@@ -111,6 +117,7 @@ class Writes(Mixin):
             lease=lease,
             lock=lock,
             idempotency_key=idempotency_key,
+            idempotency_ttl_s=idempotency_ttl_s,
             timeout_s=timeout_s,
         )
 
@@ -123,6 +130,7 @@ class Writes(Mixin):
         previous: bool = False,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
+        idempotency_ttl_s: Duration | None = None,
         timeout_s: Duration | None = None,
     ) -> Deleted:
         """Deletes the key. `deleted` in the result is 0 if it didn't exist. Takes the conditions of `put`.
@@ -136,7 +144,7 @@ class Writes(Mixin):
         query = {"prev": "true"} if previous else {}
         conditions = _Conditions(if_revision, if_exists, lock)
         request = _write_request("DELETE", key, query, conditions)
-        return _deleted(await self._write_key(key, request, idempotency_key, timeout_s))
+        return _deleted(await self._write_key(key, request, idempotency_key, idempotency_ttl_s, timeout_s))
 
     async def append(
         self,
@@ -145,12 +153,14 @@ class Writes(Mixin):
         *,
         if_revision: int | None = None,
         if_exists: bool | None = None,
+        ttl_s: Duration | None = None,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
+        idempotency_ttl_s: Duration | None = None,
         timeout_s: Duration | None = None,
     ) -> Appended:
         """Adds bytes to the end of the value. Creates the key if it doesn't exist. Takes the same conditions
-        as `put`.
+        as `put`. Only a key that it creates gets `ttl_s`.
 
         >>> (await client.append("log", "started, ")).length
         9
@@ -158,8 +168,10 @@ class Writes(Mixin):
         14
         """
         conditions = _Conditions(if_revision, if_exists, lock)
-        request = _write_request("POST", key, {"op": "append"}, conditions, _BINARY)
-        response = await self._write_key(key, request, idempotency_key, timeout_s, bytes_of(value))
+        request = _write_request("POST", key, {"op": "append", **_lifetime(ttl_s)}, conditions, _BINARY)
+        response = await self._write_key(
+            key, request, idempotency_key, idempotency_ttl_s, timeout_s, bytes_of(value)
+        )
         document = response.json()
         return Appended(integer_of(document, "revision"), integer_of(document, "length"), response.replayed)
 
@@ -172,6 +184,7 @@ class Writes(Mixin):
         if_revision: int | None = None,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
+        idempotency_ttl_s: Duration | None = None,
         timeout_s: Duration | None = None,
     ) -> Written:
         """Sets the TTL or lease of an existing key without changing its value. Without `ttl_s` and `lease`
@@ -184,7 +197,7 @@ class Writes(Mixin):
         query = {"op": "touch", **_lifetime(ttl_s, lease)}
         conditions = _Conditions(if_revision, lock=lock)
         request = _write_request("POST", key, query, conditions)
-        response = await self._write_key(key, request, idempotency_key, timeout_s)
+        response = await self._write_key(key, request, idempotency_key, idempotency_ttl_s, timeout_s)
         return Written(integer_of(response.json(), "revision"), created=False, replayed=response.replayed)
 
     async def incr(
@@ -194,12 +207,14 @@ class Writes(Mixin):
         *,
         if_revision: int | None = None,
         if_exists: bool | None = None,
+        ttl_s: Duration | None = None,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
+        idempotency_ttl_s: Duration | None = None,
         timeout_s: Duration | None = None,
     ) -> Incremented:
         """Increments a value that is a decimal integer. A missing key counts as 0. Takes the same conditions
-        as `put`. Raises BadRequest if the value isn't an integer.
+        as `put`. Raises BadRequest if the value isn't an integer. Only a key that it creates gets `ttl_s`.
 
         >>> (await client.incr("visits")).value
         1
@@ -207,8 +222,8 @@ class Writes(Mixin):
         11
         """
         conditions = _Conditions(if_revision, if_exists, lock)
-        request = _write_request("POST", key, {"op": "incr", "by": by}, conditions)
-        response = await self._write_key(key, request, idempotency_key, timeout_s)
+        request = _write_request("POST", key, {"op": "incr", "by": by, **_lifetime(ttl_s)}, conditions)
+        response = await self._write_key(key, request, idempotency_key, idempotency_ttl_s, timeout_s)
         document = response.json()
         return Incremented(integer_of(document, "revision"), integer_of(document, "value"), response.replayed)
 
@@ -220,6 +235,7 @@ class Writes(Mixin):
         limit: int | None = None,
         lock: Fence | None = None,
         idempotency_key: str | None = None,
+        idempotency_ttl_s: Duration | None = None,
         timeout_s: Duration | None = None,
     ) -> Deleted:
         """Atomically deletes the keys with the prefix, up to a limit: if `more` in the result is true, call
@@ -234,7 +250,7 @@ class Writes(Mixin):
             query["all"] = "true"
         if limit is not None:
             query["limit"] = limit
-        request = Request("DELETE", "/v1/kv", query)
+        request = Request("DELETE", "/v1/kv", {**query, **key_lifetime(idempotency_key, idempotency_ttl_s)})
         return _deleted(
             await self._requests.write(request, idempotency_key=idempotency_key, timeout_s=timeout_s)
         )
@@ -244,10 +260,15 @@ class Writes(Mixin):
         key: str,
         request: Request,
         idempotency_key: str | None,
+        idempotency_ttl_s: Duration | None,
         timeout_s: Duration | None,
         body: bytes | Source = b"",
     ) -> Response:
         """Sends the request with this body, and invalidates the key in the cache."""
+        if idempotency_ttl_s is not None:
+            request = replace(
+                request, query={**request.query, **key_lifetime(idempotency_key, idempotency_ttl_s)}
+            )
         if isinstance(body, Source):
             with self._requests.writing(key):
                 return await upload(self._requests, request, body, idempotency_key, timeout_s)
@@ -255,6 +276,15 @@ class Writes(Mixin):
         return await self._requests.write(
             request, key=key, idempotency_key=idempotency_key, timeout_s=timeout_s
         )
+
+
+def key_lifetime(idempotency_key: str | None, ttl_s: Duration | None) -> dict[str, str]:
+    """Returns the query parameter that says how long the cluster keeps the key. Raises ValueError."""
+    if ttl_s is None:
+        return {}
+    if idempotency_key is None:
+        raise ValueError("idempotency_ttl_s needs an idempotency_key, which a later call can repeat")
+    return {"idempotency_ttl": seconds_text(ttl_s)}
 
 
 class _Conditions(NamedTuple):
@@ -303,7 +333,7 @@ def _deleted(response: Response) -> Deleted:
     )
 
 
-def _lifetime(ttl_s: Duration | None, lease: str | None) -> dict[str, str]:
+def _lifetime(ttl_s: Duration | None, lease: str | None = None) -> dict[str, str]:
     """Returns the query parameters for a key's TTL and lease."""
     ttl = {} if ttl_s is None else {"ttl": seconds_text(ttl_s)}
     return ttl if lease is None else {**ttl, "lease": lease}
