@@ -12,6 +12,8 @@ from cluster.diagnosis.survey import Node
 from raftkv.client import Client, ClientError
 
 _HELD: Final = ("connections", "streams", "watches", "waiters", "buffer_bytes")
+# Each node counts these for the whole cluster. Those before 0.6.0 know only the leases.
+_HELD_IN_CLUSTER: Final = ("leases", "idempotency_keys", "idempotency_bytes")
 
 
 @dataclass(slots=True)
@@ -29,6 +31,8 @@ class ClientLoad:
     waiters: int = 0
     buffer_bytes: int = 0
     leases: int = 0
+    idempotency_keys: int = 0
+    idempotency_bytes: int = 0
 
 
 class NodeReadings(NamedTuple):
@@ -62,7 +66,8 @@ def loads(nodes: Iterable[NodeReadings]) -> list[ClientLoad]:
             # A counter falls if its node restarts.
             load.requests_per_s += max(0, entry["requests"] - start.get("requests", 0)) / seconds
             load.busy = max(load.busy, (entry["busy_seconds"] - start.get("busy_seconds", 0)) / seconds)
-            load.leases = max(load.leases, entry["leases"])  # Each node counts those of the whole cluster.
+            for name in _HELD_IN_CLUSTER:
+                setattr(load, name, max(getattr(load, name), entry.get(name, 0)))
             for name in _HELD:
                 setattr(load, name, getattr(load, name) + entry[name])
     return sorted(filter(_weight, by_client.values()), key=_weight, reverse=True)
@@ -70,6 +75,11 @@ def loads(nodes: Iterable[NodeReadings]) -> list[ClientLoad]:
 
 def _weight(load: ClientLoad) -> float:
     """Ranks clients that are heavy in different ways. A thousand of anything weighs as much as a thousand
-    requests a second, 10 MB of buffers, or a tenth of a node's time."""
+    requests a second, 10 MB of memory, or a tenth of a node's time."""
     held = load.connections + load.streams + load.watches + load.waiters + load.leases
-    return held + load.requests_per_s + load.buffer_bytes / 10_000 + load.busy * 10_000
+    return (
+        held
+        + load.requests_per_s
+        + (load.buffer_bytes + load.idempotency_bytes) / 10_000
+        + load.busy * 10_000
+    )

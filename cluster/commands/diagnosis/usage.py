@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 import click
 
+from cluster.commands.access.own_prefixes import own_prefixes
 from cluster.commands.access.quota import prefix_text
 from cluster.commands.arguments import Duration
 from cluster.commands.connection import client_settings, connection_options
@@ -30,7 +31,7 @@ A key's size is its own length plus that of its value. "busy" is the share of a 
 long requests take, such as large lists. Operators see every client, and others their own token and those that
 they administer."""
 )
-@click.argument("prefix", default="")
+@click.argument("prefix", required=False)
 @click.option("--only", type=click.Choice(["prefixes", "clients"]), help="Show one of the two tables.")
 @click.option("--depth", type=click.IntRange(1, 16), default=1, show_default=True, help="Levels of folders.")
 @click.option(
@@ -53,7 +54,7 @@ they administer."""
 @output_option
 @connection_options
 def usage(
-    prefix: str,
+    prefix: str | None,
     only: str | None,
     depth: int,
     by: Literal["bytes", "keys"],
@@ -63,12 +64,15 @@ def usage(
     endpoints: tuple[str, ...],
     timeout_s: float,
 ) -> None:
-    """Show the largest folders under PREFIX, as du does, and the heaviest clients on all nodes."""
+    """Show the largest folders under PREFIX, as du does, and the heaviest clients on all nodes.
+
+    Without a PREFIX, it counts the keys that your token may read.
+    """
 
     async def measure() -> tuple[Mapping[str, Any] | None, list[ClientLoad] | None]:
         async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
             # One after the other, or counting the keys would make this command the busiest client.
-            keys = None if only == "clients" else await client.usage(prefix, depth=depth, limit=limit, by=by)
+            keys = None if only == "clients" else await _count(client, prefix, depth, limit, by)
             return keys, None if only == "prefixes" else (await _client_loads(client, interval_s))[:limit]
 
     with exit_on_error():
@@ -80,10 +84,32 @@ def usage(
             return
         if keys is not None:
             _print_prefixes(keys)
-        if only is None:
+        if keys is not None and clients is not None:
             click.echo()
         if clients is not None:
             _print_clients(clients)
+
+
+async def _count(
+    client: Client, prefix: str | None, depth: int, limit: int, by: Literal["bytes", "keys"]
+) -> Mapping[str, Any] | None:
+    """Several prefixes become the folders of a total without a prefix. None means that there is none."""
+    prefixes = own_prefixes(await client.own_token()) if prefix is None else [prefix]
+    parts = [await client.usage(each, depth=depth, limit=limit, by=by) for each in prefixes]
+    if not parts:
+        click.echo("raftkv: warning: your token may read no prefix, so no keys are counted", err=True)
+        return None
+    if len(parts) == 1:
+        return parts[0]
+    folders = [{name: part[name] for name in ("prefix", "keys", "bytes")} for part in parts]
+    folders += [folder for part in parts for folder in part["folders"]]
+    return {
+        "revision": parts[-1]["revision"],
+        "prefix": None,
+        **{name: sum(part[name] for part in parts) for name in ("keys", "bytes")},
+        "folders": sorted(folders, key=lambda folder: -folder[by])[:limit],
+        "folders_total": sum(1 + part["folders_total"] for part in parts),
+    }
 
 
 async def _client_loads(client: Client, interval_s: float) -> list[ClientLoad]:
@@ -105,6 +131,8 @@ async def _client_loads(client: Client, interval_s: float) -> list[ClientLoad]:
 
 def _print_prefixes(total: Mapping[str, Any]) -> None:
     folders = total["folders"]
+    if total.get("prefix", "") is None:
+        total = {**total, "prefix": "(your keys)"}
     rows = ((prefix_text(each), each["keys"], size(each["bytes"])) for each in (total, *folders))
     print_table(("prefix", "keys", "size"), rows)
     if total["folders_total"] > len(folders):
@@ -125,3 +153,12 @@ def _print_clients(clients: Sequence[ClientLoad]) -> None:
         for load in clients
     )
     print_table(("client", "name", "requests/s", "busy", *held, "buffers"), rows)
+    # These have a table of their own, because scripts rely on the columns of the other.
+    kept = [
+        (load.client, load.name or "-", load.idempotency_keys, size(load.idempotency_bytes))
+        for load in clients
+        if load.idempotency_keys
+    ]
+    if kept:
+        click.echo()
+        print_table(("client", "name", "long-lived idempotency keys", "memory"), kept)

@@ -9,6 +9,7 @@ which the client does, and `with_client` turns a failed request into a message a
 
 from __future__ import annotations
 
+import hashlib
 import os
 import sys
 from collections.abc import Iterable, Iterator
@@ -25,6 +26,7 @@ from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_PRECONDITION
 from cluster.commands.group import Group
 from cluster.commands.keys.key_completion import complete_key
+from cluster.commands.keys.retry_options import Retry, retry_options
 from cluster.commands.output import (
     STDOUT,
     large_value,
@@ -99,6 +101,13 @@ _TTL = click.option(
     type=Duration(0.1),
     metavar="DURATION",
     help="Delete the key after this time, unless it is written again.",
+)
+_TTL_IF_NEW = click.option(
+    "--ttl",
+    "ttl_s",
+    type=Duration(0.1),
+    metavar="DURATION",
+    help="If this creates the key, delete it after this time.",
 )
 _LEASE = click.option("--lease", metavar="ID", help="Delete the key when this lease ends.")
 _KEY = click.argument("key", shell_complete=complete_key)
@@ -201,6 +210,7 @@ Examples:
 @_TTL
 @_LEASE
 @_LOCK
+@retry_options
 @output_option
 @with_client
 def put(
@@ -213,6 +223,7 @@ def put(
     ttl_s: float | None,
     lease: str | None,
     lock: HeldLock | None,
+    retry: Retry,
     output: str,
     client: SyncClient,
 ) -> None:
@@ -236,6 +247,7 @@ def put(
                 ttl_s=ttl_s,
                 lease=lease,
                 lock=lock,
+                **retry,
             )
     except OSError as error:
         raise click.BadParameter(str(error.strerror or error), param_hint="VALUE") from None
@@ -252,6 +264,7 @@ Examples:
 @_TTL
 @_LEASE
 @_LOCK
+@retry_options
 @output_option
 @with_client
 def touch(
@@ -259,11 +272,12 @@ def touch(
     ttl_s: float | None,
     lease: str | None,
     lock: HeldLock | None,
+    retry: Retry,
     output: str,
     client: SyncClient,
 ) -> None:
     """Set a new TTL on KEY, and keep its value. Without --ttl or --lease, KEY no longer expires."""
-    print_done(output, revision=client.touch(key, ttl_s=ttl_s, lease=lease, lock=lock).revision)
+    print_done(output, revision=client.touch(key, ttl_s=ttl_s, lease=lease, lock=lock, **retry).revision)
 
 
 @kv.command(
@@ -278,6 +292,7 @@ Examples:
 @click.option("--all", "everything", is_flag=True, help="Delete every key. Asks for confirmation.")
 @click.option("--if-revision", type=click.IntRange(1), help="Only if the key is at this revision.")
 @_LOCK
+@retry_options
 @yes_option
 @output_option
 @with_client
@@ -287,6 +302,7 @@ def delete(
     everything: bool,
     if_revision: int | None,
     lock: HeldLock | None,
+    retry: Retry,
     yes: bool,
     output: str,
     client: SyncClient,
@@ -299,20 +315,24 @@ def delete(
     if if_revision is not None and key is None:
         raise click.UsageError("--if-revision needs a KEY")
     if key is not None:
-        done = client.delete(key, if_revision=if_revision, lock=lock)
+        done = client.delete(key, if_revision=if_revision, lock=lock, **retry)
         print_done(output, revision=done.revision, deleted=done.deleted)
         return
     scope = "every key" if everything else f"every key that begins with {prefix!r}"
     confirm(f"Delete {scope} of the cluster at {', '.join(client.endpoints)}?", yes=yes)
-    _delete_prefix(client, prefix or "", lock, output)
+    _delete_prefix(client, prefix or "", lock, retry, output)
 
 
-def _delete_prefix(client: SyncClient, prefix: str, lock: HeldLock | None, output: str) -> None:
+def _delete_prefix(client: SyncClient, prefix: str, lock: HeldLock | None, retry: Retry, output: str) -> None:
     """One request deletes only so many keys, so this is not atomic. A failure says how far it got."""
-    count = 0
+    count, key = 0, retry["idempotency_key"]
     while True:
+        if (
+            key is not None and count
+        ):  # Each request has a key of its own, which a repeated command finds again.
+            retry["idempotency_key"] = f"{hashlib.sha256(key.encode()).hexdigest()}-{count}"
         try:
-            done = client.delete_prefix(prefix, all=prefix == "", lock=lock)
+            done = client.delete_prefix(prefix, all=prefix == "", lock=lock, **retry)
         except (ClientError, KeyboardInterrupt):
             if count:
                 click.echo(f"raftkv: {count} keys were deleted before that", err=True)
@@ -439,6 +459,7 @@ Examples:
 @click.option("--revision", type=click.IntRange(0), help="Only if the key is at this revision (0: absent).")
 @click.option("--absent", is_flag=True, help="Only if the key does not exist.")
 @_LOCK
+@retry_options
 @output_option
 @with_client
 def cas(
@@ -448,6 +469,7 @@ def cas(
     revision: int | None,
     absent: bool,
     lock: HeldLock | None,
+    retry: Retry,
     output: str,
     client: SyncClient,
 ) -> None:
@@ -455,12 +477,12 @@ def cas(
     if [expected is not None, revision is not None, absent].count(True) != 1:
         raise click.UsageError("give one of --expected, --revision and --absent")
     if expected is None:
-        done = client.put(key, value, if_revision=0 if absent else revision, lock=lock)
+        done = client.put(key, value, if_revision=0 if absent else revision, lock=lock, **retry)
         print_done(output, revision=done.revision)
         return
     # A put can depend only on a revision, so comparing the value takes a transaction.
     compare = {"key": key, "target": "value", "op": "==", "value": expected}
-    result = client.txn([compare], [{"put": {"key": key, "value": value}}], lock=lock)
+    result = client.txn([compare], [{"put": {"key": key, "value": value}}], lock=lock, **retry)
     if not result.succeeded:
         click.echo("raftkv: precondition_failed: the value differs; nothing was written", err=True)
         sys.exit(EXIT_PRECONDITION)
@@ -470,12 +492,22 @@ def cas(
 @kv.command(epilog="Example: date | raftkv kv append journal -")
 @_KEY
 @VALUE
+@_TTL_IF_NEW
 @_LOCK
+@retry_options
 @output_option
 @with_client
-def append(key: str, value: bytes, lock: HeldLock | None, output: str, client: SyncClient) -> None:
+def append(
+    key: str,
+    value: bytes,
+    ttl_s: float | None,
+    lock: HeldLock | None,
+    retry: Retry,
+    output: str,
+    client: SyncClient,
+) -> None:
     """Append VALUE to the value of KEY. Creates the key if it does not exist."""
-    done = client.append(key, value, lock=lock)
+    done = client.append(key, value, ttl_s=ttl_s, lock=lock, **retry)
     print_done(output, revision=done.revision, length=done.length)
 
 
@@ -483,16 +515,28 @@ def append(key: str, value: bytes, lock: HeldLock | None, output: str, client: S
     epilog="""\b
 Examples:
   raftkv kv incr visits
+  raftkv kv incr logins/anna --ttl 1m
+  raftkv kv incr sold --idempotency-key order-4711 --idempotency-ttl 24h
   raftkv kv incr stock -- -3""",
 )
 @_KEY
 @click.argument("by", type=int, default=1)
+@_TTL_IF_NEW
 @_LOCK
+@retry_options
 @output_option
 @with_client
-def incr(key: str, by: int, lock: HeldLock | None, output: str, client: SyncClient) -> None:
+def incr(
+    key: str,
+    by: int,
+    ttl_s: float | None,
+    lock: HeldLock | None,
+    retry: Retry,
+    output: str,
+    client: SyncClient,
+) -> None:
     """Add BY (default 1) to the decimal number in KEY, and print the sum. An absent key counts as 0."""
-    done = client.incr(key, by, lock=lock)
+    done = client.incr(key, by, ttl_s=ttl_s, lock=lock, **retry)
     if output == "json":
         print_json({"revision": done.revision, "value": done.value})
     else:
@@ -507,8 +551,9 @@ Example:
 )
 @click.argument("document", type=click.File("rb"))
 @_LOCK
+@retry_options
 @with_client
-def txn(document: BinaryIO, lock: HeldLock | None, client: SyncClient) -> None:
+def txn(document: BinaryIO, lock: HeldLock | None, retry: Retry, client: SyncClient) -> None:
     """Run the transaction in the JSON file DOCUMENT (- for stdin), and print its result as JSON.
 
     Exit code 4 if a comparison failed and there is no `failure` branch.
@@ -516,7 +561,7 @@ def txn(document: BinaryIO, lock: HeldLock | None, client: SyncClient) -> None:
     body = _parse_transaction(document.read())
     try:
         result = client.txn(
-            body.get("compare", []), body.get("success", []), body.get("failure", []), lock=lock
+            body.get("compare", []), body.get("success", []), body.get("failure", []), lock=lock, **retry
         )
     except TypeError as error:  # for example, a key that is not text
         raise click.UsageError(str(error)) from None

@@ -1,0 +1,51 @@
+"""`raftkv locks`: who holds which lock. It can't be `raftkv lock list`, which takes the lock `list`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import chain, islice
+from typing import Any
+
+import click
+
+from cluster.commands.access.own_prefixes import own_prefixes
+from cluster.commands.connection import with_client
+from cluster.commands.output import output_option, preview, print_json, print_table
+from raftkv.client import SyncClient
+from raftkv.client.encoding import fields_of_key
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv locks
+  raftkv locks shop/ -o json
+
+`raftkv lease end LEASE` takes a lock away from its holder."""
+)
+@click.argument("prefix", required=False)
+@click.option("--limit", type=click.IntRange(1), help="Maximum number of locks to list.")
+@output_option
+@with_client
+def locks(prefix: str | None, limit: int | None, output: str, client: SyncClient) -> None:
+    """List the locks and elections under PREFIX, by default all that you may read, with their holders.
+
+    With -o json, one per line, with its first 100 waiters.
+    """
+    # A token that may read nothing asks for every lock, and learns from the refusal what it lacks.
+    prefixes = (own_prefixes(client.own_token()) or [""]) if prefix is None else [prefix]
+    found = islice(chain.from_iterable(map(client.locks, prefixes)), limit)
+    if output == "json":
+        for lock in found:
+            print_json({**fields_of_key(lock.pop("name"), "name"), **lock})
+    else:
+        print_table(("name", "holder", "token", "lease", "waiters", "next"), map(_row, found))
+
+
+def _row(lock: Mapping[str, Any]) -> list[object]:
+    following = _who(lock["waiting"][0]) if lock["waiting"] else "-"
+    return [lock["name"], _who(lock), lock["token"], lock["lease"], lock["waiters"], following]
+
+
+def _who(claim: Mapping[str, Any]) -> str:
+    return preview(claim["value"].encode()) if claim["value"] else "-"
