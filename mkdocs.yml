@@ -48,6 +48,7 @@ nav:
       - tutorial.md
       - http.md
       - coordination.md
+      - recipes.md
       - client.md
       - embedded.md
       - objects.md

@@ -15,6 +15,7 @@ read the state machine directly once the read barrier has found it fresh enough.
     watch_feeds.py    encodes their messages, once for all watchers of a range
     leases.py         renews leases in batches
     locks.py          waits for locks and elections; `lock_queue.py` defines their keys
+    lock_list.py      finds the locks under a prefix
     capacity.py       rejects writes that add data while the quota, the memory or a disk (`disk/`) is short
     resources.py      measures free memory and disk space
     stored_values.py  turns values in the store on and off, and runs the leader's work on them

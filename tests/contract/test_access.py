@@ -123,6 +123,7 @@ RANGES = [
         Case("GET", f"/v1/kv?prefix={prefix}&start=app/a&end=app/b&delimiter=/", reads(raw)),
         Case("GET", f"/v1/kv?prefix=&glob={prefix}*/leader&descending=true", reads(raw)),
         Case("GET", f"/v1/kv?prefix={prefix}&glob=**/leader", reads(raw)),
+        Case("GET", f"/v1/locks?prefix={prefix}&consistency=stale", reads(raw)),
         Case("GET", f"/v1/export?prefix={prefix}&consistency=stale", reads(raw)),
         Case("DELETE", f"/v1/kv?prefix={prefix}" + ("" if prefix else "&all=true"), writes(raw)),
     )

@@ -28,7 +28,7 @@ _HELD: Final = ("connections", "streams", "watches", "waiters", "buffer_bytes", 
 
 @dataclass(slots=True)
 class ClientUsage(ledger.Usage):
-    """Adds what the ledger does not know. Leases and long-lived idempotency keys count in the whole cluster."""
+    """Adds what the ledger does not know. Leases and long-lived keys count in the whole cluster."""
 
     leases: int = 0
     busy_seconds: float = 0.0  # for which its long requests have blocked this node

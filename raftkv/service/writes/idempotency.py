@@ -254,8 +254,8 @@ class IdempotencyKeys:
         return Overloaded(
             f"outcomes of {machine.idempotency.records} keyed writes take "
             f"{machine.idempotency.memory_bytes} bytes "
-            f"(--idempotency-bytes-max {self.outcome_bytes_max}{self._where}); one more would shorten the promise "
-            "to keep each for 2 minutes. They expire within 4 minutes. Until then, write without an "
+            f"(--idempotency-bytes-max {self.outcome_bytes_max}{self._where}); one more would shorten the "
+            "promise to keep each for 2 minutes. They expire within 4 minutes. Until then, write without an "
             "idempotency key. If this recurs, raise the flag, or read large values outside of transactions "
             "that write"
         )
