@@ -46,6 +46,7 @@ from raftkv.client.compat import Compat
 from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination, release_lease
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import Json, bytes_of, fields_of_key
+from raftkv.client.pickles import loads_older_pickles
 from raftkv.client.queue_backlog import Backlogs, free_jobs
 from raftkv.client.reads import Reads
 from raftkv.client.responses import (
@@ -91,6 +92,7 @@ _ABANDONED: Final = "the worker stopped before it had finished the job"
 JobState = Literal["ready", "running", "delayed", "dead"]
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Job:
     """A job that a worker has taken. `attempt` counts from 1.

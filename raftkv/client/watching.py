@@ -37,6 +37,7 @@ import msgspec
 from raftkv.client.coordination import WAIT_S
 from raftkv.client.durations import Duration, seconds, seconds_text
 from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of, key_of
+from raftkv.client.pickles import loads_older_pickles
 from raftkv.client.reads import PAGE_ITEMS
 from raftkv.client.responses import Compacted, Item, Problem, Unavailable, deadline_exceeded, integer_of
 from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_lines
@@ -58,6 +59,7 @@ _NDJSON: Final = "application/x-ndjson"
 _CURSOR: Final = re.compile(r"(?P<revision>[0-9]+)(?:\.(?P<changes>[1-9][0-9]*)|:(?P<items>[1-9][0-9]*))?")
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Change:
     """A change to one key. A delete has no `item`, and its `cause` is "deleted" or "expired". `previous` is

@@ -1,0 +1,22 @@
+"""Loads the pickles of earlier releases, which may wait in a task queue during an upgrade. PURE."""
+
+from __future__ import annotations
+
+from dataclasses import fields
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def loads_older_pickles(cls: type[T]) -> type[T]:
+    """Decorates a frozen dataclass with slots that has gained fields, at its end and with defaults.
+
+    Its pickle is a list of values, and Python leaves the fields beyond that list unset. A `__setstate__` in
+    the class would not do, because `dataclass` replaces it in early versions of Python 3.11.
+    """
+
+    def set_state(self: Any, state: list[Any]) -> None:
+        self.__init__(**{field.name: value for field, value in zip(fields(self), state, strict=False)})
+
+    cls.__setstate__ = set_state  # type: ignore[attr-defined]
+    return cls
