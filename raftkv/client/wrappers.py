@@ -15,8 +15,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import io
+import logging
 import os
 import re
+import threading
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterator
 from contextlib import (
@@ -27,13 +29,15 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
 )
-from functools import partial, wraps
+from functools import lru_cache, partial, wraps
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, cast
 
 from raftkv.client.durations import seconds
 from raftkv.client.loop_thread import LoopThread
 from raftkv.client.transport.downloads import BLOCK_BYTES, ValueReader
+
+log = logging.getLogger("raftkv.client")
 
 BATCH_WINDOW_S: Final = 0.005  # the batching window for listings and exports; bounds latency and memory
 
@@ -136,6 +140,8 @@ def thread_of(wrapper: Synchronous) -> LoopThread:
 class SyncBlock(AbstractContextManager[T]):
     """An asynchronous context manager, such as a lock, as a `with` block or a decorator.
 
+    Each `with` gets a new context manager, so a lock can be used again, and by several threads.
+
     As a decorator, it gives each call a block of its own, which lasts as long as the function's body runs.
     For a coroutine or a generator, that is after the call has returned.
     """
@@ -146,15 +152,25 @@ class SyncBlock(AbstractContextManager[T]):
         self._create = create
         self._thread = thread
         self._wait_s = wait_s
-        self._own = self._new()  # It is created now, so that wrong arguments raise at once.
+        self._open: dict[int, AbstractContextManager[T]] = {}  # by the thread that has entered each
+        create()  # Wrong arguments raise now.
 
     def __enter__(self) -> T:
-        return self._own.__enter__()
+        if threading.get_ident() in self._open:  # A lock would wait for itself.
+            raise RuntimeError("this block is in use by this thread, and can't be entered until it has ended")
+        block = self._new()
+        inside = block.__enter__()
+        self._open[threading.get_ident()] = block
+        return inside
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._own.__exit__(kind, error, trace)
+        # A framework with a thread pool may end a block on another thread than the one that began it.
+        for thread in (threading.get_ident(), *self._open):
+            if (block := self._open.pop(thread, None)) is not None:
+                block.__exit__(kind, error, trace)
+                return
 
     def __call__(self, function: F) -> F:
         def call(*args: Any, **kwargs: Any) -> Any:
@@ -199,18 +215,30 @@ class SyncBlock(AbstractContextManager[T]):
 
 def _check_has_run(function: Callable[..., Any], result: T) -> T:
     """Raises TypeError if the body is still to run, because another decorator has hidden its kind."""
-    body = inspect.unwrap(function)
+    is_asynchronous = inspect.iscoroutine(result) or inspect.isasyncgen(result)
     # The two classes are those of what `contextmanager` and `asynccontextmanager` make of a generator.
     is_suspended = inspect.isgenerator(result) or isinstance(result, ContextDecorator | AsyncContextDecorator)
-    hides_generator = is_suspended and (inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body))
+    if not is_asynchronous and not is_suspended:
+        return result
+    name, body = getattr(function, "__qualname__", function), inspect.unwrap(function)
+    kinds = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+    if not any(is_kind(body) or is_kind(type(body).__call__) for is_kind in kinds):
+        # A plain function has done its work. But a decorator without `functools.wraps` looks the same.
+        if is_asynchronous:
+            _warn_of_late_result(str(name))
+        return result
     if inspect.iscoroutine(result):
         result.close()  # or Python would warn that it was never awaited
-    elif not hides_generator and not inspect.isasyncgen(result):
-        return result
     raise TypeError(
-        f"the body of {getattr(function, '__qualname__', function)} would run after its block has ended; "
+        f"the body of {name} would run after its block has ended; "
         "put this decorator directly above the `def`, or use `with` inside it"
     )
+
+
+@lru_cache  # once for each function
+def _warn_of_late_result(function: str) -> None:
+    reason = "what it returns is awaited after its block has ended; to cover that too, make it an `async def`"
+    log.warning("awaited_outside_block function=%s reason=%s", function, reason)
 
 
 @contextmanager
@@ -379,6 +407,10 @@ def _timeout_of(kwargs: dict[str, Any]) -> float | None:
 def _copy_metadata(method: Callable[..., Any], call: Callable[P, T]) -> Callable[P, T]:
     """Copies the method's name, signature and docstring, removing `async` and `await` from the examples."""
     call = wraps(method)(call)
+    # `unittest.mock` would follow `__wrapped__`, and take the method for a coroutine. Without that link,
+    # nobody could find the module in which the annotations have their meaning.
+    del call.__dict__["__wrapped__"]
+    call.__annotations__ = inspect.get_annotations(method, eval_str=True)
     signature = inspect.signature(method)
     returned = str(signature.return_annotation).removeprefix("Async")
     # `inspect.signature` reads this attribute, which the type of a function does not declare.
