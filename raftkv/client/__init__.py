@@ -33,6 +33,8 @@ error's `outcome` says whether the write may have been applied.
     responses.py       the results and errors, and their parsing                PURE
     encoding.py        converts keys and values to and from JSON                PURE
     durations.py       converts a `timedelta` to the unit of its argument       PURE
+    releases.py        says which release a feature needs                       PURE
+    pickles.py         loads results that an earlier release has pickled        PURE
     environment.py     finds the endpoints, the token and the certificates
     compat.py          lists the earlier behaviours that `RAFTKV_COMPAT` brings back
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from raftkv.client.releases import with_needed_release
 from raftkv.errors import Outcome, reduce_error
 
 if TYPE_CHECKING:
@@ -280,10 +281,11 @@ def problem_of(response: Response, *, write: bool) -> Problem:
     is_server_error = response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
     outcome = document.get("outcome")
     default: Outcome = "unknown" if is_server_error and write else "not_applied"
+    code, detail = str(document.get("code", f"http_{response.status}")), str(document.get("detail", ""))
     return Problem(
         status=response.status,
-        code=str(document.get("code", f"http_{response.status}")),
-        detail=str(document.get("detail", "")),
+        code=code,
+        detail=with_needed_release(detail) if code in ("bad_request", "no_such_route") else detail,
         outcome=outcome if outcome in ("not_applied", "unknown") else default,
         retryable=bool(document.get("retryable", is_server_error)),
         settled=document.get("settled") is True,

@@ -1,0 +1,43 @@
+"""Says which release a feature needs, when an older node refuses it. PURE.
+
+A node refuses every route, query parameter and JSON member that it doesn't know, and its error names them. A
+published release never changes its words, so they identify the feature without another request. Unknown
+headers are ignored instead, so a header must never carry a new feature of the client.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+
+class _Feature(NamedTuple):
+    name: str
+    release: str
+    refusal: str  # a pattern for the start of the `detail` with which earlier releases refuse it
+
+
+def _route(path: str) -> str:
+    return f"(no route matches|there is nothing at) '{path}"
+
+
+def _parameter(name: str) -> str:
+    return f"query parameter '{name}': "  # Only an unknown name is quoted.
+
+
+_FEATURES: Final = (
+    _Feature("keeping values in the store", "0.2.0", _route("/v1/cluster/values'")),
+    _Feature("a glob pattern", "0.5.0", _parameter("glob")),
+    _Feature("descending order", "0.5.0", _parameter("descending")),
+    _Feature("a key's history", "0.5.0", _parameter("before")),
+    _Feature("a report of usage", "0.5.0", _route("/v1/usage")),
+    _Feature("a quota", "0.5.0", _route("/v1/quotas")),
+)
+
+
+def with_needed_release(detail: str) -> str:
+    """Returns the detail of a node's error, preceded by the remedy if that node is too old."""
+    for name, release, refusal in _FEATURES:
+        if re.match(refusal, detail):
+            return f"{name} needs raftkv {release} or later, so upgrade the nodes (this one said: {detail})"
+    return detail
