@@ -84,3 +84,18 @@ Life of a restart
     2. It writes and syncs the journal again, because parts of it may have been in the page cache only.
     3. It connects, learns what is committed, and is ready once a linearizable read succeeds.
 """
+
+TYPE_CHECKING = False  # Type checkers know this name. Importing `typing` would slow down every other import.
+
+if TYPE_CHECKING:
+    from raftkv.client import Client as Client
+    from raftkv.client import SyncClient as SyncClient
+else:
+
+    def __getattr__(name: str) -> object:
+        """Imports the clients on first use, because they need aiohttp."""
+        if name not in ("Client", "SyncClient"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from raftkv import client
+
+        return getattr(client, name)

@@ -34,6 +34,7 @@ SERVING = FOUNDATION | {
     "wire",
 }
 PARTS = {
+    "": {"client"},  # `from raftkv import Client`, which is lazy
     "errors": set[str](),
     "levels": set[str](),
     "model": {"errors"},
