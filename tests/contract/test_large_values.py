@@ -170,6 +170,12 @@ async def test_an_upload_beyond_a_quota_is_rejected_before_its_body(node):
     assert [(await node.http("PUT", "/v1/kv/a", LARGE)).status for _ in range(2)] == [201, 200]
 
 
+async def test_an_upload_of_unknown_length_is_rejected_before_its_end(node):
+    await node.service.write(SetPrefixQuota(b"a", PrefixQuota(len(LARGE))), deadline=deadline_in(60))
+    unfinished = chunked_put("/v1/kv/a", LARGE * 2)[: -len(b"0\r\n\r\n")]
+    assert (await node.http.raw(unfinished)).json["code"] == "over_quota"
+
+
 async def test_an_upload_is_authorized_before_its_body(bucket):
     async with large_node(bucket, Limits(), security=Security(auth="tokens")) as node:
         token = tokens.install_token(tokens.make_token(("write", b"mine/")), node).headers

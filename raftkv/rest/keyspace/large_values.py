@@ -21,7 +21,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
 from time import monotonic
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 
 from raftkv.api import writes
 from raftkv.api.request import Request, RequestConnection, Streamed
@@ -167,6 +167,8 @@ class _Attempt:
                 raise _too_large(request, size=None)
             self._look_for_earlier()
             if reservation is not None:
+                if request.body.length is None and self._earlier is None:
+                    _check_quota(request, self._put.key, size)
                 await reservation.cover(size, deadline_in(request.timeout_s))
                 reservation.received = size
             yield piece
@@ -220,13 +222,20 @@ def _check_preconditions(request: Request, put: Put) -> None:
     machine = request.service.machine
     current = machine.lookup(put.key)
     if put.condition is not None and not put.condition.holds(current):
-        error = refusal(PreconditionFailed(0 if current is None else record.mod_revision(current)))
-    elif any(machine.leases.get(lease) is None for lease in put.leases()):
-        error = refusal(LeaseRefused("missing"))
-    elif beyond := machine.quotas.refusal(put.key, current, request.body.length or 0):
-        error = refusal(beyond)
-    else:
-        return
+        _refuse(PreconditionFailed(0 if current is None else record.mod_revision(current)))
+    if any(machine.leases.get(lease) is None for lease in put.leases()):
+        _refuse(LeaseRefused("missing"))
+    _check_quota(request, put.key, request.body.length or 0)
+
+
+def _check_quota(request: Request, key: bytes, value_bytes: int) -> None:
+    machine = request.service.machine
+    if beyond := machine.quotas.refusal(key, machine.lookup(key), value_bytes):
+        _refuse(beyond)
+
+
+def _refuse(result: Result) -> NoReturn:
+    error = refusal(result)
     assert error is not None
     error.settled = False  # The state machine has not stored this outcome.
     raise error
