@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from bisect import bisect_right
 from contextlib import closing
 from typing import Final
 
@@ -11,10 +12,13 @@ from raftkv.api.authorization import permit, permit_lease
 from raftkv.api.reads import leader_read
 from raftkv.api.request import Request
 from raftkv.api.writes import write
+from raftkv.kv import record
 from raftkv.kv.leases import Lease
 from raftkv.kv.operations import EndLease, Fenced, GrantLease, GrantOwnedLease, Put
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key
+from raftkv.kv.usage import leased_in
 from raftkv.service.locks import Acquired, LockRequest, WaitingClient, acquire
 
 PER_STEP: Final = 1_000  # leases or keys that a listing handles before other requests may run
@@ -65,17 +69,42 @@ async def acquire_lock(request: Request, wanted: LockRequest) -> Acquired:
 
 
 async def visible_leases(request: Request, after: int, count: int) -> list[Lease]:
-    """Returns up to `count` leases whose ids follow `after`, and that the caller may see."""
+    """Returns up to `count` leases whose ids follow `after`, and that the caller may see.
+
+    Unless it may see all, the search begins at its own keys and its token, so other teams' leases cost it
+    nothing."""
+    attached = None if request.caller.may_all("read", b"") else await _attached_leases(request, after)
     visible: list[Lease] = []
     while len(visible) < count:
-        page = request.service.machine.leases.after(after, PER_STEP)
-        if not page:
+        leases, caller = request.service.machine.leases, request.caller
+        step = min(PER_STEP, count)
+        if attached is None:
+            ids = [lease.id for lease in leases.after(after, step)]
+        else:
+            first = bisect_right(attached, after)
+            owned = (owners.leases_of(caller.id, step, after) for owners in (leases.charged, leases.noted))
+            ids = sorted(set(attached[first : first + step]).union(*owned))[:step]
+        if not ids:
             break
-        visible += (lease for lease in page if _may_see(request, lease))
-        after = page[-1].id
+        visible += (lease for lease in map(leases.get, ids) if lease and _may_see(request, lease))
+        after = ids[-1]
         await turns.take(request)
         request.recheck_rights()
     return visible[:count]
+
+
+async def _attached_leases(request: Request, after: int) -> list[int]:
+    """Returns the ids above `after` of the leases whose keys the caller may read, in order."""
+    caller, ids = request.caller, set[int]()
+    for start, end in {*((each, prefix_end(each)) for each in caller.reads), *caller.ranges.spans["read"]}:
+        if end is not None and end <= start:
+            continue
+        for block in request.service.machine.items.excerpt(start, end).blocks(start, end):
+            if leased := leased_in(block):
+                ids.update(lease for lease in map(record.lease, leased.values()) if lease > after)
+            await turns.take_next(request)
+            request.recheck_rights()
+    return sorted(ids)
 
 
 def _may_see(request: Request, lease: Lease) -> bool:
@@ -86,9 +115,11 @@ def _may_see(request: Request, lease: Lease) -> bool:
     which needs to find the leases that it has leaked.
     """
     leases, caller = request.service.machine.leases, request.caller
+    if caller.may_all("read", b""):
+        return True
     keys = leases.keys_of(lease.id, 1)
     if not keys:
-        return caller.may_all("read", b"") or leases.owner_of(lease.id) == caller.id
+        return leases.owner_of(lease.id) == caller.id
     return caller.may("read", keys[0])
 
 

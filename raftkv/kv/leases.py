@@ -36,6 +36,9 @@ from raftkv.kv.table import Table
 
 NO_LEASE: Final = 0  # in place of an id
 LEASES_MAX: Final = 1_000_000
+RESERVE_DIVISOR: Final = (
+    10  # `operations/leases.py` allows two tenths more, so that no team can take them all
+)
 KEYS_MAX: Final = 10_000  # on one lease, below level 5
 LOCK_KEYS_MAX: Final = 10_000  # under one lock's prefix, because each fenced write scans them all
 LONG_QUEUE_MIN: Final = 8  # The claims of a shorter queue are scanned each time.
@@ -79,40 +82,51 @@ def is_id(lease: int) -> bool:
 class Owners:
     """The tokens that own some of the leases. `counts` has the number of leases of each, and no zeros."""
 
-    __slots__ = ("counts", "table")
+    __slots__ = ("_by_token", "counts", "table")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         self.table = Table(changes)
         self.counts: Counter[str] = Counter()
+        self._by_token = Table()  # The same rows, under the token's id, a zero byte and the lease's id.
 
     def add(self, packed_id: bytes, token_id: str) -> None:
         """The lease must have no owner here."""
-        self.table.set(packed_id, token_id.encode())
+        owner = token_id.encode()
+        self.table.set(packed_id, owner)
+        self._by_token.set(owner + b"\0" + packed_id, packed_id)
         self.counts[token_id] += 1
 
     def discard(self, packed_id: bytes) -> None:
         if self.counts and (owner := self.table.delete(packed_id)) is not None:
+            self._by_token.delete(owner + b"\0" + packed_id)
             token_id = owner.decode()
             self.counts[token_id] -= 1
             if not self.counts[token_id]:
                 del self.counts[token_id]
 
-    def leases_of(self, token_id: str) -> Iterator[int]:
-        """Reads every row, so call it on a `copy` in another thread."""
-        wanted = token_id.encode()
-        for block in self.table.blocks(b"", None):
-            yield from [_ID.unpack(packed_id)[0] for packed_id, owner in block.items() if owner == wanted]
+    def leases_of(self, token_id: str, count: int, after: int = 0) -> list[int]:
+        """Returns up to `count` of the token's leases with ids above `after`, in order."""
+        owner = token_id.encode() + b"\0"
+        rows = self._by_token.read(owner + _ID.pack(after) + b"\0", prefix_end(owner), count)
+        return list(map(int.from_bytes, rows.values))
 
     def load(self) -> None:
         """Counts the rows after the table was filled. Raises ValueError if one is invalid."""
         for block in self.table.blocks(b"", None):
             self.counts.update(map(bytes.decode, block.values()))
+            for packed_id, owner in block.items():
+                self._by_token.set(owner + b"\0" + packed_id, packed_id)
 
     def copy(self) -> Owners:
         clone = Owners()
         clone.table.copy_from(self.table)
-        clone.counts = self.counts.copy()
+        clone.copy_derived(self)
         return clone
+
+    def copy_derived(self, other: Owners) -> None:
+        """Like `load`, for a copy of the other's table."""
+        self.counts = other.counts.copy()
+        self._by_token.copy_from(other._by_token)
 
 
 class LeaseTable:
@@ -207,7 +221,7 @@ class LeaseTable:
 
     def copy_owners(self, other: LeaseTable) -> None:
         """Completes a copy of the other's replicated tables."""
-        self.charged.counts = other.charged.counts.copy()
+        self.charged.copy_derived(other.charged)
         self.noted = other.noted.copy()
 
     def renew(self, lease: int, now_ms: int) -> int:

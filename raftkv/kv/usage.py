@@ -14,7 +14,7 @@ from heapq import heappush, heappushpop
 from itertools import groupby
 from typing import Final, Literal
 
-from raftkv.kv.record import HEAD_BYTES, Key, Record, may_have_flags, total_value_length, value_length
+from raftkv.kv.record import HEAD_BYTES, Key, Record, lease, may_have_flags, total_value_length, value_length
 from raftkv.kv.table import Block, StoredBlock, Table
 
 _SLASH: Final = b"/"
@@ -44,6 +44,13 @@ def usage_of_block(block: Block) -> Usage:
     if isinstance(block, StoredBlock) and not may_have_flags(block.weight):
         return Usage(len(block), block.size_bytes - HEAD_BYTES * len(block) - block.weight)
     return usage_of(block, block.values())
+
+
+def leased_in(block: Block) -> Block:
+    """Returns those items of a block that have a TTL or a lease."""
+    if isinstance(block, StoredBlock) and not may_have_flags(block.weight):
+        return {}
+    return {key: stored for key, stored in block.items() if lease(stored)}
 
 
 def usage_within(items: Table, start: Key, end: Key | None) -> Usage:

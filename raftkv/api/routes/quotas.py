@@ -15,6 +15,8 @@ FOLDERS = Parameter(
     "limit", "integer", "Maximum number of folders to return.", minimum=1, maximum=1_000, default="20"
 )
 BY = Parameter("by", "choice", "What makes a folder large.", choices=("bytes", "keys"), default="bytes")
+LEASED = Parameter("leased", "boolean", "Count only the keys that have a TTL or a lease.")
+ROOM = Parameter("room", "boolean", "Also ask the leader how much more data the whole cluster takes.")
 _PREFIX = Parameter("prefix", "bytes", "The prefix. It is required, but may be empty, for all keys.")
 
 ROUTES: tuple[Route, ...] = (
@@ -24,7 +26,7 @@ ROUTES: tuple[Route, ...] = (
         "Count the keys and bytes under a prefix, and in its largest folders",
         {200: "The usage at one revision. A folder is a prefix that ends with a slash."},
         access="read_range",
-        parameters=(query.PREFIX, DEPTH, FOLDERS, BY, *query.FRESHNESS),
+        parameters=(query.PREFIX, DEPTH, FOLDERS, BY, LEASED, *query.FRESHNESS),
         problems=("too_stale",),
     ),
     node_route(
@@ -40,6 +42,7 @@ ROUTES: tuple[Route, ...] = (
         "List the quotas, and how much of each is used",
         {200: "Operators see every quota. Others see those that concern their keys and their tokens."},
         access="token",
+        parameters=(ROOM,),
     ),
     write_route(
         "set_prefix_quota",

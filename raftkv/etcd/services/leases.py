@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Sequence
 from typing import Final
 
@@ -14,7 +15,6 @@ from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header, signed, unsigned
 from raftkv.etcd.encoding import MESSAGE, header_field, keep_alive_response
 from raftkv.etcd.errors import TTL_TOO_LARGE, EtcdError
-from raftkv.kv.leases import LEASES_MAX
 from raftkv.wire.responses import Response
 
 TTL_NOT_FOUND: Final = -1  # the TTL of a lease that does not exist
@@ -78,7 +78,7 @@ async def time_to_live(request: Request, message: pb.LeaseTimeToLiveRequest) -> 
 async def list_leases(request: Request, message: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
     """As in etcd, the lease that expires first comes first."""
     await leader_read(request)
-    visible = await leases.visible_leases(request, 0, LEASES_MAX)
+    visible = await leases.visible_leases(request, 0, sys.maxsize)
     left_ms = request.service.consensus.lease_left_ms
     by_expiry: list[tuple[float, int]] = []
     for at in range(0, len(visible), leases.PER_STEP):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import asdict
-from itertools import islice
 from typing import Final, cast
 
 import msgspec
@@ -16,19 +15,19 @@ from raftkv.access.caller import Caller
 from raftkv.api import turns
 from raftkv.api.reads import leader_read, linearizable_read, read_barrier
 from raftkv.api.request import Request, no_body, path_parameter, read_body
-from raftkv.api.routes.quotas import BY, DEPTH, FOLDERS
+from raftkv.api.routes.quotas import BY, DEPTH, FOLDERS, LEASED, ROOM
 from raftkv.api.telemetry.usage import usage_by_client
 from raftkv.api.writes import write
-from raftkv.errors import BadRequest
+from raftkv.errors import BadRequest, DiskSpaceLow
 from raftkv.kv.operations import SetPrefixQuota, SetTokenQuota
 from raftkv.kv.operations.quotas import QuotaChanged
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.quotas import PrefixQuota, TokenQuota
-from raftkv.kv.table import Table
 from raftkv.kv.tokens import Token
-from raftkv.kv.usage import Breakdown, Usage
+from raftkv.kv.usage import Breakdown, Usage, leased_in
 from raftkv.model import Unsigned, key_fields
 from raftkv.rest.schemas import quotas as schemas
+from raftkv.service.kv_service import KVService
 from raftkv.wire.responses import Response, json_response
 
 HELD_LEASES_MAX: Final = 100_000  # in one `SetTokenQuota`, which keeps its log entry below 1 MiB
@@ -54,12 +53,13 @@ async def get_usage(request: Request) -> Response:
     depth, limit, by = (request.query.get(each.name, each.missing) for each in (DEPTH, FOLDERS, BY))
     await no_body(request)
     await read_barrier(request)
-    revision, items = request.service.machine.revision, Table()
-    items.copy_from(request.service.machine.items)
+    machine = request.service.machine
+    revision, items = machine.revision, machine.items.excerpt(prefix, prefix_end(prefix))
     breakdown = Breakdown(prefix, depth=depth, limit=limit, by=by)
     for block in items.blocks(prefix, prefix_end(prefix)):
         await turns.take_for_scan(request)
-        breakdown.add(block)
+        if counted := leased_in(block) if request.query.get(LEASED.name) else block:
+            breakdown.add(counted)
     folders = [_described(folder, usage) for folder, usage in breakdown.finish()]
     request.revision = revision
     body = {**_described(prefix, breakdown.total), "folders": folders, "folders_total": breakdown.folders}
@@ -98,7 +98,9 @@ def _sees_prefix(caller: Caller, prefix: bytes) -> bool:
 async def list_quotas(request: Request) -> Response:
     await no_body(request)
     await turns.take(request)
-    machine, caller = await linearizable_read(request), request.caller
+    wants_room = request.query.get(ROOM.name)
+    machine = await (leader_read if wants_room else linearizable_read)(request)
+    caller = request.caller
     prefixes = [
         {**_described(prefix, account.used), "bytes_max": account.quota.bytes, "keys_max": account.quota.keys}
         for prefix, account in sorted(machine.quotas.accounts.items())
@@ -116,7 +118,22 @@ async def list_quotas(request: Request) -> Response:
         for token_id, quota in sorted(machine.quotas.tokens.items())
         if _sees_client(caller, token := machine.tokens.get(token_id))
     ]
-    return json_response(200, {"revision": machine.revision, "prefixes": prefixes, "tokens": tokens})
+    body = {"revision": machine.revision, "prefixes": prefixes, "tokens": tokens}
+    if wants_room and (room := _room_of(request.service)) is not None:
+        body["room"] = room
+    return json_response(200, body)
+
+
+def _room_of(leader: KVService) -> schemas.Room | None:
+    """Reports only what is certain, because clients refuse their own work by it. How much a disk takes before
+    it is low is not certain, and neither is the room in memory while values can move to the store."""
+    capacity, used_bytes = leader.capacity, leader.machine.bytes
+    if (reason := capacity.refusing(used_bytes).get("disk")) is not None:
+        return schemas.Room(bytes=0, code=DiskSpaceLow.code, detail=reason)
+    if leader.machine.objects.mode == "on" or not capacity.quota.limit_bytes:
+        return None
+    error = capacity.quota.error(used_bytes)
+    return schemas.Room(bytes=capacity.quota.limit_bytes - used_bytes, code=error.code, detail=str(error))
 
 
 async def set_prefix_quota(request: Request) -> Response:
@@ -156,7 +173,7 @@ async def _uncharged_leases(request: Request, token_id: str) -> tuple[int, ...]:
     noted = (await leader_read(request)).leases.noted
     if token_id not in noted.counts:
         return ()
-    return await asyncio.to_thread(tuple, islice(noted.copy().leases_of(token_id), HELD_LEASES_MAX))
+    return tuple(await asyncio.to_thread(noted.copy().leases_of, token_id, HELD_LEASES_MAX))
 
 
 async def delete_token_quota(request: Request) -> Response:

@@ -58,9 +58,18 @@ class TokenQuota(TypedDict):
     watches_max: Limit
 
 
+class Room(TypedDict):
+    """How much more data the cluster takes, and the error of a write beyond that."""
+
+    bytes: Annotated[int, doc("Of keys, values and content types. Negative above a lowered quota.", 4_096)]
+    code: Annotated[str, example("quota_exceeded")]
+    detail: Annotated[str, example("keys and values have 1044480 bytes; …")]
+
+
 class QuotaList(AtRevision):
     prefixes: list[PrefixQuota]
     tokens: list[TokenQuota]
+    room: NotRequired[Annotated[Room, doc("Only on request, and if a limit is known.")]]
 
 
 class QuotaChanged(AtRevision):
