@@ -21,6 +21,7 @@ from raftkv.kv.operations.operation import (
     RangeOperation,
     Rights,
     Settings,
+    Sizes,
 )
 from raftkv.kv.operations.parameter import PREV, Parameter
 from raftkv.kv.prefixes import prefix_end
@@ -30,6 +31,7 @@ from raftkv.levels import WITH_RANGES, WITH_UNLIMITED_KEYS
 from raftkv.model import Item, Result
 
 PREVIOUS_BYTES_MAX: Final = 8 << 20  # the default size of a list page
+CREDITED_KEYS_MAX: Final = 2_000  # of a transaction's deleted ranges, since each is looked up on the loop
 
 
 class Deleted(Result, frozen=True, gc=False, tag="d"):
@@ -145,6 +147,15 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         caller.check_between("write", self.start, self.end)
         if self.return_previous:
             caller.check_between("read", self.start, self.end)
+
+    def growth(self, sizes: Sizes) -> int:
+        """Lets a transaction replace a range while the cluster is full. A delete that may stop early gets no
+        credit."""
+        count = CREDITED_KEYS_MAX - len(sizes)
+        if self.limit < ALL_KEYS or self.return_previous or count <= 0:
+            return 0
+        keys = sizes.machine.items.read(self.start, self.end, count).keys
+        return sum(Delete(key).growth(sizes) for key in keys)
 
     def response_bytes(self, incoming: Incoming) -> int:
         if not self.return_previous:
