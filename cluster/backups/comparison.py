@@ -16,6 +16,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client import Item as ClientItem
 from raftkv.client.encoding import key_bytes, key_text
+from raftkv.client.room import Size
 from raftkv.kv import record
 from raftkv.kv.record import Key
 from raftkv.kv.table import TableView
@@ -105,6 +106,7 @@ def differences(old: Iterable[Item], new: Iterable[Item]) -> Iterator[Difference
 class Write(NamedTuple):
     key: Key
     revision: int  # that the key had when it was compared, or 0 if it was missing
+    growth: Size
 
 
 @dataclass(slots=True)
@@ -129,10 +131,24 @@ class RevertPlan:
                 self.leased += 1
                 continue
             revision = 0 if difference.old is None else difference.old.mod_revision
-            self.writes.append(Write(difference.key, revision))
+            self.writes.append(
+                Write(difference.key, revision, _size_of(difference.new) - _size_of(difference.old))
+            )
             self.counts[difference.kind] += 1
             if len(self.examples) < EXAMPLES_MAX:
                 self.examples.append(difference)
+
+    def phases(self) -> tuple[list[Write], list[Write]]:
+        """Returns the writes that need no room, and then the others. In that order, a revert fits into every
+        quota that its result fits into."""
+        return (
+            [write for write in self.writes if not write.growth.needs_room],
+            [write for write in self.writes if write.growth.needs_room],
+        )
+
+
+def _size_of(item: Item | None) -> Size:
+    return Size() if item is None else Size.of(key_text(item.key), item.size, item.content_type)
 
 
 def batch_line(write: Write, item: Item | None) -> Mapping[str, Any]:

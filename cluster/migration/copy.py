@@ -21,6 +21,7 @@ import aiohttp
 from cluster.migration.etcd import NO_LEASE, Compacted, Etcd, Page, Pair
 from raftkv.client import Client, LineResult, NotFound
 from raftkv.client.encoding import key_bytes, key_text
+from raftkv.client.room import Room, Size
 
 RENEWALS_PER_TTL: Final = 4
 LEASE_POLL_SECONDS: Final = 0.25  # etcd's shortest lease lasts 1 s
@@ -90,26 +91,51 @@ class Copy:
 
     async def _align_once(self) -> Aligned:
         revision = await self._etcd.revision(self._start, self._end)
-        keys = changed = 0
+        keys, changed = 0, await self._make_room(revision)
         async for page in self._etcd.pages(self._start, self._end, revision):
             # Keys that an earlier run has copied need their leases renewed too.
             await self._leases.copy(page.pairs)
-            different = await self._differences(page)
+            different = [pair for pair, _ in await self._differences(page)]
             await self._write(different)
             keys += len(page.pairs)
             changed += len(different)
         return Aligned(revision, keys, changed)
 
-    async def _differences(self, page: Page) -> list[Pair]:
-        """Returns the writes that make raftkv match this page, including deletions of extra keys."""
+    async def _make_room(self, revision: int) -> int:
+        """Under a limit, makes the writes that free room first, and returns their number. Raises ClientError,
+        with nothing written, if the copy would not fit even then."""
+        room = await Room.read(self._client)
+        if not room.is_limited:
+            return 0
+        freeing: list[Pair] = []
+        growing: list[tuple[str, Size]] = []
+        async for page in self._etcd.pages(self._start, self._end, revision):
+            for pair, growth in await self._differences(page):
+                if growth.needs_room:
+                    growing.append((key_text(pair.key), growth))
+                elif any(growth):
+                    room.take(key_text(pair.key), growth)
+                    freeing.append(pair)
+        for key, growth in growing:
+            room.take(key, growth)
+        if (error := room.shortage()) is not None:
+            raise error
+        await self._write(freeing)
+        return len(freeing)
+
+    async def _differences(self, page: Page) -> list[tuple[Pair, Size]]:
+        """Returns the writes that make raftkv match this page, including deletions of extra keys, and by how
+        much each grows its key."""
         end = None if page.end is None else key_text(page.end)
-        existing = {
-            key_bytes(item.key): (item.value, int(item.lease or "0", 16))
-            async for item in self._client.list(start=key_text(page.start), end=end)
-        }
+        existing, sizes = {}, {}
+        async for item in self._client.list(start=key_text(page.start), end=end):
+            key = key_bytes(item.key)
+            existing[key] = item.value, int(item.lease or "0", 16)
+            sizes[key] = Size.of(item.key, item.size or len(item.value or b""), item.content_type)
         different = [pair for pair in page.pairs if existing.get(pair.key) != (pair.value, pair.lease)]
         in_etcd = {pair.key for pair in page.pairs}
-        return different + [Pair.deleted(key) for key in existing if key not in in_etcd]
+        different += [Pair.deleted(key) for key in existing if key not in in_etcd]
+        return [(pair, _size_of(pair) - sizes.get(pair.key, Size())) for pair in different]
 
     async def follow(self, revision: int) -> None:
         """Applies etcd's changes until `stop` is called."""
@@ -234,6 +260,10 @@ class _Leases:
     def note_lost(self, lease: int) -> None:
         self._ttls_s.pop(lease, None)
         self.losses += 1
+
+
+def _size_of(pair: Pair) -> Size:
+    return Size() if pair.value is None else Size.of(key_text(pair.key), len(pair.value))
 
 
 def _operation(pair: Pair, ended_leases: set[int]) -> dict[str, Any]:

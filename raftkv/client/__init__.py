@@ -29,6 +29,7 @@ error's `outcome` says whether the write may have been applied.
       wrappers.py        the blocking form of each kind of method
       loop_thread.py     the thread that runs the `Client`
     transport/         takes a request to a node that responds; start there to follow a `put`
+    room.py            predicts whether writes will fit into the quotas and onto the disk
     retry.py           decides whether a request may be sent again              PURE
     responses.py       the results and errors, and their parsing                PURE
     encoding.py        converts keys and values to and from JSON                PURE

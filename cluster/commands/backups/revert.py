@@ -2,6 +2,7 @@
 
 It compares the two first, and shows the plan. Each write is then conditional on the revision that the
 comparison saw, so a concurrent write is never overwritten. The revert is not atomic, but it can be repeated.
+It frees room before it takes any, and does not begin if its result would not fit.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 import click
@@ -29,7 +31,8 @@ from cluster.commands.progress import Progress
 from raftkv.backup.restore.recovery import Target
 from raftkv.client import BadRequest, Client, ClientError, LineResult, PreconditionFailed
 from raftkv.client.encoding import key_text
-from raftkv.errors import RaftkvError, ValueLost
+from raftkv.client.room import Room
+from raftkv.errors import QuotaExceeded, RaftkvError, ValueLost
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key
 from raftkv.model import Item, Reference
@@ -56,6 +59,7 @@ Exit code 4 if some keys were skipped because they were written concurrently."""
     is_flag=True,
     help="Restore only keys that don't exist now. Don't change or delete others.",
 )
+@click.option("--dry-run", is_flag=True, help="Show the changes, check that they fit, and write nothing.")
 @store_option
 @target_options
 @yes_option
@@ -65,6 +69,7 @@ def revert(
     keys: Keys,
     everything: bool,
     only_missing: bool,
+    dry_run: bool,
     url: str,
     target: Target,
     yes: bool,
@@ -75,7 +80,7 @@ def revert(
     """Revert keys of the running cluster to a past moment. It shows the changes and asks first.
 
     Keys that were created since are deleted. A key is written only if it is unchanged since the changes were
-    shown. Keys with a lease, then or now, are skipped.
+    shown. Keys with a lease, then or now, are skipped. If the result would not fit, nothing is written.
     """
     if everything != keys.is_everything:
         raise click.UsageError("give one of KEY, --prefix and --all")
@@ -86,10 +91,13 @@ def revert(
         plan, cluster = asyncio.run(_compare(connect, keys, recovered.machine, only_missing=only_missing))
         _print_plan(plan)
         outcome = _Outcome()
-        if plan.writes:
+        asyncio.run(_check_room(connect, plan))
+        if plan.writes and not dry_run:
             if cluster != recovered.cluster:
                 _warn_of_other_cluster(recovered.cluster, cluster, yes=yes)
             confirm(f"Write this to the cluster at {', '.join(endpoints)}?", yes=yes)
+            if not yes:  # A runaway writer may have gone on during the question.
+                asyncio.run(_check_room(connect, plan))
             outcome = asyncio.run(_write(connect, plan, recovered.machine, objects))
     print_done(output, written=outcome.written, left_alone=outcome.left_alone, refused=outcome.refused)
     if outcome.left_alone or outcome.refused:
@@ -155,21 +163,51 @@ async def _current_items(client: Client, keys: Keys) -> AsyncIterator[Item]:
                 yield replace(from_client_item(item), reference=_LOST)
 
 
+async def _check_room(connect: Callable[[], Client], plan: RevertPlan) -> None:
+    """Raises the ClientError that would stop the revert halfway."""
+    async with connect() as client:
+        room = await Room.read(client)
+    for write in chain(*plan.phases()):
+        room.take(key_text(write.key), write.growth)
+    if (error := room.shortage()) is not None:
+        click.echo("nothing was written", err=True)
+        raise error
+
+
 async def _write(
     connect: Callable[[], Client], plan: RevertPlan, restored: Machine, objects: Objects
 ) -> _Outcome:
-    """Writes the plan in one batch. Large values don't fit into a batch, so they follow one by one."""
     outcome = _Outcome()
+    with outcome.progress:
+        async with connect() as client:
+            try:
+                for writes in plan.phases():
+                    while writes := await _write_some(client, writes, restored, objects, outcome):
+                        pass
+            except (ClientError, RaftkvError, asyncio.CancelledError):  # Ctrl-C cancels it
+                click.echo(f"{outcome.written} keys were written. Run this again for the others", err=True)
+                raise
+    return outcome
+
+
+async def _write_some(
+    client: Client, writes: list[Write], restored: Machine, objects: Objects, outcome: _Outcome
+) -> list[Write]:
+    """Writes in one batch. Large values don't fit into a batch, so they follow one by one.
+
+    Returns the writes to try again, which are fewer. The cluster's quota counts the other lines in flight at
+    their full size, so it may refuse a line that fits."""
     small: list[Write] = []
     large: list[tuple[Write, Item]] = []
-    for write in plan.writes:
+    for write in writes:
         item = restored.get(write.key)
         if item is not None and item.reference is not None and item.reference.large:
             large.append((write, item))
         else:
             small.append(write)
 
-    sent: list[Key] = []  # A result names only the number of its line.
+    sent: list[Write] = []  # A result names only the number of its line.
+    crowded_out: list[Write] = []
 
     def lines() -> Iterator[Mapping[str, Any]]:
         for write in small:
@@ -179,22 +217,21 @@ async def _write(
             except ValueLost as error:
                 outcome.record(write.key, error)
             else:
-                sent.append(write.key)
+                sent.append(write)
                 yield batch_line(write, item)
 
     def on_result(result: LineResult) -> None:
-        outcome.record(sent[result.number - 1], result.error)
+        write, error = sent[result.number - 1], result.error
+        if result.number > 1 and error is not None and error.problem.code == QuotaExceeded.code:
+            crowded_out.append(write)
+        else:
+            outcome.record(write.key, error)
 
-    with outcome.progress:
-        async with connect() as client:
-            try:
-                await client.batch(lines(), on_result)
-                for write, item in large:
-                    outcome.record(item.key, await _upload(client, item, write.revision, objects))
-            except (ClientError, RaftkvError, asyncio.CancelledError):  # Ctrl-C cancels it
-                click.echo(f"{outcome.written} keys were written. Run this again for the others", err=True)
-                raise
-    return outcome
+    if small:
+        await client.batch(lines(), on_result)
+    for write, item in large:
+        outcome.record(item.key, await _upload(client, item, write.revision, objects))
+    return crowded_out
 
 
 async def _upload(
