@@ -54,5 +54,6 @@ WITH_STORE_LIST: Final = 7  # the list of stores, agreed retention, and log patc
 WITH_PREDECESSORS: Final = 8  # a restored cluster names those that it came from (`node.succession`)
 WITH_QUOTAS: Final = 8  # quotas, and grants of leases that name their token (`kv.quotas`)
 WITH_HASHED_RANGES: Final = 8  # the state hash takes a deleted range instead of its keys (`kv.state_hash`)
+WITH_ISOLATION: Final = 9  # traces of dropped changes, and a reserve of leases (`Bounds.isolates`)
 WITH_LONG_LIVED_KEYS: Final = 9  # idempotency keys with a lifetime of their own (`kv.long_lived`)
 WITH_EXPIRING_COUNTERS: Final = 9  # `incr` and `append` give a time to live to the key that they create

@@ -56,7 +56,11 @@ async def has_changed(request: Request, start: bytes, end: bytes | None) -> bool
         return True
     service = request.service
     after = check_after(
-        service.machine, after, linearizable=request.parsed.freshness.consistency == "linearizable"
+        service.machine,
+        after,
+        start,
+        end,
+        linearizable=request.parsed.freshness.consistency == "linearizable",
     )
     began = monotonic()
     glob = request.query.get("glob")

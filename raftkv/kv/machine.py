@@ -156,7 +156,7 @@ class Machine:
         if self.open_history.window is not None:
             if self.objects.count:
                 self.objects.release(self.open_history.new.flagged())
-            self.open_history.settle(self.log_time_ms)
+            self.open_history.settle(self.log_time_ms, self.quotas.bounds)
         self._hashes.seal(self.applied_index, self.revision, self.log_time_ms)
 
     @property

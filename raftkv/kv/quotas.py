@@ -127,20 +127,20 @@ class Account:
 class QuotaTable:
     """All quotas. `accounts` and `tokens` have the rows of `table` in decoded form, and are read only."""
 
-    __slots__ = ("_bounds", "_segments", "accounts", "table", "tokens")
+    __slots__ = ("_segments", "accounts", "bounds", "table", "tokens")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         self.table = Table(changes)
         self.accounts: dict[Key, Account] = {}  # by prefix
         self.tokens: dict[str, TokenQuota] = {}  # by id
-        self._bounds: list[Key] = [b""]  # the lowest key of each segment
+        self.bounds: list[Key] = [b""]  # the lowest key of each segment
         self._segments: list[tuple[Account, ...]] = [()]  # the accounts of each, the outermost first
 
     def of_token(self, token_id: str) -> TokenQuota:
         return self.tokens.get(token_id, NO_TOKEN_QUOTA)
 
     def accounts_of(self, key: Key) -> tuple[Account, ...]:
-        return self._segments[bisect_right(self._bounds, key) - 1]
+        return self._segments[bisect_right(self.bounds, key) - 1]
 
     def refusal(self, key: Key, old: Record | None, value_bytes: int) -> BeyondQuota | None:
         """Returns why a value of this length could not be written now. It counts nothing."""
@@ -151,7 +151,7 @@ class QuotaTable:
         """Counts a write, or refuses it and counts nothing. A deletion, whose `new` is `DELETED`, is never
         refused. This runs for every put, where each call of a function costs half a percent. So it spells out
         `accounts_of` and `_growth`, and itself counts a write that fits into its only quota."""
-        accounts = self._segments[bisect_right(self._bounds, key) - 1]
+        accounts = self._segments[bisect_right(self.bounds, key) - 1]
         if not accounts:
             return None
         if old is None:
@@ -178,7 +178,7 @@ class QuotaTable:
         sums for each account."""
         if changes.runs or not changes.singles:
             return self._charge_across_segments(changes)
-        bounds, (_, first, _, _) = self._bounds, changes.singles[0]
+        bounds, (_, first, _, _) = self.bounds, changes.singles[0]
         following = bisect_right(bounds, first)
         keys = size = 0
         for _, key, old, new in changes.singles:
@@ -212,7 +212,7 @@ class QuotaTable:
 
     def _shrinkage(self, run: DeletedRun) -> Iterator[tuple[tuple[Account, ...], _Growth]]:
         """Yields the accounts of each segment that the run has keys in, and their negative growth."""
-        bounds = self._bounds
+        bounds = self.bounds
         following = bisect_right(bounds, run.start)
         if following == len(bounds) or not run.overlaps(bounds[following], None):  # It needs no sorting.
             if accounts := self._segments[following - 1]:
@@ -244,7 +244,7 @@ class QuotaTable:
             segments[at] = tuple(other for other in segments[at] if other is not account)
         for at in (span.stop, span.start):
             if 0 < at < len(segments) and segments[at] == segments[at - 1]:  # No other prefix has this bound.
-                del self._bounds[at], segments[at]
+                del self.bounds[at], segments[at]
 
     def set_token(self, token_id: str, quota: TokenQuota) -> None:
         self.table.set(_TOKEN + token_id.encode(), msgspec.msgpack.encode(quota))
@@ -265,13 +265,13 @@ class QuotaTable:
     def _span(self, prefix: Key) -> range:
         """Returns the segments that make up the prefix. It first splits those that reach beyond it."""
         first, end = self._split_at(prefix), prefix_end(prefix)
-        return range(first, len(self._bounds) if end is None else self._split_at(end))
+        return range(first, len(self.bounds) if end is None else self._split_at(end))
 
     def _split_at(self, bound: Key) -> int:
         """Returns the segment that begins at `bound`."""
-        at = bisect_left(self._bounds, bound)
-        if self._bounds[at : at + 1] != [bound]:
-            self._bounds.insert(at, bound)
+        at = bisect_left(self.bounds, bound)
+        if self.bounds[at : at + 1] != [bound]:
+            self.bounds.insert(at, bound)
             self._segments.insert(at, self._segments[at - 1])
         return at
 
@@ -287,8 +287,8 @@ class QuotaTable:
                     self.tokens[name[1:].decode()] = msgspec.msgpack.decode(row, type=TokenQuota)
         except msgspec.MsgspecError as error:
             raise ValueError(f"a quota can't be read: {error}") from error
-        ends = [*self._bounds[1:], None]
-        for start, end, accounts in zip(self._bounds, ends, self._segments, strict=True):
+        ends = [*self.bounds[1:], None]
+        for start, end, accounts in zip(self.bounds, ends, self._segments, strict=True):
             if accounts:
                 used = usage_within(items, start, end)
                 for account in accounts:

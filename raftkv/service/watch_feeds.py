@@ -183,6 +183,7 @@ class Feed:
         complete a segment of the history or a revision that spans several, or to wait for cold values.
         """
         machine = self._machine()
+        position = machine.history.skip_dropped(position, self.ranges)
         segments, newest = self._backlog.after(machine, position), machine.revision
         parts: dict[int, list[bytes]] = {}  # the encoded changes, by revision
         size = 0  # of all parts

@@ -1,7 +1,7 @@
 """Schedules a node's watchers, reports their progress, and ends them when the node falls behind.
 
 A watcher is a cursor into the history (`kv/history/`). It holds no changes, so a slow reader costs nothing
-here; it gets Compacted once the history's window has passed it. A watcher that has caught up *waits* until
+here; it gets Compacted once the history has dropped its changes. A watcher that has caught up *waits* until
 one of its keys changes, and is then *due* for a turn. `watchers.py` has all states and their transitions.
 
 **Turns.** In its turn, a watcher takes one batch from its feed (`watch_feeds.py`). Watchers that are due take

@@ -378,7 +378,8 @@ def _refusal(result: Result) -> RaftkvError | None:
             return errors.LeaseExists("a lease with this id already exists; choose another id, or omit it")
         case LeaseRefused():
             return errors.TooManyLeases(
-                "the limit of leases, or of keys on this lease, is reached; revoke some"
+                "the limit of leases, or of keys on this lease, is reached; revoke some, or delete keys "
+                "with a TTL, each of which has a lease. `raftkv usage --leased` finds them"
             )
         case fenced.LockLost(holder=holder):
             state = f"the holder's is {holder}" if holder else "nobody holds it"

@@ -179,7 +179,7 @@ class WatchStream:
         if arrived_at is None or message.start_revision or not machine.history.has(arrived_at):
             arrived_at = machine.revision
         spec = _spec_of(message, message.watch_id or self._allocate_id(), keys, machine, arrived_at)
-        if not machine.history.has(spec.first_position):
+        if not machine.history.has(machine.history.skip_dropped(spec.first_position, [keys])):
             self.queue.add_created(spec.id, arrived_at)
             self.queue.add_compacted(spec.id, spec.first_position)
             if self._state is _State.RESPONDING:
@@ -338,7 +338,8 @@ class Watch:
         self.feed: Feed = scheduler.follow(self, (spec.keys,), spec.form)
 
     def take(self, *, last: bool) -> Taken:
-        """Queues the next batch of events. `last` is ignored, since the stream ends all watches together."""
+        """Queues the next batch of events. `last` only reports progress, since the stream ends all watches
+        together."""
         stream, spec = self._stream, self.spec
         if not stream.begin_turn(self):
             return Taken.NOT_READING
@@ -354,6 +355,8 @@ class Watch:
         self.position = batch.position
         if batch.message:
             stream.queue.add_events(self._id_field, batch.position, batch.message, may_split=spec.fragment)
+        elif last:
+            self.progress(batch.position)
         return Taken.CAUGHT_UP if self.feed.is_caught_up(batch.position) else Taken.MORE
 
     def progress(self, revision: int) -> None:

@@ -19,6 +19,10 @@ From level 8 on, there is one more:
 
     "ranges"     -> the id of the cluster whose state hash takes deleted ranges instead of their keys
 
+From level 9 on, there are also the rows of `traces.py`, and:
+
+    "isolates"   -> the id of the cluster that keeps those traces, and a reserve of leases
+
 Of all this, only the rises of the floor enter the state hash. A restored cluster has the same state as the
 old one, although it has another id and other leaders.
 
@@ -32,16 +36,19 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_right
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 import msgspec
 
+from raftkv.kv.history.traces import Traces
+from raftkv.kv.record import Key
 from raftkv.kv.table import Table
 from raftkv.levels import WITH_LASTING_HISTORY
 
 _FLOOR, _WINDOW, _CLOCK, _GAPS, _CLUSTER = b"floor", b"window", b"clock", b"gaps", b"cluster"
 _COMPACTED, _LEVEL, _COMPACTION, _LASTING = b"compacted", b"level", b"compaction", b"lasting"
-_RANGES = b"ranges"
+_RANGES, _ISOLATES = b"ranges", b"isolates"
 _SHORT: Final = "short"  # in place of a cluster's id
 _COMPACTOR_MS = 86_400_000  # A client that has not compacted for a day is presumed to have stopped.
 _U64 = struct.Struct("<Q")
@@ -90,6 +97,7 @@ class Bounds:
 
     __slots__ = (
         "_hash_input",
+        "_traces",
         "clock",
         "floor",
         "gaps",
@@ -103,6 +111,7 @@ class Bounds:
     def __init__(self, hash_input: list[bytes]) -> None:
         self._hash_input = hash_input  # the list that feeds the state hash
         self.table = Table()
+        self._traces = Traces(self.table)
         self.window: Window | None = None  # None until the log has enabled the history
         self.lasts = False  # the window for etcd's clients is in use
         self.rules_level = 0  # see `Machine.rules_level`
@@ -153,6 +162,17 @@ class Bounds:
         This holds only in the cluster that has announced it. Release 0.4.0 may restore the state, and keeps
         the row without knowing it. Its members must agree with upgraded ones until their own level rises."""
         return self.table.get(_RANGES) == self.cluster.encode()
+
+    def isolate_in(self, cluster: str) -> None:
+        """Traces from before a restore are discarded, because changes may have been dropped without any."""
+        if self.table.get(_ISOLATES) != cluster.encode():
+            self.table.set(_ISOLATES, cluster.encode())
+            self._traces.clear()
+
+    @property
+    def isolates(self) -> bool:
+        """Whether the rules of `WITH_ISOLATION` apply. It belongs to one cluster, as `hashes_ranges` does."""
+        return self.table.get(_ISOLATES) == self.cluster.encode()
 
     def allow_short_revisions(self) -> None:
         """Tells the cluster that adopts this restored state that no other copy of it has long revisions.
@@ -223,6 +243,24 @@ class Bounds:
         """Whether the revision can be read, provided that it is not in the future."""
         return revision >= self.floor and not self.was_rolled_back(revision)
 
+    def complete_after(self, start: Key, end: Key | None) -> int:
+        """Returns the oldest revision after which every change in [start, end) is known to be here. That is
+        the floor, unless the traces tell more. They never reach behind a client's compaction."""
+        last = self._traces.last_within(start, end) if self.isolates else None
+        return self.floor if last is None else min(max(last, self._compacted_to), self.floor)
+
+    def skip_dropped(self, revision: int, ranges: Iterable[tuple[Key, Key | None]]) -> int:
+        """Returns the floor in place of an older revision, if no key in the ranges has changed between the
+        two. Otherwise returns the revision."""
+        if revision >= self.floor or self.was_rolled_back(revision):
+            return revision
+        return self.floor if all(self.complete_after(*each) <= revision for each in ranges) else revision
+
+    @property
+    def _compacted_to(self) -> int:
+        last = self._compaction()
+        return 0 if last is None else last.floor
+
     def was_rolled_back(self, revision: int) -> bool:
         return any(gap.before < revision < gap.after for gap in self.gaps)
 
@@ -254,6 +292,7 @@ class Bounds:
             return
         try:
             (self.floor,) = _U64.unpack(floor)
+            self._traces = Traces(self.table)
             self.window = Window(*msgspec.msgpack.decode(window, type=tuple[int, int, int]))
             self.clock = msgspec.msgpack.decode(clock, type=tuple[ClockMark, ...])
             gaps, level, lasting = map(self.table.get, (_GAPS, _LEVEL, _LASTING))

@@ -14,6 +14,8 @@ second, much larger window takes the place of the first (`lasts`).
 A single large write can overflow the whole window. Its changes then leave the history at once, but this node
 holds on to them for a moment (`overflow`), so that watchers that were up to date still get them.
 
+Dropped changes leave `traces.py`, with which a reader of other keys can go on from below the floor.
+
 No history is kept until a log entry enables it (`begin`), for the sake of older releases: see
 `raft/protocol.py`.
 """
@@ -32,6 +34,7 @@ from typing import Final, NamedTuple
 from raftkv.kv.collector import Releaser, untracked
 from raftkv.kv.history.bounds import Bounds, ClockMark, Window
 from raftkv.kv.history.changes import DELETED, Changed, Changes, DeletedRun, is_gone
+from raftkv.kv.history.traces import Dropped
 from raftkv.kv.record import Key, LazyColumn, Record
 
 EXPIRED: Final = b"x"  # in place of a change's new record, if the key's lease ended
@@ -130,8 +133,9 @@ class History(Bounds):
                 return segment.times[-1] >= log_time_ms
         return False
 
-    def settle(self, log_time_ms: int) -> None:
-        """Ends a log entry: adds its changes, and drops those that have left the window."""
+    def settle(self, log_time_ms: int, zones: Sequence[Key]) -> None:
+        """Ends a log entry: adds its changes, and drops those that have left the window. `zones` are for
+        their traces."""
         singles = self.new.singles
         self.unsaved_writes += len(singles)
         if self.new.runs:
@@ -146,8 +150,20 @@ class History(Bounds):
             if evicted is not None and evicted > self.floor:
                 self.raise_floor(evicted)
         if self._dropped_to < self.floor:
+            if self.isolates:
+                self._leave_traces(zones)
             self._drop_to(self.floor)
             self.free_some()
+
+    def _leave_traces(self, zones: Sequence[Key]) -> None:
+        if self._compacted_to >= self.floor:  # Nobody may go on from before a client's compaction.
+            self._traces.clear()
+            return
+        dropped = (
+            each.run if isinstance(each, RunSegment) else Dropped(each.keys, each.revisions)
+            for each in reversed(_up_to(self._segments, self.floor))
+        )
+        self._traces.add(dropped, self._dropped_to, zones)
 
     def note_announced(self, revision: int) -> None:
         """Notes that this node's watchers have heard of `revision`, so only later changes can overflow."""

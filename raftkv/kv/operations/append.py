@@ -110,4 +110,4 @@ class ExpiringAppend(Append, frozen=True, tag="at"):
     ttl_ms: int = 0
 
     def _new_lease(self, machine: Machine) -> int | LeaseRefused:
-        return refusal(machine, NO_LEASE) or machine.add_own_lease(self.ttl_ms)
+        return refusal(machine, NO_LEASE, self.key) or machine.add_own_lease(self.ttl_ms)

@@ -51,10 +51,10 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
     """Replaces `KeepHistory` from level 5 on. `lasting` is the window for etcd's clients, if that differs.
 
     `cluster_level` becomes `Machine.rules_level`. Leaders leave it at its default, even in a cluster of a
-    higher level, because no later level has changed the result of an existing command.
+    higher level, because a later rule must not outlast a restore into a cluster of a lower level.
 
     From level 8 on, `hashes_ranges_in` is the cluster's id: see `Bounds.hashes_ranges`. Earlier releases skip
-    that field, so they can still restore the log.
+    that field, so they can still restore the log. From level 9 on, the same goes for `isolates_in`.
     """
 
     since: ClassVar[int] = WITH_ANNOUNCEMENTS
@@ -62,6 +62,7 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
     lasting: Window | None = None
     cluster_level: int = WITH_ANNOUNCEMENTS
     hashes_ranges_in: str = ""
+    isolates_in: str = ""
 
     def apply(self, machine: Machine, revision: int) -> HistoryKept:
         kept = super().apply(machine, revision)
@@ -75,6 +76,8 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
             history.set_level(self.cluster_level, since_ms)
         if self.hashes_ranges_in:
             history.hash_ranges_in(self.hashes_ranges_in)
+        if self.isolates_in:
+            history.isolate_in(self.isolates_in)
         return kept
 
 

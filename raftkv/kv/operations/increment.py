@@ -102,4 +102,4 @@ class ExpiringIncrement(Increment, frozen=True, tag="it"):
     ttl_ms: int = 0
 
     def _new_lease(self, machine: Machine) -> int | LeaseRefused:
-        return refusal(machine, NO_LEASE) or machine.add_own_lease(self.ttl_ms)
+        return refusal(machine, NO_LEASE, self.key) or machine.add_own_lease(self.ttl_ms)

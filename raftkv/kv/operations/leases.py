@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import ClassVar, Literal
 
-from raftkv.kv.history.changes import DELETED
+from raftkv.kv.history.changes import DELETED, lease_of
 from raftkv.kv.history.history import EXPIRED
-from raftkv.kv.leases import KEYS_MAX, LEASES_MAX, is_id
+from raftkv.kv.leases import KEYS_MAX, LEASES_MAX, RESERVE_DIVISOR, is_id
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import NOMINAL_GROWTH, Idempotency, Operation, Rights, Sizes
+from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.quotas import BeyondQuota
+from raftkv.kv.record import Key
 from raftkv.levels import WITH_LEASES, WITH_LOGGED_LEASES, WITH_QUOTAS, WITH_UNLIMITED_KEYS
 from raftkv.model import Refused, Result
 
@@ -44,16 +46,42 @@ class LeaseRefused(Refused, frozen=True, gc=False, tag="l!"):
         return self.reason == "too_many"
 
 
-def refusal(machine: Machine, lease: int) -> LeaseRefused | None:
-    """Returns the reason why no key can be attached to the lease, if any. 0 stands for a new lease."""
+def refusal(machine: Machine, lease: int, key: Key) -> LeaseRefused | None:
+    """Returns the reason why the key can't be attached to the lease, if any. 0 stands for a new lease."""
     leases = machine.leases
     if not lease:
-        return LeaseRefused("too_many") if leases.count >= LEASES_MAX else None
+        return (
+            LeaseRefused("too_many") if leases.count >= LEASES_MAX and not _gets_ttl(machine, key) else None
+        )
     entry = leases.get(lease)
     if entry is None:
         return LeaseRefused("missing")
     is_full = entry.keys >= KEYS_MAX and machine.rules_level < WITH_UNLIMITED_KEYS
     return LeaseRefused("too_many") if is_full else None
+
+
+def _reserve(machine: Machine) -> int:
+    """One team's keys with a TTL can reach `LEASES_MAX`. So there are two reserves of this size beyond it.
+    The first is open to such keys of other teams. The second is only for granted leases, which locks need."""
+    return LEASES_MAX // RESERVE_DIVISOR if machine.open_history.isolates else 0
+
+
+def _gets_ttl(machine: Machine, key: Key) -> bool:
+    """Whether the key may get a lease of its own, although there are `LEASES_MAX` already."""
+    leases, reserve = machine.leases, _reserve(machine)
+    if not reserve:
+        return False
+    replaced = leases.get(lease_of(machine.lookup(key)))
+    if replaced is not None and replaced.own and replaced.keys <= 1:  # That one ends, so nothing is added.
+        return True
+    if leases.count >= LEASES_MAX + reserve:
+        return False
+    # A team is the innermost prefix with a quota, or else the top folder. One with so few keys is no cause.
+    accounts = machine.quotas.accounts_of(key)
+    if accounts and accounts[-1].prefix:
+        return accounts[-1].used.keys < reserve
+    folder = key[: key.find(b"/", 1) + 1]
+    return machine.items.count_within(folder, prefix_end(folder)) < reserve
 
 
 class GrantLease(Operation, frozen=True, tag="l"):
@@ -69,7 +97,7 @@ class GrantLease(Operation, frozen=True, tag="l"):
         leases = machine.leases
         if self.lease and not is_id(self.lease):
             return LeaseRefused("missing")
-        if leases.count >= LEASES_MAX:
+        if leases.count >= LEASES_MAX and leases.count >= LEASES_MAX + 2 * _reserve(machine):
             return LeaseRefused("too_many")
         if self.lease and leases.get(self.lease) is not None:
             return LeaseRefused("exists")

@@ -82,7 +82,7 @@ class LeasedPut(Put, frozen=True, tag="P"):
     def write(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
     ) -> Written | Refused:
-        refused = refusal(machine, self.lease)
+        refused = refusal(machine, self.lease, self.key)
         if refused is not None:
             return refused
         lease = self.lease or machine.add_own_lease(self.ttl_ms)

@@ -53,10 +53,10 @@ class Touch(KeyWrite, frozen=True, tag="u"):
     ) -> Written | PreconditionFailed | LeaseRefused:
         if old is None:
             return PreconditionFailed(current=0)
-        # At the limit of leases, this also refuses a touch that only removes the TTL. That is needless, but
-        # members of all releases must reach the same result.
-        refused = refusal(machine, self.lease)
-        if refused is not None:
+        # At the limit of leases, releases before `WITH_ISOLATION` also refuse a touch that only removes the
+        # TTL. That is needless, but all members must reach the same result.
+        refused = refusal(machine, self.lease, self.key)
+        if refused is not None and (self.lease or self.ttl_ms or not machine.open_history.isolates):
             return refused
         lease = self.lease
         if self.ttl_ms and not lease:

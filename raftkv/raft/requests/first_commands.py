@@ -15,7 +15,7 @@ from typing import Final
 from raftkv.kv.command import encode
 from raftkv.kv.history.bounds import Window
 from raftkv.kv.operations import Adopt, BeginTerm, Command, EndLease, KeepHistory
-from raftkv.levels import WITH_HASHED_RANGES, WITH_HISTORY, WITH_LOGGED_LEASES
+from raftkv.levels import WITH_HASHED_RANGES, WITH_HISTORY, WITH_ISOLATION, WITH_LOGGED_LEASES
 from raftkv.raft.applier import Applier
 from raftkv.raft.core.core import Core
 from raftkv.raft.engine_setup import EngineSettings
@@ -86,7 +86,9 @@ class FirstCommands:
     def membership_changed(self) -> None:
         """Appends the first commands again if an upgrade has just changed them."""
         level = self._core.committed_membership.level
-        has_changed = any(self._level < each <= level for each in (WITH_LOGGED_LEASES, WITH_HASHED_RANGES))
+        has_changed = any(
+            self._level < each <= level for each in (WITH_LOGGED_LEASES, WITH_HASHED_RANGES, WITH_ISOLATION)
+        )
         if self._core.leading and has_changed:
             self.append()
 
@@ -96,7 +98,16 @@ class FirstCommands:
         window, lasting = self._windows()
         if level >= WITH_LOGGED_LEASES:
             hashes_ranges_in = self._cluster if level >= WITH_HASHED_RANGES else ""
-            yield [BeginTerm(*window, time_ms, lasting=lasting, hashes_ranges_in=hashes_ranges_in)]
+            isolates_in = self._cluster if level >= WITH_ISOLATION else ""
+            yield [
+                BeginTerm(
+                    *window,
+                    time_ms,
+                    lasting=lasting,
+                    hashes_ranges_in=hashes_ranges_in,
+                    isolates_in=isolates_in,
+                )
+            ]
         else:
             yield [KeepHistory(*window, time_ms)]
         if machine.history.cluster == self._cluster:

@@ -64,7 +64,9 @@ async def get_history(request: Request) -> Response:
     revision, oldest = machine.revision, machine.history.floor
     after, bytes_max = request.query.get("after"), request.service.list_bytes_max
     if after is not None:
-        after = check_after(machine, after, linearizable=request.parsed.freshness.consistency != "stale")
+        after = check_after(
+            machine, after, start, end, linearizable=request.parsed.freshness.consistency != "stale"
+        )
     latest = await latest_changes(machine, start, end, limit, bytes_max, request.query.get("before"), after)
     resolve = request.service.resolver.changes
     resolved = await resolve([change for _, change in latest], request.deadline, previous=previous)

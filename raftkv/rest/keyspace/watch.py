@@ -84,6 +84,8 @@ async def watch(server: Server, request: Request) -> Streamed:
     _check_room(request, ((start, end),))
     request.revision = machine.revision
     opening = _Opening(server, request, start, end)
+    if after is not None:
+        after = machine.history.skip_dropped(after, [(start, end)])
     can_resume = after is not None and machine.history.has(after) and after <= machine.revision
     if request.query.get("initial", False) and not can_resume:
         # A client that has missed too much gets the items again, instead of an error.
@@ -94,7 +96,7 @@ async def watch(server: Server, request: Request) -> Streamed:
         response = opening.after(request.revision)
     else:
         linearizable = request.parsed.freshness.consistency == "linearizable"
-        response = opening.after(check_after(machine, after, linearizable=linearizable))
+        response = opening.after(check_after(machine, after, start, end, linearizable=linearizable))
     return response
 
 
@@ -330,7 +332,9 @@ class WatchStream(asyncio.Protocol):
             return Taken.NOT_READING  # type: ignore[unreachable]  # writing may have paused it
         caught_up = self._feed.is_caught_up(batch.position)
         if last and caught_up:
-            self._finish()
+            # An idle client's last progress is seconds old, and a history that drops changes may be past it.
+            can_resume = batch.message or self._server.service.machine.history.is_whole
+            self._finish(b"" if can_resume else self.form.progress(self.position))
             return Taken.NOT_READING
         return Taken.CAUGHT_UP if caught_up else Taken.MORE
 

@@ -45,9 +45,9 @@ def check_revision(machine: Machine, revision: int) -> None:
         raise BadRequest(f"revision {revision} does not exist yet: the store is at {machine.revision}")
 
 
-def check_after(machine: Machine, revision: int, *, linearizable: bool) -> int:
-    """Checks that the changes after `revision` are available, and returns where they begin. Raises Compacted,
-    and NotReady if no history is kept.
+def check_after(machine: Machine, revision: int, start: Key, end: Key | None, *, linearizable: bool) -> int:
+    """Checks that the changes in [start, end) after `revision` are available, and returns where they begin.
+    Raises Compacted, and NotReady if no history is kept.
 
     A client that wants every change begins with 0, but the first revision of a store is 1.
 
@@ -58,6 +58,7 @@ def check_after(machine: Machine, revision: int, *, linearizable: bool) -> int:
     history = machine.history
     if not revision and history.is_whole:
         return history.floor
+    revision = history.skip_dropped(revision, [(start, end)])
     if not history.has(revision):
         raise Compacted(revision, oldest_revision=history.floor)
     if linearizable and revision > machine.revision:
@@ -85,6 +86,7 @@ async def table_at(
     """Returns the first `rows` rows of a range at `revision`, or with `descending` the last. Of the keys that
     `fold` maps to the same prefix, it has only one. Raises like `record_at`."""
     original = machine()
+    revision = original.history.skip_dropped(revision, [(start, end)])
     check_revision(original, revision)
     past = Past(original, revision, start, end, rows, fold, descending=descending)
     for _ in past.steps():
@@ -96,6 +98,7 @@ async def table_at(
 async def count_at(machine: Callable[[], Machine], revision: int, start: Key, end: Key | None) -> int:
     """Returns the number of keys in the range at `revision`. Raises like `record_at`."""
     original = machine()
+    revision = original.history.skip_dropped(revision, [(start, end)])
     check_revision(original, revision)
     # It is the current count, less the growth since. Writes go on meanwhile, so this repeats until it has
     # caught up with them.

@@ -165,7 +165,7 @@ class PutReference(KeyWrite, frozen=True, tag="Vp"):
             return ReservationLost()
         lease = 0
         if self.lease or self.ttl_ms:
-            refused = refusal(machine, self.lease)
+            refused = refusal(machine, self.lease, self.key)
             if refused is not None:
                 return refused
             lease = self.lease or machine.add_own_lease(self.ttl_ms)

@@ -267,10 +267,10 @@ def test_no_revision_or_token_is_reused_after_a_restore() -> None:
             run(machine, Put(b"a", b"3"), word)
             assert machine.revision not in issued
             issued.add(machine.revision)
-        check_after(machine, 3, linearizable=True)
+        check_after(machine, 3, b"", None, linearizable=True)
         for undone in (4, 99, (KEEP.time_ms + day) * 1_000 - 1):
             with pytest.raises(Compacted):
-                check_after(machine, undone, linearizable=True)
+                check_after(machine, undone, b"", None, linearizable=True)
             with pytest.raises(Compacted):
                 check_revision(machine, undone)
 

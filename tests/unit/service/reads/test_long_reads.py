@@ -46,9 +46,9 @@ def test_only_an_up_to_date_node_knows_that_a_higher_revision_is_from_another_hi
     machine: Machine,
 ) -> None:
     ahead = machine.revision + 1
-    assert past.check_after(machine, ahead, linearizable=False) == ahead
+    assert past.check_after(machine, ahead, b"", None, linearizable=False) == ahead
     with pytest.raises(Compacted):
-        past.check_after(machine, ahead, linearizable=True)
+        past.check_after(machine, ahead, b"", None, linearizable=True)
 
 
 async def test_an_export_keeps_the_objects_that_are_retired_while_it_runs() -> None:

@@ -1,0 +1,158 @@
+"""Remembers which keys the dropped changes had, so that a reader who has missed none of its own can go on.
+
+The history is one window for all clients, and one of them can fill it in a second. But a watch of other keys
+does not need those changes. It only needs proof that none of them was its own.
+
+The prefixes with a quota cut the keys into *zones*; without quotas, there is one zone. Each zone has a
+*trace*: the last few keys whose changes were dropped, with the revision of the latest one. When a key no
+longer fits, the trace's own floor rises. So many changes to one key take one place, and changes to many keys
+affect only their own zone.
+
+    "trace:" | the zone's lowest key   -> msgpack of its `Trace`
+
+The rows are in the table of `bounds.py`. They depend only on the log, but are not part of the state hash.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftkv.kv.history.changes import DeletedRun
+from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.record import Key
+from raftkv.kv.table import Table
+
+ZONE_KEYS_MAX: Final = 256
+ALL_KEYS_MAX: Final = 4_096  # Many zones share these, which bounds the memory and the work of one drop.
+BYTES_PER_KEY: Final = 256  # A trace holds fewer keys if they are longer than this on average.
+
+_ROW: Final = b"trace:"
+
+
+class Trace(NamedTuple):
+    """`latest` has every key of the zone with a dropped change after the revision `floor`."""
+
+    floor: int
+    latest: dict[Key, int]
+
+
+class Dropped(NamedTuple):
+    """Consecutive changes, oldest first. There is at least one."""
+
+    keys: Sequence[Key]
+    revisions: Sequence[int]
+
+
+class Traces:
+    """The traces of all zones, or of none until the first changes are dropped."""
+
+    __slots__ = ("_starts", "_table", "_traces")
+
+    def __init__(self, table: Table) -> None:
+        """Decodes the table's rows. Raises MsgspecError."""
+        names, rows, _ = table.read(_ROW, prefix_end(_ROW), table.count)
+        self._table = table
+        self._starts = [name.removeprefix(_ROW) for name in names]  # of the zones, ascending from b""
+        self._traces = [msgspec.msgpack.decode(row, type=Trace) for row in rows]
+
+    def last_within(self, start: Key, end: Key | None) -> int | None:
+        """Returns a revision after which no change in [start, end) was dropped, or None without traces."""
+        if not self._starts:
+            return None
+        floor, latest = self._within(start, end)
+        return max([floor, *latest.values()])
+
+    def add(self, newest_first: Iterable[Dropped | DeletedRun], after: int, zones: Sequence[Key]) -> None:
+        """Notes the changes that are dropped next, which follow the revision `after`. `zones` has the lowest
+        key of each zone."""
+        if self._starts != zones:
+            self._cut(zones, after)
+        keys_max = max(1, min(ZONE_KEYS_MAX, ALL_KEYS_MAX // len(zones)))
+        found: defaultdict[int, dict[Key, int]] = defaultdict(dict)
+        overfull: set[int] = set()  # the zones in which older changes would get no place anyway
+        for dropped in newest_first:
+            for zone, latest in self._by_zone(dropped, keys_max, overfull):
+                found[zone] = latest | found[zone]
+                if len(found[zone]) > keys_max:
+                    overfull.add(zone)
+            if len(overfull) == len(zones):
+                break
+        for zone, latest in found.items():
+            floor, older = self._traces[zone]
+            self._store(zone, _trimmed(floor, latest if zone in overfull else older | latest, keys_max))
+
+    def clear(self) -> None:
+        for start in self._starts:
+            self._table.delete(_ROW + start)
+        self._starts, self._traces = [], []
+
+    def _by_zone(
+        self, dropped: Dropped | DeletedRun, keys_max: int, skipped: set[int]
+    ) -> Iterator[tuple[int, dict[Key, int]]]:
+        """Yields each zone's keys with their last revisions, or at least the newest `keys_max + 1` of them.
+
+        Every write passes through here once. So changes that lie in one zone need no loop in Python, and the
+        keys of a large deleted range are not even read."""
+        starts = self._starts
+        if isinstance(dropped, DeletedRun):
+            if skipped.issuperset(self._zones_of(dropped.start, dropped.end)):
+                return
+            dropped = Dropped(dropped.keys, [dropped.revision] * dropped.count)
+        keys, revisions = dropped
+        zones = self._zones_of(min(keys), max(keys) + b"\0") if len(starts) > 1 else range(1)
+        if len(zones) > 1:
+            found: defaultdict[int, dict[Key, int]] = defaultdict(dict)
+            for key, revision in zip(keys, revisions, strict=True):
+                found[bisect_right(starts, key) - 1][key] = revision
+            yield from (pair for pair in found.items() if pair[0] not in skipped)
+        elif zones[0] not in skipped:
+            newest = dict(zip(keys[-keys_max - 1 :], revisions[-keys_max - 1 :], strict=True))
+            yield zones[0], newest if len(newest) > keys_max else dict(zip(keys, revisions, strict=True))
+
+    def _zones_of(self, start: Key, end: Key | None) -> range:
+        starts = self._starts
+        return range(
+            bisect_right(starts, start) - 1, len(starts) if end is None else bisect_left(starts, end)
+        )
+
+    def _within(self, start: Key, end: Key | None) -> Trace:
+        traces = [self._traces[zone] for zone in self._zones_of(start, end)]
+        latest = {
+            key: revision
+            for trace in traces
+            for key, revision in trace.latest.items()
+            if start <= key and (end is None or key < end)
+        }
+        return Trace(max((trace.floor for trace in traces), default=0), latest)
+
+    def _cut(self, starts: Sequence[Key], floor: int) -> None:
+        """Changes the zones, after quotas were added or removed. The first traces begin at `floor`."""
+        if self._starts:
+            traces = list(map(self._within, starts, [*starts[1:], None]))
+        else:
+            traces = [Trace(floor, {})] * len(starts)
+        self.clear()
+        self._starts, self._traces = list(starts), traces
+        for zone, trace in enumerate(traces):
+            self._store(zone, trace)
+
+    def _store(self, zone: int, trace: Trace) -> None:
+        # In order of the keys, so that a row is the same however the changes were split into segments.
+        ordered = Trace(trace.floor, {key: trace.latest[key] for key in sorted(trace.latest)})
+        self._traces[zone] = ordered
+        self._table.set(_ROW + self._starts[zone], msgspec.msgpack.encode(ordered))
+
+
+def _trimmed(floor: int, latest: dict[Key, int], keys_max: int) -> Trace:
+    """Raises the floor until the keys above it fit."""
+    keys = sorted(latest, key=latest.__getitem__, reverse=True)
+    fitting = bisect_right(list(accumulate(map(len, keys[:keys_max]))), keys_max * BYTES_PER_KEY)
+    if fitting < len(keys):
+        floor = max(floor, latest[keys[fitting]])
+    return Trace(floor, {key: latest[key] for key in keys[:fitting] if latest[key] > floor})
