@@ -35,6 +35,7 @@ from raftkv.kv.operations.operation import Sizes
 from raftkv.raft.core.quorum import majority
 from raftkv.raft.health.records import MemberRecord
 from raftkv.service.resources import Reading
+from raftkv.service.writes.long_lived import is_long_lived
 
 log = logging.getLogger("raftkv.service.capacity")
 
@@ -216,6 +217,8 @@ class Capacity:
             sizes = Sizes(machine)
             growth = command.growth(sizes)
             if only_deletes and _stores_bytes(command, sizes):
+                return number
+            if is_low and is_long_lived(command):  # Its outcome is data that stays, even if no key grows.
                 return number
             if growth > 0 and (is_low or self._exceeds_a_limit(used_bytes + growth)):
                 return number
