@@ -57,3 +57,4 @@ WITH_HASHED_RANGES: Final = 8  # the state hash takes a deleted range instead of
 WITH_ISOLATION: Final = 9  # traces of dropped changes, and a reserve of leases (`Bounds.isolates`)
 WITH_LONG_LIVED_KEYS: Final = 9  # idempotency keys with a lifetime of their own (`kv.long_lived`)
 WITH_EXPIRING_COUNTERS: Final = 9  # `incr` and `append` give a time to live to the key that they create
+WITH_TOKEN_HANDOVER: Final = 9  # tokens can pass from their creator to another administrator

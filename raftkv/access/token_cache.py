@@ -160,10 +160,10 @@ class TokenCache:
 
 
 def _has_same_secret(before: Token, after: Token) -> bool:
-    """Whether two records differ at most in a user's roles, which is the only change that keeps a verdict."""
+    """Whether two records differ at most in their maker and a user's roles, which keeps a verdict."""
     if isinstance(before, User) and isinstance(after, User):
         before = replace(before, roles=after.roles)
-    return before == after
+    return replace(before, created_by=after.created_by) == after
 
 
 def _takes_certificate(token: Token) -> bool:

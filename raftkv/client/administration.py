@@ -205,12 +205,22 @@ class Administration(Mixin):
         return await self._get_document("/v1/tokens/self", timeout_s=timeout_s)
 
     async def revoke_token(self, name: str, *, timeout_s: Duration | None = None) -> int:
-        """Revokes the token with this id. Returns the revision from which it is invalid. Raises NotFound.
+        """Revokes the token with this id or unique name, and those whose `ends_with` leads to it. Returns
+        the revision from which they are invalid. Raises NotFound.
 
         >>> await client.revoke_token("5f0d4c7a91b2e836")
         """
         request = Request("DELETE", f"/v1/tokens/{quote(name, safe='')}")
         return integer_of((await self._requests.write(request, timeout_s=timeout_s)).json(), "revision")
+
+    async def hand_over_tokens(self, creator: str, to: str, *, timeout_s: Duration | None = None) -> Json:
+        """Hands the tokens that would end with `creator` to the administrator `to`. Both are ids or unique
+        names. The result has their `count`. Raises NotFound, or BadRequest if a token would lose anything.
+
+        >>> await client.hand_over_tokens("alice", "bob")
+        """
+        request = json_request("POST", f"/v1/tokens/{quote(creator, safe='')}/handover", {"to": to})
+        return (await self._requests.write(request, timeout_s=timeout_s)).json()
 
     async def roles(self, *, timeout_s: Duration | None = None) -> Sequence[Json]:
         """Returns the roles that administrators have defined.

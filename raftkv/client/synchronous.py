@@ -164,6 +164,7 @@ class SyncClient(Synchronous):
     tokens = reading(Client.tokens)
     own_token = reading(Client.own_token)
     revoke_token = writing(Client.revoke_token)
+    hand_over_tokens = writing(Client.hand_over_tokens)
     roles = reading(Client.roles)
     set_role = writing(Client.set_role)
     delete_role = writing(Client.delete_role)

@@ -136,6 +136,11 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Whether it `lasts` and depends on no other token. One such token must always exist."""
         return self.lasts and not self.ends_with
 
+    @property
+    def as_maker(self) -> str:
+        """The `created_by` of the tokens that it creates. Unless it is a root token, they end with it."""
+        return self.id if self.is_root else self.id + ENDS_WITH_MAKER
+
 
 class IdentityToken(Token, frozen=True, array_like=True, gc=False):
     """A token without a secret, so `hash` is empty. It belongs to the client that `issuer` identifies as

@@ -53,6 +53,7 @@ def handlers(
         "get_own_token": access.get_own_token,
         "create_token": access.create_token,
         "revoke_token": access.revoke_token,
+        "hand_over_tokens": access.hand_over_tokens,
         "list_roles": access.list_roles,
         "set_role": access.set_role,
         "delete_role": access.delete_role,

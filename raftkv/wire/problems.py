@@ -395,6 +395,11 @@ def _refusal(result: Result) -> RaftkvError | None:
             return errors.LastAdmin("the user root and its role are needed until `etcdctl auth disable`")
         case TokenRefused(reason="missing"):
             return errors.NoSuchToken("there is no token with this id")
+        case TokenRefused(reason="circular"):
+            return errors.BadRequest(
+                "the new administrator would itself be revoked with the old one; have a permanent "
+                "administrator create its token"
+            )
         case TokenRefused(reason="too_many"):
             return errors.TooManyTokens(f"there are {TOKENS_MAX} tokens already; revoke some first")
         case TokenRefused(reason="taken"):

@@ -171,6 +171,7 @@ OTHERS = [
     Case("DELETE", "/v1/cluster/members/n9?dry_run=true", OPERATE),
     Case("POST", "/v1/cluster/members/n9/promote?dry_run=true", OPERATE, b""),
     Case("POST", "/v1/cluster/leader", OPERATE, b'{"to": "n9"}'),
+    Case("POST", "/v1/tokens/none/handover", TOKENS, b'{"to": "nobody"}'),
     Case("POST", "/v1/tokens", (("admin", b"app/x"),), CREATE.replace(b"PREFIX", b"app/x")),
     Case("POST", "/v1/tokens", (("admin", b"other/"),), CREATE.replace(b"PREFIX", b"other/")),
     Case("POST", "/v1/tokens", (("admin", b""),), CREATE.replace(b"PREFIX", b"")),

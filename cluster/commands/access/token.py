@@ -17,11 +17,12 @@ from typing import Any
 import click
 
 from cluster.commands.access.role import format_grants, grant_options, grants_of
+from cluster.commands.access.token_names import dependents_of, id_of, label
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_OTHER
 from cluster.commands.group import Group
-from cluster.commands.output import STDOUT, output_option, print_json, print_table
+from cluster.commands.output import STDOUT, output_option, print_done, print_json, print_table
 from cluster.private_files import create_private
 from raftkv.access.secret import new_token
 from raftkv.client import SyncClient
@@ -190,9 +191,10 @@ def generate() -> None:
 
 
 @token.command(name="list", epilog="Example: raftkv token list -o json")
+@click.option("--creators", is_flag=True, help="Show who created each token. A terminal always gets that.")
 @output_option
 @with_client
-def list_(output: str, client: SyncClient) -> None:
+def list_(creators: bool, output: str, client: SyncClient) -> None:
     """List the tokens that yours administers, without their secrets. With -o json, one per line."""
     tokens = client.tokens()
     if output == "json":
@@ -200,7 +202,11 @@ def list_(output: str, client: SyncClient) -> None:
             print_json(entry)
         return
     columns = ("id", "name", "grants", "rate", "created", "expires", "for")
-    print_table(columns, (_row(token) for token in tokens))
+    if creators or sys.stdout.isatty():  # Scripts rely on the columns of the piped table.
+        rows = ([*_row(each), label(each.get("created_by") or "-", tokens)] for each in tokens)
+        print_table((*columns, "created by"), rows)
+    else:
+        print_table(columns, map(_row, tokens))
 
 
 def _row(token: dict[str, Any]) -> list[object]:
@@ -218,21 +224,48 @@ def _row(token: dict[str, Any]) -> list[object]:
 
 
 @token.command(epilog="Example: raftkv token revoke 5f0d4c7a91b2e836")
-@click.argument("token_id", metavar="ID")
+@click.argument("token_id", metavar="ID|NAME")
 @yes_option
 @output_option
 @with_client
 def revoke(token_id: str, yes: bool, output: str, client: SyncClient) -> None:
-    """Revoke the token with this ID, as `raftkv token list` shows it. Asks first on a terminal.
+    """Revoke a token, and those that end with it. On a terminal, it names them and asks first.
 
     Exit code 3 if there is none.
     """
     if token_id.startswith("rkv_"):
         click.echo("raftkv: that is a token; give its id, the part between rkv_ and the next _", err=True)
         sys.exit(EXIT_OTHER)
-    confirm(f"Revoke token {token_id}? Clients that use it are locked out.", yes=yes)
+    tokens = client.tokens()
+    token_id = id_of(token_id, tokens)
+    dependents = dependents_of(token_id, tokens)
+    listed = "".join(f"\n  {label(each, tokens)}" for each in dependents)
+    question = f"Revoke token {label(token_id, tokens)}? Clients that use it are locked out."
+    if dependents:
+        advice = f"To keep them, first run `raftkv token hand-over {token_id} NEW_ADMINISTRATOR`."
+        question = f"These tokens were created through it, and are revoked too:{listed}\n{advice}\n{question}"
+    elif any("ends_with" not in each and each.get("created_by") == token_id for each in tokens):
+        question += " Unless it is a permanent administrator, the tokens that it created are revoked too."
+    confirm(question, yes=yes)
     revision = client.revoke_token(token_id)
     if output == "json":
-        print_json({"revoked": token_id, "revision": revision})
+        print_json({"revoked": token_id, "revision": revision, "dependents": dependents})
     else:
         click.echo(f"revoked {token_id}  revision {revision}")
+    if dependents:
+        click.echo(f"raftkv: these tokens were revoked with it:{listed}", err=True)
+
+
+@token.command(name="hand-over", epilog="Example: raftkv token hand-over alice bob")
+@click.argument("creator")
+@click.argument("heir", metavar="NEW_ADMINISTRATOR")
+@output_option
+@with_client
+def hand_over(creator: str, heir: str, output: str, client: SyncClient) -> None:
+    """Hand the tokens that CREATOR has created to another administrator, so that they outlive CREATOR.
+
+    Both are ids or names. Run it as the new administrator, or as a permanent one. No client is interrupted.
+    """
+    tokens = client.tokens()
+    done = client.hand_over_tokens(id_of(creator, tokens), id_of(heir, tokens))
+    print_done(output, revision=done["revision"], tokens=done["count"], to=done["to"])

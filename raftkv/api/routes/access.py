@@ -34,10 +34,19 @@ ROUTES: tuple[Route, ...] = (
     write_route(
         "revoke_token",
         "DELETE /v1/tokens/{id}",
-        "Revoke a token",
-        {200: "The token no longer works."},
+        "Revoke a token, given by its id or its unique name",
+        {200: "The token no longer works, nor do those that end with it."},
         access="tokens",
         problems=(*codes.WRITE, "token_not_found", "last_admin"),
+    ),
+    write_route(
+        "hand_over_tokens",
+        "POST /v1/tokens/{id}/handover",
+        "Hand the tokens that would end with this one to another administrator",
+        {200: "They now count as created by that administrator. Their secrets stay the same."},
+        access="tokens",
+        body=JSON,
+        problems=(*codes.WRITE, "token_not_found"),
     ),
     read_route(
         "list_roles",

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import ClassVar, Literal
 
+from msgspec.structs import replace
+
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import (
     NOMINAL_GROWTH,
@@ -19,7 +21,7 @@ from raftkv.kv.operations.operation import (
 )
 from raftkv.kv.operations.users import UserCommand
 from raftkv.kv.tokens import PREFIX_ROLES, ROLES_MAX, ROOT, TOKENS_MAX, IdentityToken, Role, Token, User
-from raftkv.levels import WITH_ROLES
+from raftkv.levels import WITH_ROLES, WITH_TOKEN_HANDOVER
 from raftkv.model import Refused, Result
 
 
@@ -31,6 +33,11 @@ class TokenRevoked(Result, frozen=True, gc=False, tag="r"):
     revision: int
 
 
+class TokensHandedOver(Result, frozen=True, gc=False, tag="k>"):
+    revision: int
+    count: int
+
+
 class TokenRefused(Refused, frozen=True, gc=False, tag="f"):
     reason: Literal[
         "exists",  # There is a token with this id, or the id is in the range of keys that roles use.
@@ -40,6 +47,7 @@ class TokenRefused(Refused, frozen=True, gc=False, tag="f"):
         "last_admin",  # Without this token, nobody could create tokens any more.
         "taken",  # The identity has a token already.
         "root",  # `auth enable` depends on this user or role.
+        "circular",  # The heir is the maker, or ends with it.
     ]
 
 
@@ -133,6 +141,34 @@ class RevokeToken(Operation, frozen=True, tag="r"):
         caller.check_admin()
 
 
+class HandOverTokens(Operation, frozen=True, tag="k>"):
+    """Makes `heir` the creator of the tokens that `maker` has created, and that would end with it."""
+
+    since: ClassVar[int] = WITH_TOKEN_HANDOVER
+
+    maker: str
+    heir: str
+    idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> TokensHandedOver | TokenRefused:
+        tokens = machine.tokens
+        heir = tokens.get(self.heir)
+        if heir is None or tokens.get(self.maker) is None:
+            return TokenRefused("missing")
+        dependents = tokens.made_from(self.maker)
+        if self.heir == self.maker or heir in dependents:
+            return TokenRefused("circular")
+        created = [token for token in dependents if token.ends_with == self.maker]
+        for token in created:
+            tokens.set(replace(token, created_by=heir.as_maker))
+        machine.revision = revision
+        return TokensHandedOver(revision, len(created))
+
+    def permit(self, caller: Rights) -> None:
+        """The request handler checks the two tokens (`access/handover.py`)."""
+        caller.check_admin()
+
+
 class SetRole(ClusterOperation, frozen=True, tag="R"):
     """Defines or replaces a role, with immediate effect on every token that has it."""
 
@@ -173,4 +209,6 @@ class DeleteRole(ClusterOperation, frozen=True, tag="R-"):
         return RoleChanged(revision)
 
 
-TokenCommand = CreateToken | CreateIdentityToken | RevokeToken | SetRole | DeleteRole | UserCommand
+TokenCommand = (
+    CreateToken | CreateIdentityToken | RevokeToken | HandOverTokens | SetRole | DeleteRole | UserCommand
+)

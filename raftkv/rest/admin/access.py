@@ -21,6 +21,7 @@ from typing import cast
 import msgspec
 
 from raftkv.access.caller import FIRST_KEY, NEVER, Caller
+from raftkv.access.handover import check_handover
 from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, split
 from raftkv.api.authorization import permit
 from raftkv.api.reads import leader_read, linearizable_read
@@ -30,11 +31,17 @@ from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
 from raftkv.kv.operations import CreateIdentityToken, CreateToken, DeleteRole, RevokeToken, SetRole
 from raftkv.kv.operations.parameter import INTEGER_MAX
-from raftkv.kv.operations.tokens import RoleChanged, TokenCreated, TokenRefused, TokenRevoked
+from raftkv.kv.operations.tokens import (
+    HandOverTokens,
+    RoleChanged,
+    TokenCreated,
+    TokenRefused,
+    TokenRevoked,
+    TokensHandedOver,
+)
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.tokens import (
     BUILT_IN,
-    ENDS_WITH_MAKER,
     GRANTS_MAX,
     PREFIX_ROLES,
     TOKENS_MAX,
@@ -84,6 +91,12 @@ class CreateBody(msgspec.Struct, forbid_unknown_fields=True):
     rate: int = 0  # 0 means unlimited
     expires_in_seconds: int = 0  # 0 means never
     identity: IdentityBody | None = None
+
+
+class HandoverBody(msgspec.Struct, forbid_unknown_fields=True):
+    """`to` is the id or the name of the new administrator's token."""
+
+    to: str
 
 
 class RoleBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -159,7 +172,7 @@ def _requested_token(body: CreateBody, token_id: str, request: Request) -> Token
         created_ms=now_ms,
         expires_ms=_capped_expiry_ms(_requested_expiry_ms(body, now_ms), caller),
         rate=body.rate,
-        created_by=caller.id if caller.token.is_root else caller.id + ENDS_WITH_MAKER,
+        created_by=caller.token.as_maker,
     )
 
 
@@ -225,20 +238,57 @@ async def get_own_token(request: Request) -> Response:
     return json_response(200, body)
 
 
+def token_id_of(request: Request, text: str) -> str:
+    """Returns the id of the token with this id, or else with this name among those that the caller
+    administers. Other text is returned as it is. Call it after a read barrier. Raises BadRequest."""
+    tokens = request.service.machine.tokens
+    if tokens.get(text) is not None:
+        return text
+    ids = [token.id for token in tokens if token.name == text and request.caller.administers(token)]
+    if len(ids) > 1:
+        raise BadRequest(f"several tokens are called {quoted(text)}; give one of the ids {', '.join(ids)}")
+    return ids[0] if ids else text
+
+
+async def hand_over_tokens(request: Request) -> Response:
+    body = await read_body(request, HandoverBody, '{"to": ID OR NAME}')
+    tokens = (await leader_read(request)).tokens
+    maker, heir = (
+        tokens.get(token_id_of(request, text)) for text in (path_parameter(request, "id"), body.to)
+    )
+    if maker is None or heir is None:
+        raise NoSuchToken(f"{'path' if maker is None else 'body.to'}: there is no token with this id or name")
+    request.audit_target = f"{maker.id}>{heir.id}"
+    check_handover(tokens, request.caller, maker, heir, time.time())
+    result = await write(request, HandOverTokens(maker.id, heir.id))
+    assert isinstance(result, TokensHandedOver)
+    return json_response(
+        200, schemas.TokensHandedOver(revision=result.revision, to=heir.id, count=result.count)
+    )
+
+
 async def revoke_token(request: Request) -> Response:
-    token_id = path_parameter(request, "id")
+    given = path_parameter(request, "id")
     await no_body(request)
     tokens = (await leader_read(request)).tokens
+    token_id = token_id_of(request, given)
     token = tokens.get(token_id)
     if token is not None:
         request.audit_target = token.id
         _check_revocable(request, token, tokens)
     elif "Idempotency-Key" not in request.headers:  # with a key, this may be a retry
         raise NoSuchToken(f"there is no token with the id {quoted(token_id)}")
-    result = await write(request, RevokeToken(token_id))
+    result = await write(request, RevokeToken(token_id), requested=RevokeToken(given))
     assert isinstance(result, TokenRevoked)
-    await _remove_derived(request, token_id)  # last, because the caller's own token may be among them
-    return json_response(200, schemas.TokenRevoked(revision=result.revision, revoked=token_id))
+    tokens = request.service.machine.tokens
+    if tokens.get(token_id) is not None:  # This was a retry, and the name belongs to a new token by now.
+        token_id = given
+    derived = tokens.made_from(token_id)
+    dependents = [_described_token(each) for each in derived if request.caller.administers(each)]
+    await _remove_derived(request, derived)  # last, because the caller's own token may be among them
+    return json_response(
+        200, schemas.TokenRevoked(revision=result.revision, revoked=token_id, dependents=dependents)
+    )
 
 
 def _check_revocable(request: Request, token: Token, all_tokens: Iterable[Token]) -> None:
@@ -251,9 +301,8 @@ def _check_revocable(request: Request, token: Token, all_tokens: Iterable[Token]
         raise refused
 
 
-async def _remove_derived(request: Request, token_id: str) -> None:
-    """Removes the tokens that have ended with this one. They are unusable already, so errors are ignored."""
-    derived = request.service.machine.tokens.made_from(token_id)
+async def _remove_derived(request: Request, derived: Iterable[Token]) -> None:
+    """Removes the tokens that have ended with another. They are unusable already, so errors are ignored."""
     await asyncio.gather(
         *(request.service.write(RevokeToken(token.id), deadline=request.deadline) for token in derived),
         return_exceptions=True,
@@ -269,6 +318,7 @@ def _described_token(token: Token) -> schemas.Token:
         "rate": token.rate,
         "created": _time_text(token.created_ms),
         "created_by": token.maker or None,
+        "ends_with": token.ends_with or None,
         "expires": _time_text(token.expires_ms) if token.expires_ms else None,
         "identity": None,
         "expired": bool(token.expires_ms) and time.time() * 1000 >= token.expires_ms,

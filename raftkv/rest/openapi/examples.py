@@ -14,7 +14,7 @@ from raftkv.model import IdempotencyExpired
 from raftkv.raft.core.quorum import Quorum
 from raftkv.raft.health.verdict import ClusterHealth
 from raftkv.raft.status import NodeStatus, PeerStatus
-from raftkv.rest.admin.access import CreateBody, RoleBody
+from raftkv.rest.admin.access import CreateBody, HandoverBody, RoleBody
 from raftkv.rest.admin.members import MemberBody, TransferBody
 from raftkv.rest.admin.quotas import PrefixQuotaBody, TokenQuotaBody
 from raftkv.rest.admin.values import ValuesBody
@@ -77,6 +77,7 @@ RESPONSES: Final[dict[str, Any]] = {
     "get_own_token": access.Token,
     "create_token": access.TokenCreated,
     "revoke_token": access.TokenRevoked,
+    "hand_over_tokens": access.TokensHandedOver,
     "list_roles": access.RoleList,
     "set_role": access.RoleSet,
     "delete_role": access.RoleDeleted,
@@ -211,6 +212,7 @@ REQUESTS: Final[dict[str, RequestBody]] = {
         CreateBody,
         {"name": "ci", "grants": [{"role": "write", "prefix": "builds/"}], "rate": 100},
     ),
+    "hand_over_tokens": RequestBody(HandoverBody, {"to": "bob"}),
     "set_prefix_quota": RequestBody(PrefixQuotaBody, {"bytes_max": 1 << 30, "keys_max": 100_000}),
     "set_token_quota": RequestBody(TokenQuotaBody, {"leases_max": 1_000, "watches_max": 1_000}),
     "set_role": RequestBody(RoleBody, {"grants": [{"role": "write", "prefix": "builds/"}]}),

@@ -45,7 +45,10 @@ class Token(TypedDict):
     grants: list[Grant]
     rate: Annotated[Count, doc("Maximum operations per second on each node. 0 means unlimited.", 100)]
     created: Annotated[Time, example("2026-11-23T17:58:22Z")]
-    created_by: Annotated[str | None, doc("The id of the token that created it.", "9b1f0c2a77e4d653")]
+    created_by: Annotated[
+        str | None, doc("The id of the token that created it, or took it over.", "9b1f0c2a77e4d653")
+    ]
+    ends_with: Annotated[str | None, doc("The id of the token whose revocation also revokes this one.", None)]
     expires: Annotated[Time | None, example(None)]
     expired: bool
     identity: Annotated[Identity | None, doc("The OIDC identity of a token that has no secret.", None)]
@@ -69,6 +72,14 @@ class TokenList(AtRevision):
 
 class TokenRevoked(AtRevision):
     revoked: TokenId
+    dependents: Annotated[list[Token], doc("The tokens that have ended with it. A replay may lack them.", [])]
+
+
+class TokensHandedOver(AtRevision):
+    to: TokenId
+    count: Annotated[
+        Count, doc("How many tokens have a new creator. Those that they created follow them.", 2)
+    ]
 
 
 class Role(TypedDict):

@@ -210,10 +210,11 @@ def test_destructive_commands_prompt_on_a_terminal(command: tuple[str, ...]) -> 
     current = {"voters": ["n1"], "learners": [], "quorum": 1, "reachable": 1, "tolerance": 0}
     with node(Reply(200, json.dumps({**response, "before": current, "after": current}).encode())) as fake:
         refused = run_against(fake, *command, stdin=b"n\n")
-        assert (refused.exit_code, fake.requests) == (1, [])
+        assert refused.exit_code == 1
+        assert all(request.method == "GET" for request in fake.requests)
         assert run_against(fake, *command, stdin=b"y\n").exit_code == 0
         assert run_against(fake, *command, "--yes").exit_code == 0
-        assert len(fake.requests) == 2
+        assert sum(request.method != "GET" for request in fake.requests) == 2
 
 
 @pytest.mark.usefixtures("terminal")

@@ -1,0 +1,38 @@
+"""Finds tokens in the result of `Client.tokens`, which nodes of every release offer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import click
+
+from cluster.commands.output import escaped
+
+Token = Mapping[str, Any]
+
+
+def id_of(text: str, tokens: Sequence[Token]) -> str:
+    """Returns the id of the token with this id, or else with this name. Any other text is taken for an id."""
+    if text.startswith("rkv_"):  # It must not end up in a URL, and so in logs.
+        raise click.UsageError("that is the token's secret; give its name or its id")
+    ids = [each["id"] for each in tokens if text in (each["id"], each["name"])]
+    if not ids or text in ids:
+        return text
+    if len(ids) > 1:
+        raise click.UsageError(f"several tokens are called {text!r}; give one of {', '.join(ids)}")
+    return str(ids[0])
+
+
+def label(token_id: str, tokens: Sequence[Token]) -> str:
+    """Returns the id, with the token's name if it is listed."""
+    names = (f"{token_id} ({escaped(each['name'])})" for each in tokens if each["id"] == token_id)
+    return next(names, token_id)
+
+
+def dependents_of(token_id: str, tokens: Sequence[Token]) -> list[str]:
+    """Returns the ids of the tokens that end with this one, directly or not. Nodes tell from 0.6.0 on."""
+    found = [token_id]
+    for maker in found:  # The list grows during the loop.
+        found += [each["id"] for each in tokens if each.get("ends_with") == maker and each["id"] != token_id]
+    return found[1:]
