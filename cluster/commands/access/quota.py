@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import base64
+import re
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from contextlib import suppress
+from fractions import Fraction
+from functools import partial
+from typing import Any, NamedTuple
 
 import click
 
 from cluster.commands.access.role import EVERY_KEY
+from cluster.commands.access.token_names import id_of
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP
 from cluster.commands.group import Group
 from cluster.commands.output import output_option, print_done, print_json, print_table, size
-from raftkv.client import SyncClient
-from raftkv.client.encoding import key_text
-from raftkv.config import kinds
+from raftkv.client import ClientError, SyncClient
+from raftkv.client.encoding import fields_of_key, key_text
 
-_SIZE = kinds.size(0, 1 << 56)
+_SIZE = re.compile(r"(\d{1,18}(?:\.\d{1,18})?)\s*(?:B|([KMGT])(i?)B)?", re.IGNORECASE | re.ASCII)
+_BYTES_MAX = 1 << 56
 _PREFIX = click.argument("prefix", required=False)
 _TOKEN = click.option("--token", metavar="ID|NAME", help="The token, instead of a PREFIX.")
 
@@ -37,10 +42,16 @@ def quota() -> None:
 
 
 def _parse_size(ctx: click.Context, option: click.Parameter, text: str | None) -> int | None:
-    try:
-        return None if text is None else int(_SIZE.parse(text))
-    except ValueError:
-        raise click.BadParameter(f"{text!r} is not a size, such as 4096, 500MiB or 2GiB") from None
+    """A GB has 1000³ bytes, and a GiB 1024³. A fraction needs such a unit."""
+    if text is None:
+        return None
+    if match := _SIZE.fullmatch(text):
+        number, letter, is_binary = match.groups()
+        power = 1 + "KMGT".index(letter.upper()) if letter else 0
+        amount = Fraction(number) * (1024 if is_binary else 1000) ** power
+        if amount <= _BYTES_MAX and (power or amount.denominator == 1):
+            return int(amount)
+    raise click.BadParameter(f"{text!r} is not a size, such as 4096, 500MB or 1.5GiB")
 
 
 @quota.command(
@@ -49,9 +60,10 @@ def _parse_size(ctx: click.Context, option: click.Parameter, text: str | None) -
 Examples:
   raftkv quota set shop/ --bytes 1GiB --keys 100000
   raftkv quota set --token shop-api --leases 1000 --watches 1000
+  raftkv quota set shop/ --bytes 1.5GB --keep-others
 
-This replaces the whole quota: a limit that you leave out no longer applies. A limit of 0 permits nothing new.
-What exceeds the quota already is kept.""",
+Without --keep-others, this replaces the whole quota: a limit that you leave out no longer applies. A limit of
+0 permits nothing new. What exceeds the quota already is kept.""",
 )
 @_PREFIX
 @click.option("--bytes", "bytes_max", callback=_parse_size, metavar="SIZE", help="Size of keys and values.")
@@ -59,6 +71,7 @@ What exceeds the quota already is kept.""",
 @_TOKEN
 @click.option("--leases", "leases_max", type=click.IntRange(0), metavar="N", help="Leases in the cluster.")
 @click.option("--watches", "watches_max", type=click.IntRange(0), metavar="N", help="Watches on each node.")
+@click.option("--keep-others", is_flag=True, help="Change only the limits that are given.")
 @output_option
 @with_client
 def set_(
@@ -68,20 +81,56 @@ def set_(
     token: str | None,
     leases_max: int | None,
     watches_max: int | None,
+    keep_others: bool,
     output: str,
     client: SyncClient,
 ) -> None:
     """Set the quota of PREFIX, or of a token. The prefix '' means every key."""
     limits_keys = (bytes_max, keys_max) != (None, None)
     limits_token = (leases_max, watches_max) != (None, None)
+    set_quota: Callable[..., int]
     if prefix is not None and token is None and limits_keys and not limits_token:
-        revision = client.set_prefix_quota(prefix, bytes_max=bytes_max, keys_max=keys_max)
+        owner, limits = fields_of_key(prefix, "prefix"), {"bytes": bytes_max, "keys": keys_max}
+        set_quota = partial(client.set_prefix_quota, prefix)
     elif token is not None and prefix is None and limits_token and not limits_keys:
-        token_id = _id_of(token, client)
-        revision = client.set_token_quota(token_id, leases_max=leases_max, watches_max=watches_max)
+        owner, limits = (
+            {"token": id_of(token, client.tokens())},
+            {"leases": leases_max, "watches": watches_max},
+        )
+        set_quota = partial(client.set_token_quota, owner["token"])
     else:
         raise click.UsageError("give a PREFIX with --bytes or --keys, or --token with --leases or --watches")
-    print_done(output, revision=revision)
+    before = _quota_of(owner, client)
+    if keep_others:
+        limits |= {what: before.get(f"{what}_max") for what, limit in limits.items() if limit is None}
+    print_done(output, revision=set_quota(**{f"{what}_max": limit for what, limit in limits.items()}))
+    after = before
+    with suppress(ClientError):  # The quota is set, so the command has succeeded.
+        after = _quota_of(owner, client)
+    for warning in _surprises(limits, before, after):
+        click.echo(f"raftkv: warning: {warning}", err=True)
+
+
+def _quota_of(owner: Mapping[str, str], client: SyncClient) -> Mapping[str, Any]:
+    """Returns the listed quota that has these fields, or nothing."""
+    quotas = client.quotas()
+    return next((each for each in quotas["prefixes"] + quotas["tokens"] if owner.items() <= each.items()), {})
+
+
+def _surprises(
+    limits: Mapping[str, int | None], before: Mapping[str, Any], after: Mapping[str, Any]
+) -> Iterator[str]:
+    for what, limit in limits.items():
+        if limit is None and (dropped := before.get(f"{what}_max")) is not None:
+            yield (
+                f"the earlier limit --{what} {dropped} no longer applies, because this command replaces the "
+                "whole quota. To change one limit alone, pass --keep-others"
+            )
+        if limit is not None and after.get(what, 0) > limit:
+            yield (
+                f"{after[what]} {what} are in use already, which is above the new limit of {limit}. They "
+                "stay, but no more can be added"
+            )
 
 
 @quota.command(
@@ -99,20 +148,10 @@ def delete(prefix: str | None, token: str | None, output: str, client: SyncClien
     if prefix is not None and token is None:
         revision = client.delete_prefix_quota(prefix)
     elif token is not None and prefix is None:
-        revision = client.delete_token_quota(_id_of(token, client))
+        revision = client.delete_token_quota(id_of(token, client.tokens()))
     else:
         raise click.UsageError("give either a PREFIX or --token")
     print_done(output, revision=revision)
-
-
-def _id_of(token: str, client: SyncClient) -> str:
-    """Returns the id of the token with this name. Any other text is taken for an id."""
-    if token.startswith("rkv_"):  # It must not end up in a URL, and so in logs.
-        raise click.UsageError("--token: that is the token's secret; give its name or its id")
-    ids = [each["id"] for each in client.tokens() if each["name"] == token]
-    if len(ids) > 1:
-        raise click.UsageError(f"--token: several tokens have this name; give one of {', '.join(ids)}")
-    return str(ids[0]) if ids else token
 
 
 @quota.command(name="list", epilog="Example: raftkv quota list -o json")
@@ -127,15 +166,27 @@ def list_(output: str, client: SyncClient) -> None:
         print_table(("for", "what", "used", "limit", "full"), _rows(quotas))
 
 
-def _rows(quotas: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
+class Limit(NamedTuple):
+    owner: str
+    what: str
+    used: int
+    limit: int
+
+
+def limits_in(quotas: Mapping[str, Any]) -> Iterator[Limit]:
+    """Yields each limit in the result of `Client.quotas`."""
     owners = [(prefix_text(each), each) for each in quotas["prefixes"]]
     owners += [(f"token {each['token']} {each['name'] or '(revoked)'}", each) for each in quotas["tokens"]]
     for owner, entry in owners:
         for what in ("bytes", "keys", "leases", "watches"):
             if (limit := entry.get(f"{what}_max")) is not None:
-                used = entry[what]
-                text: Callable[[int], str] = size if what == "bytes" else str
-                yield owner, what, text(used), text(limit), f"{100 * used // limit}%" if limit else "-"
+                yield Limit(owner, what, entry[what], limit)
+
+
+def _rows(quotas: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
+    for owner, what, used, limit in limits_in(quotas):
+        text: Callable[[int], str] = size if what == "bytes" else str
+        yield owner, what, text(used), text(limit), f"{100 * used // limit}%" if limit else "-"
 
 
 def prefix_text(entry: Mapping[str, Any]) -> str:

@@ -16,9 +16,10 @@ from typing import Any
 
 import click
 
+from cluster.commands.access.quota import limits_in
 from cluster.commands.backups.store_options import backup_key_option, backup_keys
 from cluster.commands.connection import client_settings, endpoints_option, security_options
-from cluster.commands.output import output_option, print_json
+from cluster.commands.output import escaped, output_option, print_json
 from cluster.diagnosis.check import Check
 from cluster.diagnosis.cluster_checks import node_checks
 from cluster.diagnosis.machine_checks import machine_checks
@@ -29,6 +30,7 @@ from raftkv.client import DEFAULT_ENDPOINTS, Client, ClientError
 
 NODE_SECONDS = 5.0  # the timeout for each node
 SAMPLE_SECONDS = 2.0  # the sampling interval for current latencies
+FULL_SHARE = 0.9  # Bytes rarely reach their quota, because the write that would exceed it is refused.
 
 
 @click.command(
@@ -67,7 +69,7 @@ def doctor(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] 
     Without options, it checks the nodes of `raftkv up`.
 
     The node checks cover the quorum, links, clocks, round trips, versions, alarms, fsync, CPU, disk, memory,
-    open files and certificates.
+    open files, certificates and quotas.
     """
     if store is None and data_dir is None and endpoints is None:
         endpoints = DEFAULT_ENDPOINTS
@@ -96,6 +98,24 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
     if endpoints is not None:
         nodes, limits = asyncio.run(_survey_twice(endpoints))
         yield from node_checks(nodes, limits)
+        if reachable := [node.url for node in nodes if node.responded]:
+            yield from asyncio.run(_check_quotas(reachable))
+
+
+async def _check_quotas(urls: list[str]) -> list[Check]:
+    """A full quota is only a warning, since the cluster is well."""
+    try:
+        async with Client(urls, timeout_s=NODE_SECONDS, patient=False, **client_settings()) as client:
+            limits = list(limits_in(await client.quotas()))
+    except ClientError:  # The nodes are older than quotas, or another check has named the cause.
+        return []
+    advice = "delete some, or raise the limit with `raftkv quota set --keep-others`"
+    full = [
+        Check("quotas", "warn", f"{escaped(owner)} uses {used} of its {limit} {what}: {advice}")
+        for owner, what, used, limit in limits
+        if used and used >= FULL_SHARE * limit
+    ]
+    return full if full or not limits else [Check("quotas", "ok", "no quota of a prefix or a token is full")]
 
 
 async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str, Any]]:
