@@ -15,6 +15,7 @@ token once and caches the result until the token's record in the replicated stat
     certificates.py    authentication by TLS client certificate
     signing_keys.py    signs sign-ins and certificates' notes with the cluster secret
     issuers.py         authentication by OpenID Connect token, and the providers' keys
+    handover.py        when tokens may pass from their creator to another administrator
     bootstrap.py       the first administrator of a new cluster
     audit.py           records administrative actions, denials and key accesses, in the log and in a file
     redaction.py       removes secrets from log lines

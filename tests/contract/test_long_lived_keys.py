@@ -1,0 +1,153 @@
+"""Idempotency keys with a lifetime, and counters with a TTL, over HTTP."""
+
+import json
+from collections import Counter
+from collections.abc import AsyncIterator
+from dataclasses import replace
+
+import pytest
+
+from raftkv.config.limits import Limits
+from raftkv.kv.idempotency import KEEP_MS
+from raftkv.kv.operations import ExpireOutcomes
+from raftkv.levels import WITH_LONG_LIVED_KEYS
+from raftkv.net.tls.credentials import Security
+from raftkv.service.resources import Reading
+from raftkv.service.writes import long_lived
+from tests.contract.conftest import Node, start_node
+from tests.contract.plain import Http, Reply
+from tests.contract.tokens import install_token, make_token
+from tests.waiting import until
+
+DAY_MS = 86_400_000
+BYTES_MAX = 20_000
+
+
+@pytest.fixture
+async def node() -> AsyncIterator[Node]:
+    node = await start_node(Limits(idempotency_bytes_max=BYTES_MAX), security=Security(auth="tokens"))
+    node.consensus.keep_history(level=9)  # OLD
+    node.consensus.leadership = replace(node.consensus.leadership, level=9)  # OLD
+    yield node
+    await node.close()
+
+
+def with_new_token(node: Node) -> Http:
+    return replace(node.http, headers=tuple(install_token(make_token(("admin", b"")), node).headers.items()))
+
+
+@pytest.fixture
+def http(node: Node) -> Http:
+    return with_new_token(node)
+
+
+async def count(http: Http, key: str, query: str = "idempotency_ttl=1d") -> Reply:
+    return await http("POST", f"/v1/kv/n?op=incr&{query}", b"", {"Idempotency-Key": key})
+
+
+async def batch(http: Http, lines: list[dict], query: str = "", key: str = "") -> list[dict]:
+    body, headers = "\n".join(map(json.dumps, lines)).encode(), {"Idempotency-Key": key} if key else {}
+    return list(map(json.loads, (await http("POST", f"/v1/batch?{query}", body, headers)).body.splitlines()))
+
+
+async def reach(node: Node, log_time_ms: int) -> None:
+    node.consensus.log_time_ms = log_time_ms
+    node.service.outcome_expiry.check(log_time_ms)
+    await until(lambda: not node.service.writes.in_flight)
+
+
+async def test_a_key_lasts_as_long_as_its_first_request_says(node: Node, http: Http) -> None:
+    first = await count(http, "order/5000")
+    assert (await count(http, "order/17")).json["value"] == 2
+    await reach(node, DAY_MS - 1)
+    await http("PUT", "/v1/kv/other", b"")
+    for query in ("idempotency_ttl=1d", "idempotency_ttl=7d", ""):
+        assert (await count(http, "order/5000", query)).json == first.json
+    assert (await count(http, "order/5000", "by=2")).json["code"] == "idempotency_mismatch"
+    assert (await count(with_new_token(node), "order/5000")).json["value"] == 3
+    await reach(node, DAY_MS)
+    assert (await count(http, "order/5000")).json["value"] == 4
+
+
+async def test_the_remedies_for_a_refused_sequence_number_work(http: Http) -> None:
+    await count(http, "order/5000", "")
+    assert "NAME-NUMBER or add idempotency_ttl" in (await count(http, "order/17", "")).json["detail"]
+    replies = (
+        await count(http, "order/5000"),
+        await count(http, "order/17"),
+        await count(http, "order-18", ""),
+    )
+    assert [reply.json["value"] for reply in replies] == [1, 2, 3]
+
+
+async def test_a_line_overrides_the_lifetime_of_its_batch(node: Node, http: Http) -> None:
+    lines = [{"op": "incr", "key": "a"}, {"op": "incr", "key": "b", "idempotency_ttl": "1h"}]
+    for expected in ([1, 1], [1, 2]):
+        assert [line["value"] for line in await batch(http, lines, "idempotency_ttl=1d", "b")] == expected
+        await reach(node, DAY_MS - 1)
+    assert [line["status"] for line in await batch(http, lines)] == [200, 400]  # It has no key.
+
+
+async def test_a_lifetime_is_never_ignored(node: Node, http: Http) -> None:
+    assert "at most 7d" in (await count(http, "k", "idempotency_ttl=604801")).json["detail"]
+    assert "there is none" in (await http("PUT", "/v1/kv/k?idempotency_ttl=1h", b"")).json["detail"]
+    node.consensus.leadership = replace(node.consensus.leadership, level=WITH_LONG_LIVED_KEYS - 1)
+    for target, body in (
+        ("/v1/kv/k?op=incr&idempotency_ttl=1h", b""),
+        ("/v1/kv/k?op=incr&ttl=1h", b""),
+        ("/v1/kv/k?op=append&ttl=1h&lock=l&token=1", b"v"),
+        ("/v1/txn?lock=l&token=1", b'{"failure": [{"incr": {"key": "k", "ttl": 5}}]}'),
+        ("/v1/batch", b'{"key": "k", "value": "", "idempotency_ttl": 500}'),
+    ):
+        assert b"upgrade all members" in (await http("POST", target, body, {"Idempotency-Key": "k"})).body
+    assert not node.consensus.proposed
+
+
+async def test_full_memory_refuses_only_new_long_lived_keys_of_the_largest_holder(
+    node: Node, http: Http, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stored = node.service.machine.idempotency.long_lived
+    await count(http, "first")
+    burst = await batch(http, [{"op": "incr", "key": "n"}] * 100, "idempotency_ttl=1d", "burst")
+    statuses = Counter(line["status"] for line in burst)
+    assert statuses.keys() == {200, 507}
+    assert 0.4 * BYTES_MAX < stored.memory_bytes <= BYTES_MAX / 2
+    assert [(await count(http, f"more-{number}")).status for number in range(5)][-1] == 507
+    assert (await count(http, "first")).json["value"] == 1
+    assert (await count(http, "short", "")).status == 200
+    assert (await count(with_new_token(node), "small")).status == 200
+
+    monkeypatch.setattr(long_lived, "EXPIRED_AT_ONCE", 10)
+    await reach(node, DAY_MS)
+    assert (stored.holdings, node.consensus.proposed.count(ExpireOutcomes(10))) == ({}, 4)
+    again = await batch(http, [{"op": "incr", "key": "n"}] * statuses[200], "idempotency_ttl=1d", "again")
+    assert {line["status"] for line in again} == {200}
+
+
+async def test_low_memory_refuses_a_new_long_lived_key_like_other_new_data(node: Node, http: Http) -> None:
+    await count(http, "first")
+    node.service.capacity.memory_available_bytes_min = 1 << 20
+    node.service.capacity.read(Reading(memory_available=0))
+    assert (await count(http, "second")).json["code"] == "memory_low"
+    assert [(await count(http, "first")).status, (await count(http, "second", "")).status] == [200, 200]
+
+
+async def test_a_refusal_by_a_quota_does_not_last_for_days(node: Node, http: Http) -> None:
+    await http("PUT", "/v1/quotas/prefix?prefix=n", b'{"keys_max": 0}')
+    assert (await count(http, "k", "ttl=1h&idempotency_ttl=1d")).json["code"] == "over_quota"
+    assert not node.service.machine.leases.count
+    await http("DELETE", "/v1/quotas/prefix?prefix=n")
+    await reach(node, KEEP_MS)
+    assert (await count(http, "k", "ttl=1h&idempotency_ttl=1d")).json["value"] == 1
+
+
+@pytest.mark.parametrize(("op", "body"), [("incr", b""), ("append", b"1")])
+async def test_only_a_new_key_gets_the_ttl(node: Node, http: Http, op: str, body: bytes) -> None:
+    machine = node.service.machine
+    await http("PUT", "/v1/kv/permanent", b"1")
+    for key, ttl in (("permanent", "1m"), ("new", "1m"), ("new", "1h")):
+        assert (await http("POST", f"/v1/kv/{key}?op={op}&ttl={ttl}", body)).status == 200
+    assert (machine.get(b"permanent").lease, machine.leases.count) == (0, 1)
+    assert machine.leases.get(machine.get(b"new").lease).ttl_ms == 60_000
+    await http("DELETE", "/v1/kv/new")
+    assert not machine.leases.count
