@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from raftkv.client.coordination import Fence, fence
 from raftkv.client.durations import Duration
 from raftkv.client.encoding import Json, from_json, to_json
+from raftkv.client.pickles import loads_older_pickles
 from raftkv.client.responses import TransactionResult, integer_of
 from raftkv.client.transport.requests import Mixin, json_request
 from raftkv.client.writes import key_lifetime
@@ -46,19 +47,9 @@ class Delete:
     previous: bool = False
 
 
-class _WithOptionalTtl:
-    """A pickle from before 0.6.0 leaves the slot `ttl_s` empty."""
-
-    __slots__ = ()
-
-    if not TYPE_CHECKING:  # A type checker would take every attribute for valid.
-
-        def __getattr__(self, name: str) -> object:
-            return None if name == "ttl_s" else object.__getattribute__(self, name)
-
-
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
-class Append(_WithOptionalTtl):
+class Append:
     """Only a key that it creates gets `ttl_s`."""
 
     key: str
@@ -66,8 +57,9 @@ class Append(_WithOptionalTtl):
     ttl_s: Duration | None = None
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
-class Increment(_WithOptionalTtl):
+class Increment:
     """Only a key that it creates gets `ttl_s`."""
 
     key: str
