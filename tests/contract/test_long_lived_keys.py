@@ -26,8 +26,8 @@ BYTES_MAX = 20_000
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
     node = await start_node(Limits(idempotency_bytes_max=BYTES_MAX), security=Security(auth="tokens"))
-    node.consensus.keep_history(level=9)  # OLD
-    node.consensus.leadership = replace(node.consensus.leadership, level=9)  # OLD
+    node.consensus.keep_history(level=9)
+    node.consensus.leadership = replace(node.consensus.leadership, level=9)
     yield node
     await node.close()
 

@@ -26,6 +26,7 @@ from raftkv.kv.quotas import PrefixQuota, TokenQuota
 from raftkv.kv.tokens import Token
 from raftkv.kv.usage import Breakdown, Usage, leased_in
 from raftkv.model import Unsigned, key_fields
+from raftkv.rest.admin.access import token_id_of
 from raftkv.rest.schemas import quotas as schemas
 from raftkv.service.kv_service import KVService
 from raftkv.wire.responses import Response, json_response
@@ -160,25 +161,31 @@ def _prefix_of(request: Request) -> bytes:
 
 
 async def set_token_quota(request: Request) -> Response:
-    token_id = path_parameter(request, "id")
     body = await read_body(request, TokenQuotaBody, '{"leases_max": 1000, "watches_max": 1000}')
     if body == TokenQuotaBody():
         raise BadRequest("body: needs leases_max or watches_max; DELETE removes a quota")
+    token_id = await _token_in_path(request)
     held = () if body.leases_max is None else await _uncharged_leases(request, token_id)
     quota = TokenQuota(body.leases_max, body.watches_max)
     return await _change(request, SetTokenQuota(token_id, quota, held))
 
 
+async def _token_in_path(request: Request) -> str:
+    await leader_read(request)
+    request.audit_target = token_id_of(request, path_parameter(request, "id"))
+    return request.audit_target
+
+
 async def _uncharged_leases(request: Request, token_id: str) -> tuple[int, ...]:
-    noted = (await leader_read(request)).leases.noted
+    noted = request.service.machine.leases.noted
     if token_id not in noted.counts:
         return ()
     return tuple(await asyncio.to_thread(noted.copy().leases_of, token_id, HELD_LEASES_MAX))
 
 
 async def delete_token_quota(request: Request) -> Response:
-    token_id = path_parameter(request, "id")
     await no_body(request)
+    token_id = await _token_in_path(request)
     return await _change(request, SetTokenQuota(token_id, None))
 
 
