@@ -4,11 +4,15 @@ tests patch it."""
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
 from typing import Any
 
 from cluster.local import LocalCluster
 from tests.waiting import HANG_S
+
+Body = bytes | dict[str, Any] | None
 
 
 class NotServed(AssertionError):
@@ -34,24 +38,34 @@ class Caller:
     def close(self) -> None:
         self._connection.close()
 
-    def __call__(self, method: str, path: str, body: bytes | dict[str, Any] | None = None) -> Any:
+    def __call__(self, method: str, path: str, body: Body = None) -> Any:
         """Returns the response's body, which is parsed if it is JSON. Raises NotServed."""
-        try:
-            self.send(method, path, body)
-            response = self.response()
+        response = self.open(method, path, body)
+        with self._reporting(method, path):
             data = response.read()
-        except (OSError, HTTPException) as error:
-            self.close()
-            raise NotServed(f"{method} {path} at {self.node}: {error!r}") from error
-        if response.status >= 300:
-            raise NotServed(f"{method} {path} at {self.node}: {response.status} {data[:500]!r}")
         return json.loads(data) if response.headers.get_content_type() == "application/json" else data
 
-    def send(self, method: str, path: str, body: bytes | dict[str, Any] | None = None) -> None:
+    def open(self, method: str, path: str, body: Body = None) -> HTTPResponse:
+        """Returns a successful response, with its body unread. Raises NotServed."""
+        self.send(method, path, body)
+        with self._reporting(method, path):
+            response = self._connection.getresponse()
+            if response.status >= 300:
+                raise NotServed(f"{method} {path} at {self.node}: {response.status} {response.read()!r}")
+        return response
+
+    def send(self, method: str, path: str, body: Body = None) -> None:
+        """Does not wait for the response."""
         headers = self._headers
         if isinstance(body, dict):
             body, headers = json.dumps(body).encode(), {**headers, "Content-Type": "application/json"}
-        self._connection.request(method, path, body, headers)
+        with self._reporting(method, path):
+            self._connection.request(method, path, body, headers)
 
-    def response(self) -> HTTPResponse:
-        return self._connection.getresponse()
+    @contextmanager
+    def _reporting(self, method: str, path: str) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, HTTPException) as error:
+            self.close()
+            raise NotServed(f"{method} {path} at {self.node}: {error!r}") from error

@@ -17,12 +17,14 @@ from functools import cached_property
 from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any
+from urllib.parse import quote
 
 from cluster.local import LocalCluster, find_base_port
 from cluster.private_files import write_private
 from raftkv.client import SyncClient
 from raftkv.config.limits import MIB
 from tests.cluster.commands import run_text
+from tests.deployed.caller import Caller
 from tests.waiting import wait_settled
 
 # None of these is the default, so that code which assumes a default fails.
@@ -33,7 +35,7 @@ LIMITS = {
     "list_items_max": 300,
     "list_bytes_max": 6 * MIB,
     "delete_keys_max": 2000,
-    "transaction_operations_max": 100,
+    "transaction_operations_max": 110,
     "batch_in_flight_max": 100,
     "connections_max": 1000,
     "timeout_seconds": 15,
@@ -78,13 +80,21 @@ class DeployedCluster(LocalCluster):
 
     def command(self, name: str) -> list[str]:
         words = super().command(name)
-        for setting, value in (self.settings | self.node_settings[name]).items():
+        for setting, value in self.settings_of(name).items():
             flag = "--" + setting.replace("_", "-")
             words.append(flag if value is True else f"{flag}={value}")
         return words
 
+    def settings_of(self, name: str) -> dict[str, Any]:
+        return self.settings | self.node_settings[name]
+
     def running(self) -> list[str]:
         return list(filter(self.alive, self.names))
+
+    def memory_bytes(self, name: str, *, peak: bool = False) -> int:
+        """Returns the resident memory of a node's process. It needs Linux."""
+        status = Path(f"/proc/{self.pid(name)}/status").read_text().split()
+        return int(status[status.index("VmHWM:" if peak else "VmRSS:") + 1]) * 1024
 
     def add_team(self, name: str, *prefixes: str, roles: Sequence[str] = ("read", "write")) -> Team:
         """Follows docs/teams.md: a role, a token, and quotas. The default prefix is `NAME/`."""
@@ -97,6 +107,16 @@ class DeployedCluster(LocalCluster):
             for prefix in prefixes:
                 admin.set_prefix_quota(prefix, **PREFIX_QUOTA)
         return Team(name, prefixes, grants, created["token"], created["id"])
+
+    def remove_team(self, team: Team) -> None:
+        """Also deletes its keys. This does without the Python client, which a test may have patched."""
+        with Caller(self, self.running()[0], self.token) as admin:
+            admin("DELETE", f"/v1/tokens/{team.token_id}")
+            admin("DELETE", f"/v1/roles/{team.name}")
+            for prefix in map(quote, team.prefixes):
+                admin("DELETE", f"/v1/quotas/prefix?prefix={prefix}")
+                while admin("DELETE", f"/v1/kv?prefix={prefix}")["more"]:
+                    pass
 
     @cached_property
     def neighbour(self) -> Team:

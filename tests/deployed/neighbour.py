@@ -12,20 +12,22 @@ from threading import Event
 from tests.deployed.caller import Caller, NotServed
 from tests.deployed.cluster import DeployedCluster, Team
 
-PAUSE_S = 0.05  # between two requests. It only saves CPU time.
+PAUSE_S = 0.1  # between two requests. It only saves CPU time.
 
 
 @contextmanager
 def busy_neighbour(
-    cluster: DeployedCluster, *, under_faults: bool = False, pause_s: float = PAUSE_S
+    cluster: DeployedCluster, *, under_faults: bool = False, writes: bool = True, pause_s: float = PAUSE_S
 ) -> Iterator[None]:
     """During the block, another team writes, reads and lists at each node in turn. The block raises
     NotServed at its end if one of those requests failed, unless it runs `under_faults`."""
-    requests = [
-        ("PUT", "/v1/kv/neighbour/state", b"at work"),
-        ("GET", "/v1/kv/neighbour/state"),
-        ("GET", "/v1/kv?prefix=neighbour/"),
-    ]
+    requests = [("GET", "/v1/kv?prefix=neighbour/")]
+    if writes:
+        requests = [
+            ("PUT", "/v1/kv/neighbour/state", b"at work"),
+            ("GET", "/v1/kv/neighbour/state"),
+            *requests,
+        ]
     with ExitStack() as stack:
         token = cluster.neighbour.token
         callers = [stack.enter_context(Caller(cluster, node, token)) for node in cluster.running()]
