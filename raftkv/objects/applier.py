@@ -18,7 +18,7 @@ import threading
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from raftkv.objects.calls import LoggedCall, decode_call, fits
+from raftkv.objects.calls import LoggedCall, decode_call, fits, method_called_by
 from raftkv.objects.hooks import Origins
 from raftkv.objects.log import ReplicaError, Rule
 from raftkv.objects.pysyncobj_adapter import (
@@ -31,6 +31,7 @@ from raftkv.objects.pysyncobj_adapter import (
 )
 from raftkv.objects.results import is_program_exit
 from raftkv.objects.state.codec import Codec
+from raftkv.objects.state.fingerprints import fingerprint
 
 log = logging.getLogger("raftkv.objects")
 
@@ -83,6 +84,7 @@ class Applier:
         self._codec = codec
         self._applying: Applying | None = None
         self._warned: set[tuple[str, type]] = set()  # about these exceptions of these replayed methods
+        self._warned_of_drops: set[str] = set()
 
     def current(self) -> Applying | None:
         """Returns the call from the log that this thread is running, if any."""
@@ -122,6 +124,20 @@ class Applier:
             result.close()
             return CallOutcome(error=TypeError(f"{call.label} returned a coroutine, which no replica runs"))
         return CallOutcome(result, error)
+
+    def note_match(self, own: bytes, logged: bytes) -> None:
+        """Warns, once for each method, if the call that stands for a hook's own has other arguments."""
+        if own == logged or (method := method_called_by(own)) in self._warned_of_drops:
+            return
+        # Equal arguments may have different encodings, as sets do.
+        calls = (decode_call(self._codec, encoded) for encoded in (own, logged))
+        if len({fingerprint((call.args, call.kwargs)) for call in calls}) > 1:
+            self._warned_of_drops.add(method)
+            advice = (
+                "a hook's call was matched by its order with another process's, although their arguments "
+                'differ. If both must take effect, declare the hook with match="arguments"'
+            )
+            log.warning("hook_call_dropped method=%s advice=%s", method, advice)
 
     def nested_method(self, applying: Applying, name: str, versions: Versions) -> ReplicatedMethod:
         """Returns the version of a method that the writer of the current call would have run."""

@@ -59,6 +59,7 @@ class Consumers:
         self._guesser = HookGuesser((*kinds, *codec.types), self._applier, hook_rule or HookRule("", None))
         self.version = self._applier.version.chosen
         self.apply = self._applier.apply
+        self.note_match = self._applier.note_match
         self.checkpoints = Checkpoints(self._attributes, codec)
         for consumer in self._consumers.values():
             consumer._syncObj = NOT_STARTED

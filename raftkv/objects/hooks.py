@@ -19,7 +19,7 @@ import inspect
 import threading
 from collections.abc import Callable
 from functools import wraps
-from typing import Final, NamedTuple, ParamSpec, TypeVar
+from typing import Final, Literal, NamedTuple, ParamSpec, TypeVar
 
 from raftkv.objects.state.fingerprints import fingerprint
 
@@ -27,7 +27,9 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def hook(name: str, *, each_process: bool = False) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def hook(
+    name: str, *, each_process: bool = False, match: Literal["order", "arguments"] = "order"
+) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Declares a function as a hook, for a `Replica` with `hooks="declared"`.
 
         @hook("welcome")
@@ -35,29 +37,43 @@ def hook(name: str, *, each_process: bool = False) -> Callable[[Callable[P, T]],
             mail.put(f"Welcome, {guest}")
 
     If a replicated method runs the function, its replicated calls go through the log and return futures. They
-    take effect once, however many processes have a hook with this `name`, and even if their code or their
-    arguments differ. With `each_process`, the calls of every process take effect.
+    take effect once, however many processes have a hook with this `name`, and even if its code differs.
+    `match` says which calls of two processes to one method are the same:
+
+        "order"        the first of each, the second of each, and so on, even if their arguments differ
+        "arguments"    those with equal arguments that the hook makes through the same functions
+
+    With `each_process`, no calls are the same, so those of every process take effect.
 
     Anywhere else, the function runs as if it had no decorator.
     """
     if not isinstance(name, str) or not name:
         raise TypeError(f'a hook needs a name, as in @hook("welcome"), not {name!r}')
-    declared = DeclaredHook(name, each_process)
+    if match not in ("order", "arguments"):
+        raise ValueError(f'match must be "order" or "arguments", not {match!r}')
+    declared = DeclaredHook(name, each_process, by_arguments=match == "arguments" and not each_process)
 
     def declare(function: Callable[P, T]) -> Callable[P, T]:
         _check_runs_at_once(name, function)
 
         @wraps(function)
         def run(*args: P.args, **kwargs: P.kwargs) -> T:
-            outer, _running.hook = _running.hook, declared
-            try:
-                return function(*args, **kwargs)
-            finally:
-                _running.hook = outer
+            outer = _running.hook
+            if declared.by_arguments and outer is not None and outer.by_arguments:
+                return function(*args, **kwargs)  # Two hooks stay distinct if both call this one.
+            return run_as(declared, function, *args, **kwargs)
 
         return run
 
     return declare
+
+
+def run_as(declared: DeclaredHook, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    outer, _running.hook = _running.hook, declared
+    try:
+        return function(*args, **kwargs)
+    finally:
+        _running.hook = outer
 
 
 def _check_runs_at_once(name: str, function: Callable[..., object]) -> None:
@@ -74,6 +90,7 @@ def _check_runs_at_once(name: str, function: Callable[..., object]) -> None:
 class DeclaredHook(NamedTuple):
     name: str
     each_process: bool
+    by_arguments: bool
 
 
 class _Running(threading.local):
@@ -86,7 +103,7 @@ _running: Final = _Running()
 
 
 def running_hook() -> DeclaredHook | None:
-    """Returns the innermost declared hook that this thread is running, if any."""
+    """Returns the declared hook that this thread is running, if any."""
     return _running.hook
 
 
@@ -98,7 +115,8 @@ class Origins:
 
         the cause        the entry, and the call in it, that ran the hook
         the hook         its name, and with `each_process` also the process
-        the call         its object and method; for a guessed hook, which has no name, also its arguments
+        the call         its object and method; with `match="arguments"`, and for a guessed hook, also its
+                         arguments and the functions that led to it
         the repetition   how many such calls the process has made before
     """
 

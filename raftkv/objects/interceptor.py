@@ -26,7 +26,7 @@ from raftkv.objects.calls import Call, Callback, encode_call
 from raftkv.objects.hooks import DeclaredHook, running_hook
 from raftkv.objects.log import Rule
 from raftkv.objects.older.definitions import GuessedHook
-from raftkv.objects.older.nesting import HookGuesser
+from raftkv.objects.older.nesting import HookGuesser, functions_below_declared_hook
 from raftkv.objects.pysyncobj_adapter import (
     Consumer,
     ReplicatedMethod,
@@ -168,11 +168,14 @@ class Interceptor:
         assert applying.origins is not None
         # This leaves out the method's version, which each process chooses for itself.
         target = (request.name, request.method.origName)
-        if isinstance(hook, DeclaredHook):
-            return applying.origins.next_for(
-                (hook.name, self._process if hook.each_process else None), target
-            )
-        identity = self._process if hook.each_process else hook.identity()
+        identity: object
+        if isinstance(hook, GuessedHook):
+            identity = self._process if hook.each_process else hook.identity()
+        elif hook.by_arguments:
+            identity = (hook.name, functions_below_declared_hook())
+        else:
+            identity = (hook.name, self._process if hook.each_process else None)
+            return applying.origins.next_for(identity, target)
         return applying.origins.next_for(identity, (*target, request.args, request.kwargs))
 
     def _prepare(self, request: _Request) -> tuple[bytes, Call]:

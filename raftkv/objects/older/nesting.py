@@ -61,15 +61,17 @@ class HookGuesser:
         if is_hook:  # The override is itself the hook, so its caller's frame identifies the call.
             return self._guessed(_place_of(caller)._replace(name=method), [caller], method, applying)
         if hooks.running_hook() is not None:
-            self._hook_rule.warn_of_guess(_place_of(caller), Rule.NESTED, is_declared=True)
+            self._hook_rule.warn_of_guess(_place_of(caller), Rule.NESTED, hooks.running_hook())
         return None
 
     def _guessed(self, place: Place, frames: list[FrameType], method: str, applying: Applying) -> GuessedHook:
         rule = applying.rule
         if rule is Rule.GUESSED:
             rule = self._hook_rule.release.rule_for_hook(applying.encoded, method)
-        self._hook_rule.warn_of_guess(place, rule, is_declared=hooks.running_hook() is not None)
-        return GuessedHook(frames, each_process=rule is Rule.GUESSED_EACH)
+        guessed = GuessedHook(frames, each_process=rule is Rule.GUESSED_EACH)
+        place = place._replace(digest=guessed.identity()[0].removeprefix("#"))
+        self._hook_rule.warn_of_guess(place, rule, hooks.running_hook())
+        return guessed
 
     def _is_inside(self) -> bool:
         """Whether a method is looked up during a replicated call, or by the code of the objects' classes.
@@ -81,6 +83,15 @@ class HookGuesser:
     def _is_in_class(self, frame: FrameType) -> bool:
         """Returns whether the frame runs code of a replicated or registered class."""
         return frame.f_code in self._wrappers or not self._classes.isdisjoint(_scopes_of(frame))
+
+
+def functions_below_declared_hook() -> list[str]:
+    """Identifies the functions through which the running hook makes a call, as for a guessed one.
+
+    The function that a warning names may be a wrapper that several listeners share. By its name alone, their
+    equal calls would count as one, and following the warning would change the program's results.
+    """
+    return GuessedHook(_application_frames(hooks.run_as.__code__)).identity()[1:]
 
 
 class _Method:

@@ -19,6 +19,7 @@ from typing import Final, Literal, NamedTuple
 
 from raftkv.client.compat import Compat
 from raftkv.objects.calls import method_called_by
+from raftkv.objects.hooks import DeclaredHook
 from raftkv.objects.log import QUIET_CHECKPOINT, Entry, Rule
 
 log = logging.getLogger("raftkv.objects")
@@ -51,6 +52,7 @@ class Place(NamedTuple):
     name: str
     file: str
     line: int
+    digest: str = ""  # of its definition; it tells apart the functions of one name, such as lambdas
 
 
 class HookRule:
@@ -108,7 +110,7 @@ class HookRule:
             )
             log.warning("call_deferred prefix=%r advice=%s", self._prefix, advice)
 
-    def warn_of_guess(self, place: Place, rule: Rule, *, is_declared: bool) -> None:
+    def warn_of_guess(self, place: Place, rule: Rule, declared: DeclaredHook | None) -> None:
         """Warns once of a function that was guessed to be a hook, or not to be one although it is declared.
 
         This runs inside a replicated method, which an error would cut short in this process only. So if a
@@ -119,14 +121,7 @@ class HookRule:
         guess = f"is a hook: {_GUESSES[rule]}" if rule in _GUESSES else "is part of a replicated method"
         text = f"raftkv guesses that {place.name} {guess}. "
         text += f'Add hooks="declared" to the Replica for {self._prefix!r}'
-        if is_declared:
-            text += ", without which @hook has no effect"
-        else:
-            option = ", each_process=True" if rule is Rule.GUESSED_EACH else ""
-            text += (
-                ", and it runs as part of the method. If it really is a hook, which some processes may lack, "
-                f'first deploy it with the decorator @raftkv.objects.hook("{place.name}"{option})'
-            )
+        text += _advice(place, rule, declared)
         try:
             warnings.warn_explicit(text, HookWarning, place.file, place.line)
         except HookWarning as warning:
@@ -143,6 +138,26 @@ class HookRule:
         is_first = subject not in self._warned
         self._warned.add(subject)
         return is_first
+
+
+def _advice(place: Place, rule: Rule, declared: DeclaredHook | None) -> str:
+    """Ends a warning with the declaration under which the function keeps the results of this guess."""
+    counts_each = rule is Rule.GUESSED_EACH
+    option = "each_process=True" if counts_each else 'match="arguments"'
+    if declared is None:
+        name = place.name if counts_each else f"{place.digest[:6]}/{place.name}"
+        arguments = f'"{name}", {option}' if counts_each else f'{option}, name="{name}"'
+        return (
+            ". To keep these results, first deploy it with the decorator "
+            f"@raftkv.objects.hook({arguments}). If a method also calls it by name, apply that only where "
+            "you register it. Without the decorator it will run as part of the method, which is right only "
+            "for a handler that every process has"
+        )
+    text = ", without which @hook has no effect"
+    if rule is Rule.NESTED:
+        return f"{text}. To keep these results, first let the method call it without the decorator"
+    is_alike = declared.each_process if counts_each else declared.by_arguments
+    return text if is_alike else f"{text}. To keep these results, first make {option} its only option"
 
 
 class Release:

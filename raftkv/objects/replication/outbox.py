@@ -61,7 +61,7 @@ class Outbox:
         self._wake_appender = wake_appender
         self._queue: deque[Outgoing] = deque()
         # The hooks' calls in the queue and the batch, by origin. One that is missing here must not be sent.
-        self._unapplied: dict[str, Call] = {}
+        self._unapplied: dict[str, Outgoing] = {}
         self._results: deque[tuple[Call, Applied]] = deque()  # the first one waits for the call of a hook
         self._why_closed: str | None = None  # None until `close`
         # No call may be queued after the queue has been failed. gevent does not replace this kind of lock.
@@ -78,7 +78,7 @@ class Outbox:
             if self._why_closed is None and queued < self._queued_max:
                 self._queue.append(outgoing)
                 if outgoing.origin is not None:
-                    self._unapplied[outgoing.origin] = outgoing.call
+                    self._unapplied[outgoing.origin] = outgoing
                 if len(self._queue) <= 1:  # otherwise the appending task has been woken already
                     self._wake_appender()
                 return
@@ -111,11 +111,16 @@ class Outbox:
     def call_at(self, entry: Entry, number: int) -> Call | None:
         """Returns this process's future for call `number` of the entry, if it has one."""
         if number in entry.origins:
-            return self._unapplied.get(entry.origins[number])
+            own = self.call_with(entry.origins[number])
+            return None if own is None else own.call
         if not self.is_own(entry):
             return None
         # The batch is empty if its calls were failed before their entry arrived.
         return self._batch.calls[number].call if self._batch.calls else None
+
+    def call_with(self, origin: str) -> Outgoing | None:
+        """Returns this process's unapplied call with that origin."""
+        return self._unapplied.get(origin)
 
     def call_applied(self, call: Call, origin: str | None, applied: Applied) -> None:
         if origin is not None:
@@ -159,12 +164,12 @@ class Outbox:
         calls, self._unapplied = self._unapplied.values(), {}
         self._batch.calls = list(filter(self._must_send, self._batch.calls))
         self._deliver_results()
-        for call in calls:
-            call.fail(CallFailed(UNKNOWN_OUTCOME, detail))
+        for outgoing in calls:
+            outgoing.call.fail(CallFailed(UNKNOWN_OUTCOME, detail))
 
     def _must_send(self, outgoing: Outgoing) -> bool:
         """Returns whether the call must still be sent, since no other process's call has stood for it."""
-        return outgoing.origin is None or self._unapplied.get(outgoing.origin) is outgoing.call
+        return outgoing.origin is None or self._unapplied.get(outgoing.origin) is outgoing
 
     def _deliver_results(self) -> None:
         """Completes the applied calls in order, up to the first whose hooks have unapplied calls."""

@@ -166,6 +166,8 @@ class Player:
             )
             if origins.given:
                 self._hook_rule.note_call_of_hook(rule)
+            if number in entry.origins and (own := self._outbox.call_with(entry.origins[number])):
+                self._consumers.note_match(own.encoded, encoded)
             if (call := self._outbox.call_at(entry, number)) is not None:
                 result = self._consumers.copy_of(result) if self._copies_results else result
                 applied = Applied(result, error, origins.given)
