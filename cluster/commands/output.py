@@ -10,14 +10,17 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import secrets
+import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import click
 import msgspec
 
+from cluster.private_files import create_private
 from raftkv.client.compat import Compat
 from raftkv.client.encoding import fields_of_value, key_bytes
 from raftkv.client.responses import Item
@@ -140,19 +143,43 @@ def size(value: float) -> str:
 def writing_to(path: Path | None) -> Iterator[Callable[[bytes], object]]:
     """Yields a function that writes to the file, or to stdout if `path` is None or `-`.
 
-    A file is written as PATH.partial, and renamed if the block succeeds. Otherwise PATH stays as it was.
+    A regular file changes only if the block succeeds. A symbolic link is followed. A pipe or a device gets
+    the bytes as they come.
     """
     if path is None or path == STDOUT:
         yield _write_escaped if sys.stdout.isatty() else sys.stdout.buffer.write
         sys.stdout.buffer.flush()
         return
-    partial = path.with_name(path.name + ".partial")
-    try:
-        file = partial.open("wb")
-    except OSError as error:
-        raise click.ClickException(f"--file {path}: {error.strerror}") from error
-    try:
+    with contextlib.ExitStack() as stack:
+        try:
+            file = stack.enter_context(_open_output(path))
+        except OSError as error:
+            raise click.ClickException(f"--file {path}: {error.strerror}") from error
         yield file.write
+
+
+def _open_output(path: Path) -> contextlib.AbstractContextManager[BinaryIO]:
+    try:
+        old = path.stat()
+    except FileNotFoundError:
+        return _replacing(path.resolve(), old=None)
+    # These name a file that is already open. Whoever has opened it would not see a replacement.
+    is_descriptor = os.path.abspath(path).startswith(("/dev/std", "/dev/fd/", "/proc/self/fd/"))
+    if is_descriptor or not stat.S_ISREG(old.st_mode):
+        return path.open("ab")
+    return _replacing(path.resolve(), old)
+
+
+@contextlib.contextmanager
+def _replacing(path: Path, old: os.stat_result | None) -> Iterator[BinaryIO]:
+    """Yields a new file that becomes `path` if the block succeeds. It gets the permissions of the old one,
+    which may hold secrets."""
+    partial = path.with_name(f"{path.name}.{secrets.token_hex(4)}.partial")
+    file = partial.open("xb") if old is None else create_private(partial)
+    try:
+        if old is not None:
+            _copy_permissions(old, file.fileno())
+        yield file
         file.flush()
         os.fsync(file.fileno())
         file.close()
@@ -161,6 +188,14 @@ def writing_to(path: Path | None) -> Iterator[Callable[[bytes], object]]:
         with contextlib.suppress(OSError):  # Closing flushes, which fails again on a full disk.
             file.close()
         partial.unlink(missing_ok=True)
+
+
+def _copy_permissions(old: os.stat_result, descriptor: int) -> None:
+    """Only root may give a file away, and some file systems have neither owners nor modes."""
+    with contextlib.suppress(OSError):
+        os.fchown(descriptor, old.st_uid if os.geteuid() == 0 else -1, old.st_gid)
+    with contextlib.suppress(OSError):
+        os.fchmod(descriptor, old.st_mode & 0o777)
 
 
 def _write_escaped(data: bytes) -> None:

@@ -133,7 +133,7 @@ def _load_requiring(name: str) -> Contexts:
 
 def _save(contexts: Contexts) -> None:
     """Replaces the file atomically. It is private because it names token files."""
-    path = contexts_file(os.environ)
+    path = contexts_file(os.environ).resolve()  # It may be a link into a repository of dotfiles.
     partial = path.with_name(f"{path.name}.{os.getpid()}")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
