@@ -16,6 +16,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
+from textwrap import shorten
 
 from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, decode_base64, put
 from cluster.formats.streams import DOCUMENT_BYTES_MAX
@@ -47,22 +48,39 @@ class Header:
 
 def find_header(text: str) -> Header | None:
     """Returns the first line that, split at some delimiter, names both a key and a value column."""
+    return next((row for row in _possible_headers(text) if row.key_column and "value" in row.columns), None)
+
+
+def _possible_headers(text: str) -> Iterator[Header]:
+    """Yields each of the first lines, split at each delimiter. Its `key_column` may be empty."""
     for number, line in enumerate(islice(io.StringIO(text, newline=""), HEADER_LINES_MAX), 1):
         for delimiter in ",;\t|":
             cells = line.split(delimiter)
             columns = [re.sub("[ -]", "_", cell.strip().strip('"').strip().lower()) for cell in cells]
-            key_column = next((name for name in _KEY_COLUMNS if name in columns), None)
-            if key_column and "value" in columns:
-                return Header(number, delimiter, columns, key_column, f"{delimiter} " in line)
-    return None
+            key_column = next((name for name in _KEY_COLUMNS if name in columns), "")
+            yield Header(number, delimiter, columns, key_column, f"{delimiter} " in line)
+
+
+def _explain_missing_columns(text: str) -> str:
+    """Describes the first row with several cells, since a title has only one."""
+    row = next((row for row in _possible_headers(text) if sum(map(bool, row.columns)) > 1), None)
+    if row is None:
+        return 'the CSV file needs two columns, below a header row such as "key,value"'
+    names = [name for name in row.columns if name]
+    if not all(any(map(str.isalpha, name)) for name in names):
+        return 'the CSV file has no header row; add one that names the columns, such as "key,value"'
+    found = {'"key"': row.key_column, '"value"': "value" in names}
+    missing = " or ".join(name for name, is_found in found.items() if not is_found)
+    return (
+        f"the CSV file has no column named {missing}: line {row.line} has {shorten(', '.join(names), 100)}; "
+        "rename the columns to import, or add a row with their names above that line"
+    )
 
 
 def read(text: str, warn: Warn) -> Iterator[Record]:
     header = find_header(text)
     if header is None:
-        raise FormatError(
-            'the CSV file has no header row; add one that names the columns, such as "key,value"'
-        )
+        raise FormatError(_explain_missing_columns(text))
     named = [name for name in header.columns if name]
     used = [name for name in named if name in (header.key_column, *_EXPORT_HEADER)]
     if len(set(used)) < len(used):

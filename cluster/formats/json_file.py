@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 
 from cluster.formats import ndjson, other_stores
 from cluster.formats.nested import flatten, nest
-from cluster.formats.records import Entry, FormatError, Record, Warn, decode_base64
+from cluster.formats.records import Doubt, Entry, FormatError, Record, Warn, decode_base64
 from cluster.formats.value_types import BINARY, Tree, Unquoted, compact_json
 from raftkv.system.text_files import strip_json_comments
 
@@ -45,6 +45,13 @@ def read(text: str, warn: Warn, requested: str | None = None) -> Iterator[Record
     items: list[Tree] = []
     for document in documents:
         items += document if isinstance(document, list) else [document]
+    if requested is None and other_stores.may_be_consul_records(items):
+        warn(
+            Doubt(
+                "all values look like base64, as in a file for Consul; pass --format consul to decode them, "
+                "or --format json to store them as they are. The default is json"
+            )
+        )
     return read_records(items, store, warn)
 
 

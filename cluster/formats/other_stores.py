@@ -7,9 +7,10 @@ etcdctl get -w json      {"header": {…}, "kvs": [{"key": BASE64, "value": BASE
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
-from cluster.formats.records import FormatError, Record, decode_base64, put
+from cluster.formats.records import FormatError, Record, as_text, decode_base64, put
 from raftkv.client.encoding import key_text
 
 _ETCD_RECORD = {"key", "value", "create_revision", "mod_revision", "version", "lease"}
@@ -17,6 +18,29 @@ _ETCD_RECORD = {"key", "value", "create_revision", "mod_revision", "version", "l
 
 def is_consul_record(document: dict[str, Any]) -> bool:
     return document.keys() >= {"key", "flags"} or document.keys() >= {"Key", "Flags"}
+
+
+def may_be_consul_records(items: Sequence[object]) -> bool:
+    """Whether a list that would be read as raftkv's records may be Consul's, whose flags are optional.
+
+    Words such as "true" and "8080" are valid base64 too, so some value must be padded or decode to text.
+    """
+    has_evidence = False
+    for number, item in enumerate(items):
+        if not isinstance(item, dict) or (number == 0 and is_consul_record(item)):
+            return False
+        fields = {name.lower(): value for name, value in item.items()}
+        if not fields.keys() <= {"key", "value", "flags", "namespace", "partition"}:
+            return False
+        encoded = fields.get("value") or ""
+        try:
+            text = as_text(decode_base64(encoded, "a value"))
+        except FormatError:
+            return False
+        # By chance, the three bytes of a short word are often UTF-8, but seldom ASCII.
+        is_text = bool(text and "".join(text.split()).isprintable() and (text.isascii() or len(encoded) > 4))
+        has_evidence |= is_text or encoded.endswith("=")
+    return has_evidence
 
 
 def consul_record(document: dict[str, Any], location: str) -> Record:

@@ -161,6 +161,27 @@ def test_surprising_input_causes_a_warning(name, text, warning):
     assert warning in warnings[0]
 
 
+@pytest.mark.parametrize(
+    ("values", "is_doubtful"),
+    [
+        (["ZGIuZXhhbXBsZS5vcmc=", ""], True),
+        (["ODAw"], True),
+        (["/w=="], True),
+        (["true", "8080", "prod", "postgres", ""], False),
+        (["c2VjcmV0", "plain text!"], False),
+    ],
+)
+def test_a_consul_file_without_flags_is_not_taken_for_text_in_silence(values, is_doubtful):
+    stored = {f"key{number}": value for number, value in enumerate(values)}
+    text, warnings = json.dumps([{"key": key, "value": value} for key, value in stored.items()]), []
+    for requested in (None, "json"):
+        records = json_file.read(text, warnings.append, requested)
+        assert {record.key: record.operation["value"] for record in records} == stored
+    assert [isinstance(each, Doubt) and "--format consul" in each for each in warnings] == [
+        True
+    ] * is_doubtful
+
+
 BILLION_LAUGHS = "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for n in range(12))
 
 
@@ -199,6 +220,9 @@ BILLION_LAUGHS = "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]
         ("a.env", "A=1\n\nB", "line 3 is not a .env assignment"),
         ("a.env", "A='cut", "line 1 is not a .env assignment"),
         ("a.csv", "a,1\nb,2", "no header row"),
+        ("a.csv", "Settings;\nId;Content\na;1", 'no column named "key" or "value": line 2 has id, content'),
+        ("a.csv", "name,price\na,1", 'no column named "value": line 1 has name, price'),
+        ("a.csv", "key\na", "needs two columns"),
         ("a.csv", "key,value\na,1,5", "line 2 has more cells"),
         ("a.csv", "key,value\na,1\nb", "line 3 has fewer cells"),
         ("a.csv", 'key,value\na,"cut', "line 2 is not CSV"),
