@@ -121,3 +121,12 @@ def test_a_lock_directly_above_the_def_lasts_for_a_context_managers_block(blocki
 
 def test_a_function_may_return_a_generator_of_its_results(blocking) -> None:
     assert list(blocking.lock("jobs")(lambda: (number for number in (1, 2)))()) == [1, 2]
+
+
+async def test_a_plain_function_may_return_a_coroutine_after_its_work(blocking, caplog) -> None:
+    @blocking.lock("jobs")
+    def work():
+        return asyncio.sleep(0, is_held(blocking))
+
+    assert (await work(), await work(), is_held(blocking)) == (True, True, False)
+    assert caplog.text.count("awaited_outside_block") == 1
