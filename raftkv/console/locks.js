@@ -44,7 +44,7 @@ class LocksView extends Part {
     if (this.refreshing) return;
     this.refreshing = true;
     try {
-      const { leases, next_cursor: more } = await read('/v1/leases', { limit: this.limit }, signal);
+      const { leases, more } = await this.readLeases(signal);
       const detailed = (await Promise.all(leases.map((lease) => this.withKeys(lease, signal)))).filter(Boolean);
       this.known = new Map(detailed.map((lease) => [lease.id, lease]));
       const names = [...new Set(detailed.flatMap(locksOf))].filter(fitsPath).sort();
@@ -66,6 +66,17 @@ class LocksView extends Part {
       this.note.textContent = signal.aborted ? '' : `This list can't be read now: ${problem.message}`;
     }
     this.refreshing = false;
+  }
+
+  async readLeases(signal) {
+    const leases = [];
+    let cursor = null;
+    do {
+      const page = await read('/v1/leases', { limit: this.limit - leases.length, cursor }, signal);
+      leases.push(...page.leases);
+      cursor = page.next_cursor;
+    } while (cursor && leases.length < this.limit);
+    return { leases, more: Boolean(cursor) };
   }
 
   /** Adds the keys to a lease. Returns null if it has ended since it was listed. */
