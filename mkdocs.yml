@@ -50,6 +50,7 @@ nav:
       - coordination.md
       - recipes.md
       - client.md
+      - client-reference.md
       - embedded.md
       - objects.md
       - objects-reference.md

@@ -4,8 +4,6 @@
         client.put("hello", "world")
         print(client.get("hello").value)  # b'world'
 
-Over TLS: `SyncClient("https://10.0.0.1:8400", tls=tls_context(Path("ca.pem")))`.
-
 **The problem.** A request can fail after the node has applied it. A retry could apply it twice, and giving up
 could lose it. So writes normally have idempotency keys, and the client retries only when that is safe. An
 error's `outcome` says whether the write may have been applied.

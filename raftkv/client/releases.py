@@ -32,6 +32,9 @@ _FEATURES: Final = (
     _Feature("a key's history", "0.5.0", _parameter("before")),
     _Feature("a report of usage", "0.5.0", _route("/v1/usage")),
     _Feature("a quota", "0.5.0", _route("/v1/quotas")),
+    _Feature("a lifetime for an idempotency key", "0.6.0", _parameter("idempotency_ttl")),
+    _Feature("a TTL for incr or append", "0.6.0", "query parameter ttl: op=(incr|append) "),
+    _Feature("the list of locks", "0.6.0", _route("/v1/locks'")),
 )
 
 

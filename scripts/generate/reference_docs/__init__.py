@@ -1,4 +1,4 @@
-"""Generates the reference pages: the command line, the HTTP API, the settings, the limits and monitoring.
+"""Generates the reference pages: the command line, the HTTP API, the client, settings, limits, monitoring.
 
 The pages are committed, so that they can be read without building anything. `scripts/docs write` writes them,
 and a test checks that they are current.
@@ -26,6 +26,7 @@ from raftkv.config.settings import SETTING_BY_NAME, SETTINGS
 from raftkv.rest.openapi import document
 from raftkv.rest.openapi.errors import STATUS_BY_CODE
 from raftkv.wire.responses import JSON, NDJSON
+from scripts.generate.reference_docs.client import client_reference
 from scripts.generate.reference_docs.limits import limits
 from scripts.generate.reference_docs.metrics import PROCESS_METRICS, metrics
 from scripts.generate.reference_docs.status import Field, fields
@@ -42,6 +43,7 @@ def pages() -> dict[str, str]:
     return {
         "api.md": api_page(),
         "cli.md": _below_mark("cli.md", _command_line()),
+        "client-reference.md": _below_mark("client-reference.md", client_reference()),
         "configuration.md": _below_mark("configuration.md", _settings()),
         "limits.md": _below_mark("limits.md", [_table(("limit", "default", "flag", "range"), limits())]),
         "monitoring-reference.md": _below_mark("monitoring-reference.md", [*_status(), *_metrics()]),

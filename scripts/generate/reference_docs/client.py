@@ -1,0 +1,102 @@
+"""The reference of the Python client, from its signatures and docstrings."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import re
+import textwrap
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from raftkv import client
+from raftkv.client import Client, SyncClient
+from raftkv.client.synchronous import SyncMirror, SyncQueue
+
+WIDTH = 88
+_BLOCKING: dict[type, type] = {Client: SyncClient, client.Queue: SyncQueue, client.Mirror: SyncMirror}
+_PLAIN = (str, bytes, int, float, tuple, type(None))
+
+
+def client_reference() -> Iterator[str]:
+    """Yields the paragraphs that describe everything in `raftkv.client.__all__`."""
+    exported = {name: getattr(client, name) for name in client.__all__}
+    classes = [
+        each for each in exported.values() if inspect.isclass(each) and each not in (Client, SyncClient)
+    ]
+    yield "## Client and SyncClient"
+    yield _signature("SyncClient", Client)
+    yield from _paragraphs(Client.__init__)
+    yield from _members(Client, heading="### `{}`")
+
+    yield "## Results, operations and objects"
+    for kind in classes:
+        if not issubclass(kind, Exception):
+            yield f"### `{kind.__name__}`"
+            if dataclasses.is_dataclass(kind):
+                yield _signature(kind.__name__, kind)
+            yield from _paragraphs(kind)
+            yield from _members(kind, heading=f"#### `{kind.__name__}.{{}}`")
+
+    yield "## Errors"
+    for kind in classes:
+        if issubclass(kind, Exception):
+            yield f"### `{kind.__name__}({', '.join(base.__name__ for base in kind.__bases__)})`"
+            yield from _paragraphs(kind)
+
+    yield "## Functions and constants"
+    for name, value in exported.items():
+        if inspect.isfunction(value):
+            yield from (f"### `{name}`", _signature(name, value), *_paragraphs(value))
+        elif not inspect.isclass(value):
+            yield from (f"### `{name}`", f"`{value!r}`")
+
+
+def _members(kind: type, *, heading: str) -> Iterator[str]:
+    """Describes the blocking form of each member, if the class has one."""
+    for name, member in vars(_BLOCKING.get(kind, kind)).items():
+        if name.startswith("_"):
+            continue
+        if inspect.isfunction(member):
+            yield from (heading.format(name), _signature(name, member), *_paragraphs(member))
+        elif isinstance(member, property):
+            yield heading.format(name)
+            yield f"A property of type `{member.fget.__annotations__['return']}`."
+            yield from _paragraphs(getattr(kind, name))
+
+
+def _signature(name: str, function: Callable[..., Any]) -> str:
+    signature, words = inspect.signature(function), []
+    for each in signature.parameters.values():
+        if each.kind is each.KEYWORD_ONLY and "*" not in words:
+            words.append("*")
+        if each.name != "self":
+            default = repr(each.default) if type(each.default) in _PLAIN else "..."
+            words.append(
+                f"{each.name}: {each.annotation}" + ("" if each.default is each.empty else f" = {default}")
+            )
+    # Lines break only between parameters, so the spaces inside one are hidden from `textwrap`.
+    returned = "" if inspect.isclass(function) else f" -> {signature.return_annotation}"
+    prefix = "async " if inspect.iscoroutinefunction(function) else ""
+    text = f"{prefix}{name}(" + ",\n".join(words) + f"){returned}"
+    lines = textwrap.fill(
+        text.replace(" ", "\0"),
+        WIDTH,
+        subsequent_indent="    ",
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+    return "```py\n" + lines.replace("\0", " ") + "\n```"
+
+
+def _paragraphs(documented: object) -> Iterator[str]:
+    text = inspect.cleandoc(documented.__doc__ or "")
+    if re.match(r"\w+\(", text):  # `dataclass` uses the signature if a class has no docstring.
+        return
+    for paragraph in filter(None, text.split("\n\n")):
+        if paragraph.startswith(">>>"):
+            yield f"```pycon\n{paragraph}\n```"
+        elif paragraph.startswith(" "):
+            yield f"```text\n{textwrap.dedent(paragraph)}\n```"
+        else:
+            yield paragraph
