@@ -15,7 +15,6 @@ pytestmark = pytest.mark.needs("chromium")
 def test_a_key_that_is_not_text_can_be_found_and_opened() -> None:
     with SyncClient("http://127.0.0.1:1") as runner:
         node = runner.run(start_node(Limits()))
-        node.consensus.keep_history()
         url = f"http://127.0.0.1:{node.api.port}"
         with SyncClient(url) as client, chromium() as browser:
             client.put("ä\udcff/\udcfe=", "what is in it")

@@ -20,6 +20,7 @@ import pytest
 from raftkv.client import SyncClient
 from raftkv.config.limits import Limits
 from raftkv.http.app import ApiServer
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.service.kv_service import KVService
 from raftkv.values.store import ValueStore
 from tests.contract.backends import backend
@@ -65,9 +66,10 @@ async def start_node(
     *,
     ops: tuple[str, int] | None = None,
     values: ValueStore | None = None,
+    level: int = PROTOCOL,
     **options: Any,
 ) -> Node:
-    consensus = LocalConsensus(name)
+    consensus = LocalConsensus(name, level=level)
     service = KVService(
         consensus,
         name=name,
@@ -91,10 +93,16 @@ def limits() -> Limits:
 
 
 @pytest.fixture
-async def node(limits: Limits) -> AsyncIterator[Node]:
+def level() -> int:
+    """Provides today's protocol level. Parametrize a test with `level` to ask for an older one."""
+    return PROTOCOL
+
+
+@pytest.fixture
+async def node(limits: Limits, level: int) -> AsyncIterator[Node]:
     if EXTERNAL_URL:
         pytest.skip("simulates cluster events, which needs an in-process node")
-    node = await start_node(limits)
+    node = await start_node(limits, level=level)
     yield node
     await node.close()
 
@@ -107,7 +115,6 @@ async def http(limits: Limits) -> AsyncIterator[Http]:
         yield Http(url.hostname, url.port or 80)
         return
     node = await start_node(limits)
-    node.consensus.keep_history()
     yield node.http
     await node.close()
 
@@ -123,7 +130,6 @@ def client_of_new_node() -> Iterator[SyncClient]:
     """Yields a client of an empty node that runs on its own event loop."""
     with SyncClient("http://127.0.0.1:1") as runner:
         node = runner.run(start_node(Limits()))
-        node.consensus.keep_history()
         with SyncClient(f"http://127.0.0.1:{node.api.port}") as client:
             yield client
         runner.run(node.api.close())

@@ -3,7 +3,6 @@
 import asyncio
 import random
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import RaftkvError, StoreUnavailable
@@ -57,8 +56,7 @@ async def start_large_node(bucket, limits, **options):
     membership = Membership(CLUSTER, (), (), level=5, store=store.identify(CLUSTER, None))
     node = await start_node(limits, **options)
     node.service.values = ValueStore(store, _run, lambda: membership, enabled=True)
-    node.consensus.keep_history(64 << 20, level=5)
-    node.consensus.leadership = replace(node.consensus.leadership, level=5)
+    node.consensus.keep_history(64 << 20)
     await node.service.write(SetValueMode("on"), deadline=deadline_in(60))
     return node
 

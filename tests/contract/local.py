@@ -11,6 +11,9 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any
+from urllib.parse import urlsplit
+
+from msgspec import structs
 
 from raftkv.backup.layout.snapshots import Listed
 from raftkv.errors import (
@@ -26,10 +29,12 @@ from raftkv.errors import (
 from raftkv.kv.command import decode_entry, encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Command, KeepHistory
+from raftkv.levels import WITH_HASHED_RANGES, WITH_HISTORY
 from raftkv.model import Applied, Member, Membership
 from raftkv.peers.tunnel import Tunnel
 from raftkv.raft.health.records import MemberRecord, quorum_of
 from raftkv.raft.membership import Change, MembershipPlan, Promote, changed, check_quorum
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.raft.requests.lease_deadlines import Deadlines
 from raftkv.raft.requests.proposals import Done
 from raftkv.raft.status import (
@@ -49,9 +54,13 @@ NAMES = ("n1", "n2", "n3")
 
 
 class LocalConsensus:
-    """Starts as the leader. `hold` blocks proposals until `release`, and `read_error` fails reads."""
+    """Starts as the leader of a cluster of today's protocol level, unless a test asks for an older `level`.
 
-    def __init__(self, name: str = "n1", url: str = "http://127.0.0.1:8400") -> None:
+    `hold` blocks proposals until `release`, and `read_error` fails reads."""
+
+    def __init__(
+        self, name: str = "n1", url: str = "http://127.0.0.1:8400", *, level: int = PROTOCOL
+    ) -> None:
         self.machine = Machine()
         self.leadership = Leadership("leader", 1, name, url)
         self.name = name
@@ -81,21 +90,46 @@ class LocalConsensus:
         self.deadlines.restart(leads=True)
         self.snapshots = LocalSnapshots(self)
         self._accept_stream: Callable[[], asyncio.Protocol | None] = lambda: None
-        self.tunnel = Tunnel(lambda peer, segment: False, accept=lambda: self._accept_stream())
+        self._peers: dict[str, LocalConsensus] = {}
+        self.tunnel = Tunnel(self._send_segment, accept=lambda: self._accept_stream())
         self._apply_callbacks: list[Callable[[], None]] = []
         self.archive: ArchiveStatus | None = None
-
-    def keep_history(self, bytes_max: int = 1 << 20, *, level: int = 2) -> None:
-        """Enables the history, as a cluster does once all members reach that level."""
-        begin = BeginTerm if level >= 5 else KeepHistory
-        index = self.machine.applied_index + 1
-        self.machine.apply(index, 0, begin(1_000, bytes_max, 3_600_000, 1_767_225_600_000))
+        self.upgrade(level)
 
     # --- Test controls -----------------------------------------------------------------------------
 
+    def upgrade(self, level: int = PROTOCOL) -> None:
+        """Raises the cluster's level, as a leader does once all members support it."""
+        assert level >= self.leadership.level, "a level never falls: start the node at the older one"
+        self.leadership = replace(self.leadership, level=level)
+        self.membership = structs.replace(self.membership, level=level)
+        if level >= WITH_HISTORY:
+            self.keep_history()
+
+    def keep_history(self, bytes_max: int = 1 << 20, *, level: int = 0) -> None:
+        """Applies a leader's first command, which sets the size of the history."""
+        level, arguments = self.leadership.level, (1_000, bytes_max, 3_600_000, 1_767_225_600_000)
+        if level >= BeginTerm.since:
+            cluster = self.membership.cluster if level >= WITH_HASHED_RANGES else ""
+            command = BeginTerm(*arguments, hashes_ranges_in=cluster)
+        else:
+            command = KeepHistory(*arguments)
+        self.machine.apply(self.machine.applied_index + 1, self.log_time_ms, command)
+        self.deadlines.entries_applied()
+
+    def forget_state(self) -> None:
+        """Becomes a node that has restarted, and has not applied its log yet."""
+        self.machine = Machine()
+
+    def connect(self, other: LocalConsensus) -> None:
+        """Connects the tunnels of two nodes."""
+        self._peers[other.name], other._peers[self.name] = other, self
+
     def follow(self, leader: str | None, url: str | None) -> None:
         role = "candidate" if leader is None else "follower"
-        self.leadership = Leadership(role, self.leadership.term + 1, leader, url)  # type: ignore[arg-type]
+        self.leadership = replace(
+            self.leadership, role=role, term=self.leadership.term + 1, leader=leader, leader_url=url
+        )
 
     def hold(self) -> None:
         self._released.clear()
@@ -149,7 +183,8 @@ class LocalConsensus:
         self.deadlines.tick()
 
     def pass_time(self, seconds: float) -> None:
-        """Advances time for leases only."""
+        """Advances time for leases, and the time of the entries that follow."""
+        self.log_time_ms += round(seconds * 1000)
         self.deadlines._now += seconds
 
     def _propose_end(self, command: bytes) -> None:
@@ -165,9 +200,9 @@ class LocalConsensus:
     def on_applied(self, callback: Callable[[], None]) -> None:
         self._apply_callbacks.append(callback)
 
-    forwards_writes = (
-        False  # as below level 5; `tests/unit/raft/requests/test_forwarding.py` has real members
-    )
+    # A follower here has no copy of its leader's log. So it relays whole requests, like a real one that is
+    # behind. `test_pipeline.py` and `tests/unit/raft/requests/test_forwarding.py` forward operations.
+    forwards_writes = False
 
     def forward_soon(self, command: Command, done: Done, *, deadline: Deadline, owner: str) -> None:
         raise NotImplementedError
@@ -176,7 +211,19 @@ class LocalConsensus:
         self.accept_forwarded = accept
 
     async def open_tunnel(self, member: str, protocol: asyncio.Protocol) -> asyncio.Transport:
-        return await self.tunnel.open(member, protocol)
+        """Without `connect`, a connection to the leader's URL stands in, so that a test can script it."""
+        if member in self._peers:
+            return await self.tunnel.open(member, protocol)
+        url = urlsplit(self.leadership.leader_url)
+        if url.hostname != "127.0.0.1":
+            raise ConnectionRefusedError(f"{member} is not connected")
+        loop = asyncio.get_running_loop()
+        transport, _ = await loop.create_connection(lambda: protocol, url.hostname, url.port)
+        return transport
+
+    def _send_segment(self, peer: str, segment: Any) -> bool:
+        asyncio.get_running_loop().call_soon(self._peers[peer].tunnel.receive, self.name, segment)
+        return True
 
     def on_tunnel(self, accept: Callable[[], asyncio.Protocol | None]) -> None:
         self._accept_stream = accept

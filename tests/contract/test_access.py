@@ -11,7 +11,7 @@ import asyncio
 import json
 import time
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
@@ -25,10 +25,12 @@ from raftkv.api.routes import BY_QUERY, ROUTES, Route
 from raftkv.config.limits import Limits
 from raftkv.http import app
 from raftkv.kv.tokens import TOKENS_MAX
+from raftkv.levels import (
+    WITH_ROLES,
+)
 from raftkv.model import Item, Member
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Security
-from raftkv.raft.protocol import PROTOCOL
 from raftkv.rest.admin.access import TOKENS_KEPT
 from raftkv.rest.keyspace import ranges, watch
 from raftkv.server.client_url import probe
@@ -289,8 +291,8 @@ def permits(grants: Grants, need: Need) -> bool:
 
 
 @pytest.fixture(params=[False, True], ids=["fast path", "slow path"])
-async def guarded(request: pytest.FixtureRequest) -> AsyncIterator[Node]:
-    node = await start_node(LIMITS, security=TOKENS_ON, tasks_only=request.param)
+async def guarded(request: pytest.FixtureRequest, level: int) -> AsyncIterator[Node]:
+    node = await start_node(LIMITS, security=TOKENS_ON, tasks_only=request.param, level=level)
     yield node
     await node.api.close()
 
@@ -473,7 +475,6 @@ async def test_revoking_a_token_ends_its_batch(guarded: Node) -> None:
 async def test_revoking_a_token_ends_its_streamed_response(
     guarded: Node, monkeypatch: pytest.MonkeyPatch, target: str
 ) -> None:
-    guarded.consensus.keep_history()
     admin, token = (
         install_token(make_token(("admin", b"")), guarded),
         install_token(make_token(("read", b"")), guarded),
@@ -768,8 +769,6 @@ async def test_a_dependent_token_does_not_count_as_the_last_administrator(
 
 
 async def test_a_role_is_defined_assigned_changed_and_deleted(guarded: Node) -> None:
-    guarded.consensus.keep_history()
-    guarded.consensus.leadership = replace(guarded.consensus.leadership, level=PROTOCOL)
     admin = install_token(make_token(("admin", b"")), guarded)
     http, creator = guarded.http, admin.headers
 
@@ -805,10 +804,9 @@ async def test_a_role_is_defined_assigned_changed_and_deleted(guarded: Node) -> 
         assert error_code(await define(*grants, name=name)) == "bad_request"
 
 
+@pytest.mark.parametrize("level", [WITH_ROLES - 1])
 async def test_roles_are_rejected_while_a_member_runs_an_older_release(guarded: Node) -> None:
     admin = install_token(make_token(("admin", b"")), guarded)
-    guarded.consensus.keep_history()
-    guarded.consensus.leadership = replace(guarded.consensus.leadership, level=3)
     body = b'{"grants": [{"role": "operator"}]}'
     refused = await guarded.http("PUT", "/v1/roles/on-call", body, admin.headers)
     assert (refused.status, error_code(refused)) == (503, "not_ready")
@@ -928,7 +926,6 @@ async def test_an_administrator_cannot_forge_audit_lines(
 
 async def test_lease_operations_require_write_access_to_its_keys(guarded: Node) -> None:
     """Without that access, the caller learns neither the keys nor, through its lock, the lease."""
-    guarded.consensus.keep_history()
     http, owner, other = (
         guarded.http,
         install_token(make_token(("admin", b"app/")), guarded).headers,
@@ -955,7 +952,6 @@ async def test_lease_operations_require_write_access_to_its_keys(guarded: Node) 
 
 async def test_lease_pages_omit_leases_that_the_caller_cannot_read(guarded: Node) -> None:
     """Anyone who knows the id of a lease without keys can revoke it."""
-    guarded.consensus.keep_history()
     global_admin, prefix_admin = (
         install_token(make_token(("admin", prefix)), guarded).headers for prefix in (b"", b"app/")
     )
@@ -984,7 +980,6 @@ async def test_lease_pages_omit_leases_that_the_caller_cannot_read(guarded: Node
 async def test_a_waiter_with_a_revoked_token_never_acquires_the_lock(
     guarded: Node, key: dict[str, str]
 ) -> None:
-    guarded.consensus.keep_history()
     admin, token = (
         install_token(make_token(("admin", b"")), guarded),
         install_token(make_token(("write", b"")), guarded),
@@ -1006,7 +1001,6 @@ async def test_a_waiter_with_a_revoked_token_never_acquires_the_lock(
 
 
 async def test_the_lock_holder_is_hidden_without_read_access(guarded: Node) -> None:
-    guarded.consensus.keep_history()
     writer = install_token(make_token(("write", b"app/")), guarded).headers
     assert (await guarded.http("POST", "/v1/locks/app%2Fjobs", b'{"value": "secret"}', writer)).status == 200
     refused = await guarded.http("POST", "/v1/locks/app%2Fjobs", b"{}", writer)

@@ -37,9 +37,7 @@ Line = tuple[str, list[str], list[str], int]  # action, keys written, keys read,
 
 async def start(path: Path, name: str = "n1", **options: Any) -> Node:
     audit = Audit(file=audit_to_file(path, "text", name), **{"recorded": "all", **options})
-    node = await start_node(Limits(), name, security=TOKENS_ON, other=etcd_api(), audit=audit)
-    node.consensus.keep_history()
-    return node
+    return await start_node(Limits(), name, security=TOKENS_ON, other=etcd_api(), audit=audit)
 
 
 async def stop_and_read_log(node: Node) -> list[Line]:

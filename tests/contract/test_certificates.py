@@ -20,7 +20,6 @@ from raftkv.errors import Unauthenticated
 from raftkv.kv.tokens import Permission, RangeRole, User
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import Security
-from raftkv.raft.protocol import PROTOCOL
 from tests.certificates import Certificates
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http
@@ -70,9 +69,8 @@ async def deployment(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIte
         )
         for name, notes in (("n1", Notes([OLD])), ("n2", Notes([NEW, OLD])))
     ]
-    leader.consensus.keep_history()
-    leader.consensus.leadership = replace(leader.consensus.leadership, level=PROTOCOL)
     follower.consensus.follow("n1", f"https://127.0.0.1:{leader.api.port}")
+    follower.consensus.connect(leader.consensus)
     yield Deployment(
         leader,
         follower,

@@ -16,7 +16,6 @@ from raftkv.kv.leases import LeaseTable
 from raftkv.kv.operations import Command, GrantLease, LeasedPut, Put, SetRole, users
 from raftkv.kv.tokens import Grant, Permission, Role
 from raftkv.net.tls.credentials import Security
-from raftkv.raft.protocol import PROTOCOL
 from raftkv.service import locks
 from raftkv.service.resources import Reading
 from tests.contract.conftest import Node, start_node
@@ -60,8 +59,6 @@ class Team:
 @pytest.fixture
 async def team() -> AsyncIterator[Team]:
     node = await start_node(Limits(), security=Security(auth="tokens"))
-    node.consensus.keep_history()
-    node.consensus.leadership = replace(node.consensus.leadership, level=PROTOCOL)
     tokens = (install_token(make_token((role, b"")), node) for role in ("team", "admin"))
     team = Team(node, *(replace(node.http, headers=tuple(token.headers.items())) for token in tokens))
     team.set_role(*OWN, SHARED)

@@ -113,7 +113,7 @@ async def running_node(*, cold=True, cache_bytes_max=1 << 20):
     node = await start_node(LIMITS, values=store.values, other=etcd_api())
     node.store, node.etcd = store, Caller(node.api.port)
     try:
-        node.consensus.keep_history(8 << 20, level=5)
+        node.consensus.keep_history(8 << 20)
         for command in (*WRITES, TrimHistory(FLOOR)):
             await write(node, command)
         if cold:

@@ -19,6 +19,10 @@ from raftkv.api.relay import exchange, relay
 from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
 from raftkv.kv.operations import Put
+from raftkv.levels import (
+    WITH_TUNNEL,
+)
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.system.clock import now_s
 from raftkv.wire.pause_detector import reset
 from tests.contract.conftest import Node, start_node
@@ -48,9 +52,17 @@ REJECTIONS = {
 }
 
 
+@pytest.fixture(
+    params=[PROTOCOL, pytest.param(WITH_TUNNEL - 1, marks=pytest.mark.slow)], ids=["tunnel", "older"]
+)
+def level(request: pytest.FixtureRequest) -> int:
+    """A request reaches an older leader at its client URL."""
+    return request.param
+
+
 @pytest.fixture
-async def follower() -> AsyncIterator[Node]:
-    node = await start_node(Limits(), "n2")
+async def follower(level: int) -> AsyncIterator[Node]:
+    node = await start_node(Limits(), "n2", level=level)
     yield node
     await node.close()
 
@@ -167,6 +179,7 @@ async def test_a_paused_leader_is_abandoned_for_a_new_one(follower: Node) -> Non
             assert idempotency_keys(leader) == idempotency_keys(paused)
 
 
+@pytest.mark.parametrize("level", [WITH_TUNNEL - 1])
 async def test_slow_dns_for_former_leaders_does_not_block_the_new_leader(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -249,6 +262,7 @@ async def test_a_request_queued_before_a_pause_is_not_sent(
         assert (reply.json["outcome"], leader.requests) == ("not_applied", [])
 
 
+@pytest.mark.parametrize("level", [WITH_TUNNEL - 1])
 async def test_forwarded_requests_share_few_connections(follower: Node) -> None:
     """The process also needs file descriptors for its journal."""
     follower.api.pipeline.relay._slots.capacity = 2
@@ -262,7 +276,6 @@ async def test_forwarded_requests_share_few_connections(follower: Node) -> None:
 async def test_lock_waiters_do_not_block_other_requests(follower: Node) -> None:
     """The blocked request could be the holder's keepalive."""
     follower.api.pipeline.relay._slots.capacity = 1
-    follower.consensus.keep_history()
 
     def respond(request: Request) -> Silence | Reply:
         return Silence() if "/locks/" in request.target else written()

@@ -37,7 +37,6 @@ __all__ = ["both"]
 @pytest.fixture
 async def node(limits: Limits) -> AsyncIterator[Node]:
     node = await start_node(limits)
-    node.consensus.keep_history()
     yield node
     await node.api.close()
 

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
+from raftkv.levels import (
+    FIRST_LEVEL,
+)
 from tests.contract.conftest import Node
 from tests.contract.plain import Http
 
@@ -101,6 +106,7 @@ async def test_a_compacted_revision_returns_410_with_the_oldest_revision(http: H
     assert "does not exist yet" in future.json["detail"]
 
 
+@pytest.mark.parametrize("level", [FIRST_LEVEL])
 async def test_history_is_rejected_until_every_member_supports_it(node: Node) -> None:
     for target in ("/v1/history", "/v1/kv/a?revision=0", "/v1/kv?revision=0"):
         refused = await node.http("GET", target)
@@ -109,7 +115,6 @@ async def test_history_is_rejected_until_every_member_supports_it(node: Node) ->
 
 
 async def test_the_history_after_a_revision_says_whether_it_is_whole(node: Node) -> None:
-    node.consensus.keep_history()
     first, *later = [(await node.http("PUT", "/v1/kv/k", b"v")).json["revision"] for _ in range(3)]
     whole = (await node.http("GET", f"/v1/history?after={first}")).json
     assert ([change["revision"] for change in whole["changes"]], whole["truncated"]) == (later[::-1], False)

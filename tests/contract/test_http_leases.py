@@ -12,7 +12,9 @@ import pytest
 from raftkv.api import turns
 from raftkv.config.limits import Limits
 from raftkv.kv import machine
-from raftkv.kv.machine import Machine
+from raftkv.levels import (
+    FIRST_LEVEL,
+)
 from raftkv.service import lock_queue, locks
 from tests.contract.conftest import Node
 from tests.contract.plain import DEADLINE_S, Http, Reply
@@ -23,7 +25,6 @@ JSON = {"Content-Type": "application/json"}
 
 @pytest.fixture
 async def node(node: Node) -> AsyncIterator[Node]:
-    node.consensus.keep_history()
     ticking = asyncio.create_task(tick(node))
     yield node
     ticking.cancel()
@@ -437,8 +438,8 @@ async def test_a_batch_line_accepts_the_options_of_a_single_write(node: Node) ->
     await wait_for_deletion(http, "short")
 
 
+@pytest.mark.parametrize("level", [FIRST_LEVEL])
 async def test_a_batch_with_leases_requires_support_from_all_members(node: Node) -> None:
-    node.consensus.machine = Machine()
     reply = await node.http("POST", "/v1/batch", b'{"key": "a", "value": "1", "ttl": "60s"}')
     assert reply.lines[0]["code"] == "not_ready"
 
@@ -479,8 +480,8 @@ async def test_an_election_can_be_won_observed_and_resigned(node: Node) -> None:
     assert (await http("GET", "/v1/elections/db")).json["value"] is None
 
 
+@pytest.mark.parametrize("level", [FIRST_LEVEL])
 async def test_leases_are_rejected_until_every_member_supports_them(node: Node) -> None:
-    node.consensus.machine = Machine()
     for reply in (
         await post(node.http, "/v1/leases", {"ttl": 1}),
         await post(node.http, "/v1/locks/a", {}),

@@ -364,7 +364,6 @@ async def send_changes(node: Node) -> list[tuple[int, bytes]]:
 
 async def test_applied_writes_are_replayed_when_the_outcome_table_is_full(node: Node) -> None:
     """This holds on every path. After a rejection, the client would repeat the write once its key expired."""
-    node.consensus.keep_history()
     first = await send_changes(node)
     node.service.writes.keys.outcomes_max = 0
     assert await send_changes(node) == first
@@ -373,7 +372,6 @@ async def test_applied_writes_are_replayed_when_the_outcome_table_is_full(node: 
 
 
 async def test_a_retry_matches_on_a_node_with_different_settings(node: Node) -> None:
-    node.consensus.keep_history()
     other = await start_node(replace(DEFAULT, value_bytes_max=5000, delete_keys_max=5, list_items_max=5))
     other.consensus.machine = node.consensus.machine
     assert await send_changes(other) == await send_changes(node)

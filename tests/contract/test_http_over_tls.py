@@ -52,7 +52,6 @@ async def node(
 ) -> AsyncIterator[Node]:
     api, tls = credentials
     node = await start_node(limits, tls=tls, security=Security(api), tasks_only=tasks_only)
-    node.consensus.keep_history()
     yield node
     await node.api.close()
 

@@ -150,7 +150,6 @@ async def test_a_watch_can_filter_by_type_and_include_previous_values(http: Http
 
 
 async def test_revision_0_precedes_the_first_change_until_compaction(node: Node) -> None:
-    node.consensus.keep_history()
     first = await put(node.http, "a", "")
     async with watching(node.http, "key=a&after=0") as stream:
         assert await stream.revisions(1) == [first]
@@ -161,7 +160,6 @@ async def test_revision_0_precedes_the_first_change_until_compaction(node: Node)
 
 
 async def test_a_compacted_revision_returns_410_or_ends_an_open_stream(node: Node) -> None:
-    node.consensus.keep_history()
     for n in range(10):
         await put(node.http, f"k{n}", "")
     await node.service.write(Compact(8), deadline=deadline_in(5))
@@ -187,7 +185,6 @@ async def test_a_compacted_revision_returns_410_or_ends_an_open_stream(node: Nod
 
 
 async def test_progress_reports_the_last_delivered_revision(node: Node) -> None:
-    node.consensus.keep_history()
     async with watching(node.http, "key=a") as stream:
         revision = await put(node.http, "b", "1")
         assert await progress(node, stream) == {"revision": revision}
@@ -229,7 +226,6 @@ async def test_stalled_readers_share_the_response_memory_limit() -> None:
 
 
 async def test_watches_end_cleanly_on_shutdown(node: Node) -> None:
-    node.consensus.keep_history()
     async with watching(node.http, "prefix=") as stream, watching(node.http, "key=a") as idle:
         revision = await put(node.http, "b", "1")
         node.api.retire()
@@ -241,7 +237,6 @@ async def test_watches_end_cleanly_on_shutdown(node: Node) -> None:
 
 async def test_each_watch_is_drained_before_shutdown(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "TURN_WORK", 1)
-    node.consensus.keep_history()
     async with AsyncExitStack() as stack:
         streams = [await stack.enter_async_context(watching(node.http, "prefix=")) for _ in range(10)]
         revision = await put(node.http, "a", "1")
@@ -253,7 +248,6 @@ async def test_each_watch_is_drained_before_shutdown(node: Node, monkeypatch: py
 
 
 async def test_a_disconnected_watcher_is_removed(node: Node) -> None:
-    node.consensus.keep_history()
     watches = node.api.service.watches
     async with watching(node.http, "prefix="):
         await until(lambda: watches.count == 1)
@@ -263,7 +257,6 @@ async def test_a_disconnected_watcher_is_removed(node: Node) -> None:
 
 async def test_progress_never_regresses_on_a_lagging_node(node: Node) -> None:
     """A client that resumed from there would get changes twice."""
-    node.consensus.keep_history()
     async with watching(node.http, "prefix=&after=9&consistency=stale") as stream:
         assert await progress(node, stream) == {"revision": 9}
 
@@ -272,7 +265,6 @@ async def test_progress_never_regresses_on_a_lagging_node(node: Node) -> None:
 async def test_only_a_large_initial_state_needs_reserved_memory(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.consensus.keep_history()
     for n in range(4):
         await put(node.http, f"k{n}", "")
     monkeypatch.setattr(watch, "PAGE_ITEMS", 3)
@@ -290,7 +282,6 @@ async def test_only_a_large_initial_state_needs_reserved_memory(
 async def test_a_watch_on_a_partitioned_node_ends_with_an_error(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.consensus.keep_history()
     async with watching(node.http, "prefix=") as stream:
         poll = asyncio.create_task(node.http("GET", "/v1/kv/a?after=1&timeout=60s"))
         await until(lambda: node.service.watches.count == 2)
@@ -303,7 +294,6 @@ async def test_a_watch_on_a_partitioned_node_ends_with_an_error(
 
 async def test_changes_begin_after_the_initial_items(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A write that lands between the request and the listing is an item, and not a change as well."""
-    node.consensus.keep_history()
     list_items = watch._Opening._list_items
 
     async def after_a_write(*arguments: Any, **options: Any) -> AsyncIterator[bytes]:
@@ -342,7 +332,6 @@ async def test_a_long_poll_returns_304_without_a_change_and_404_after_a_delete(h
 
 
 async def test_a_poll_ends_on_shutdown(node: Node) -> None:
-    node.consensus.keep_history()
     await put(node.http, "a", "1")
     waiting = asyncio.create_task(node.http("GET", "/v1/kv/a?after=2&timeout=60s"))
     async with asyncio.timeout(DEADLINE_S):
@@ -354,7 +343,6 @@ async def test_a_poll_ends_on_shutdown(node: Node) -> None:
 
 async def test_a_follower_that_lags_waits_for_the_revision(node: Node) -> None:
     """The watch resumes with `consistency=stale` on a node that has not yet applied the revision."""
-    node.consensus.keep_history()
     async with watching(node.http, "prefix=&after=3&consistency=stale") as stream:
         for n in range(4):
             node.consensus.machine.apply(n + 10, 0, Put(b"%d" % n, b""))
@@ -365,7 +353,6 @@ async def test_a_follower_that_lags_waits_for_the_revision(node: Node) -> None:
 async def test_a_watch_reports_a_write_that_overtakes_its_read_barrier(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.consensus.keep_history()
     before = await put(node.http, "k", "before")
 
     async def read_barrier(*arguments: Any, **options: Any) -> None:

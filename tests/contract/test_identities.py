@@ -8,7 +8,7 @@ import json
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from urllib.error import URLError
@@ -34,7 +34,6 @@ from raftkv.client import Client, environment
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady, Unauthenticated
 from raftkv.net.tls.credentials import Security
-from raftkv.raft.protocol import PROTOCOL
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Reply
 from tests.contract.tokens import SampleToken, install_token, make_token
@@ -80,8 +79,6 @@ async def deployment(issuer: Issuer) -> AsyncIterator[Deployment]:
         {issuer.url: ""}, audience=AUDIENCE, ca_file=issuer.ca, monotonic=lambda: deployment.now
     )
     node = await start_node(Limits(), security=TOKENS_ON, issuers=trusted)
-    node.consensus.keep_history()
-    node.consensus.leadership = replace(node.consensus.leadership, level=PROTOCOL)
     deployment = Deployment(node, issuer, install_token(make_token(("admin", b"")), node))
     yield deployment
     await node.api.close()

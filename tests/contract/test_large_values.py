@@ -4,7 +4,6 @@ import asyncio
 import base64
 import hashlib
 from contextlib import AsyncExitStack
-from dataclasses import replace
 
 import pytest
 
@@ -262,7 +261,6 @@ async def test_stalled_downloads_leave_room_for_an_upload(node):
 
 
 async def test_an_aborted_upload_counts_only_what_has_arrived_as_garbage(node):
-    node.consensus.leadership = replace(node.consensus.leadership, level=6)
     objects = node.service.machine.objects
     async with node.http.connect() as connection:
         connection.send(put_headers("/v1/kv/a", 1 << 30))

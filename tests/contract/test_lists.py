@@ -35,7 +35,6 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(scans, "EXAMINED_BYTES_MAX", 33)
     monkeypatch.setattr(ranges, "EXAMINED_KEYS_MAX", 7)
     node = await start_node(Limits())
-    node.consensus.keep_history()
     await write(node, *(Put(key.encode(), b"v") for key in random.Random(1).sample(KEYS, len(KEYS))))
     yield node
     await node.close()

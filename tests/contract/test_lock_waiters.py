@@ -25,7 +25,6 @@ from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.kv.operations import (
     AbandonLock,
-    BeginTerm,
     Compact,
     Delete,
     DeletePrefix,
@@ -35,6 +34,10 @@ from raftkv.kv.operations import (
     Put,
     RenewLeases,
 )
+from raftkv.levels import (
+    WITH_LOCK_CLAIMS,
+)
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.service import locks, watches
 from raftkv.service.locks import Claim, Comeback, LockRequest, claim_for
 from raftkv.system.clock import deadline_in
@@ -44,13 +47,17 @@ from tests.unit.service.test_service import make_service
 from tests.waiting import until
 
 
-@pytest.fixture(params=[5, 6], ids="level {}".format)
-async def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+@pytest.fixture(params=[WITH_LOCK_CLAIMS, PROTOCOL], ids=["older", "today"])
+def level(request: pytest.FixtureRequest) -> int:
+    return request.param
+
+
+@pytest.fixture
+async def node(level: int, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(locks, "RECHECK_S", 0.01)
     monkeypatch.setattr(locks, "RETRY_S", 0.001)
-    node = await start_node(Limits(), other=etcd_api())
-    await write(node, BeginTerm(1_000, 1 << 20, 10**9, 0), *(GrantLease(60_000, n) for n in (1, 2, 3)))
-    node.consensus.leadership = replace(node.consensus.leadership, level=request.param)
+    node = await start_node(Limits(), other=etcd_api(), level=level)
+    await write(node, *(GrantLease(60_000, n) for n in (1, 2, 3)))
     yield node
     await node.close()
 
@@ -230,12 +237,13 @@ async def test_a_client_that_can_resume_leaves_a_partitioned_node(
     assert (type(second.exception()), queue(node)) == (NoLeader, [b"jobs/1", b"jobs/4"])
 
 
-@pytest.mark.parametrize(("level", "lease", "ttl_ms"), [(5, 4, 60_000), (6, 4, 60_000), (6, 3, 0)])
+@pytest.mark.parametrize(
+    ("level", "lease", "ttl_ms"), [(WITH_LOCK_CLAIMS, 4, 60_000), (PROTOCOL, 4, 60_000), (PROTOCOL, 3, 0)]
+)
 async def test_a_failed_request_frees_a_lock_that_it_claimed_twice(
-    node: Node, monkeypatch: pytest.MonkeyPatch, level: int, lease: int, ttl_ms: int
+    node: Node, monkeypatch: pytest.MonkeyPatch, lease: int, ttl_ms: int
 ) -> None:
     """Both claims commit after their timeouts. The third attempt is rejected, which settles nothing."""
-    node.consensus.leadership = replace(node.consensus.leadership, level=level)
     errors, commit = [Overloaded("busy"), CommitTimeout("late"), CommitTimeout("late")], node.service.write
 
     async def write_late(command: Any, **options: Any) -> None:
@@ -258,10 +266,10 @@ async def test_a_failed_request_frees_a_lock_that_it_claimed_twice(
     ],
     ids=["the lease takes another lock", "the lock is taken again", "the lease is granted again"],
 )
+@pytest.mark.parametrize("level", [PROTOCOL])
 async def test_a_slow_release_frees_only_its_own_claim(
     node: Node, monkeypatch: pytest.MonkeyPatch, meanwhile: list[Any], remaining: list[bytes]
 ) -> None:
-    node.consensus.leadership = replace(node.consensus.leadership, level=6)
     token, commit = (await start_acquire(node, 1)).item.create_revision, node.service.write
 
     async def write_after_others(command: Any, **options: Any) -> Any:
@@ -339,8 +347,7 @@ async def test_a_claim_uses_the_newest_command_that_every_member_knows(node: Nod
 async def test_a_removal_that_could_hit_a_newer_claim_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     """Below level 5, a removal does not name its request."""
     monkeypatch.setattr("raftkv.service.locks.RETRY_S", 0)
-    consensus, service = make_service()
-    consensus.keep_history()
+    consensus, service = make_service(WITH_LOCK_CLAIMS - 1)
     claim = claim_for(service, lock_request(1, ttl_ms=60_000))
     await claim.write()
     consensus.commit_error = Draining("the leader hands over")

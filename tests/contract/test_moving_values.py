@@ -37,7 +37,6 @@ class Node:
         self.store = Store("file:///store")
         self.restorable = Restorable(1 << 60)
         self.consensus = LocalConsensus()
-        self.consensus.keep_history(level=5)
         self.machine = self.consensus.machine
         backups = BackupStore(self.store)
         members = tuple(Member(name, "", "") for name in ("n1", "n2"))

@@ -14,7 +14,6 @@ from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import PUT
 from raftkv.kv.operations import Command, EndLease, GrantLease, LeasedPut, Put, Transaction
-from raftkv.levels import WITH_FORWARDING
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.requests.forwarding import ForwardedWrites
 from raftkv.service.writes.dispatch import TOGETHER_BYTES_MAX
@@ -49,9 +48,7 @@ async def follower(leader: FakeNode) -> AsyncIterator[Node]:
     """Provides a level 5 follower whose forwarded operations are applied immediately."""
     node = await start_node(Limits(), "n2", other=etcd_api())
     consensus = node.consensus
-    consensus.keep_history()
     consensus.follow("n1", leader.url)
-    consensus.leadership = replace(consensus.leadership, level=WITH_FORWARDING)
     consensus.forwards_writes = True
 
     def forward_soon(command: Any, callback: Any, *, deadline: Deadline, owner: str) -> None:
@@ -139,7 +136,6 @@ async def test_transactions_that_arrive_together_fit_into_log_entries() -> None:
 
 async def test_the_leader_checks_a_forwarded_write_against_its_own_tokens_and_leases() -> None:
     node = await start_node(Limits(), security=Security(auth="tokens"))
-    node.consensus.keep_history()
     install_token(make_token(("admin", b"")), node)
     token = install_token(make_token(("write", b"mine/")), node)
     machine = node.consensus.machine

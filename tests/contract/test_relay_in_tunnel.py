@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
-from dataclasses import replace
 
 import pytest
 
 from raftkv.config.limits import Limits
-from raftkv.levels import WITH_TUNNEL
 from tests.contract.conftest import start_node
 from tests.contract.plain import request
 from tests.waiting import until
@@ -21,15 +19,7 @@ JSON = {"Content-Type": "application/json"}
 async def nodes():
     leader, follower = await start_node(Limits(), "n1"), await start_node(Limits(), "n2")
     follower.consensus.follow("n1", "http://127.0.0.1:1")
-    for node, other in ((leader, follower), (follower, leader)):
-        node.consensus.keep_history()
-        node.consensus.leadership = replace(node.consensus.leadership, level=WITH_TUNNEL)
-
-        def send(peer, segment, sender=node.service.name, tunnel=other.consensus.tunnel):
-            asyncio.get_running_loop().call_soon(tunnel.receive, sender, segment)
-            return True
-
-        node.consensus.tunnel._send = send
+    follower.consensus.connect(leader.consensus)
     yield leader, follower
     await until(lambda: not (leader.consensus.tunnel.streams or follower.consensus.tunnel.streams))
     await follower.close()

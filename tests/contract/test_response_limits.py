@@ -14,7 +14,6 @@ import pytest
 from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
 from raftkv.kv.operations import GetRange, Put
-from raftkv.levels import WITH_UNLIMITED_KEYS
 from raftkv.rest.keyspace.batch import BYTES_IN_FLIGHT_MAX
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
@@ -33,7 +32,6 @@ async def transact(node: Node, *success: Any, **body: Any) -> Reply:
 
 
 async def test_a_read_only_transaction_is_not_logged(node: Node) -> None:
-    node.consensus.keep_history()
     await node.http("PUT", "/v1/kv/a", b"1")
     logged = len(node.consensus.proposed)
     compare = [{"key": "a", "target": "value", "op": "==", "value": "1"}]
@@ -59,7 +57,6 @@ async def test_a_read_only_transaction_is_not_logged(node: Node) -> None:
     ids=["gets", "gets and a put", "previous value", "ranges", "nested"],
 )
 async def test_an_oversized_response_is_never_built(node: Node, steps: list[Any]) -> None:
-    node.consensus.keep_history()
     await node.http("PUT", "/v1/kv/large", LARGE)
     logged = len(node.consensus.proposed)
     refused = await transact(node, *steps)
@@ -75,7 +72,6 @@ async def test_an_oversized_response_is_never_built(node: Node, steps: list[Any]
 
 @pytest.mark.parametrize("is_long", [False, True])
 async def test_only_the_branch_that_a_read_takes_counts(node: Node, monkeypatch, is_long: bool) -> None:
-    node.consensus.keep_history(level=WITH_UNLIMITED_KEYS)
     await node.http("PUT", "/v1/kv/large", LARGE)
     if is_long:
         monkeypatch.setattr("raftkv.service.reads.queries.RANGE_KEYS_MAX", -1)
@@ -93,7 +89,6 @@ async def test_only_the_branch_that_a_read_takes_counts(node: Node, monkeypatch,
 async def test_a_long_sorted_read_is_measured_off_the_event_loop(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.consensus.keep_history(level=WITH_UNLIMITED_KEYS)
     for key in "ab":
         await node.http("PUT", f"/v1/kv/{key}", LARGE)
     threads, matching = set(), GetRange.matching
@@ -111,7 +106,6 @@ async def test_a_long_sorted_read_is_measured_off_the_event_loop(
 
 
 async def test_a_transactions_writes_count_toward_its_response_size(node: Node) -> None:
-    node.consensus.keep_history()
     body = {"put": {"key": "new", "value": "x" * (MIB // 2)}}
     nested = {"txn": {"success": [body]}}
     for put in (body, nested):

@@ -152,7 +152,6 @@ async def test_every_method_by_every_caller(name: str) -> None:
     """Covers gRPC, with the token sent as etcd's clients send it, and JSON."""
     grants = CALLERS[name]
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
-    node.consensus.keep_history(level=5)
     install_token(make_token(("admin", b"")), node)
     token = install_token(make_token(*grants), node)
     caller = Caller(node.api.port, token=token.text)
@@ -229,7 +228,6 @@ async def test_a_user_is_a_token() -> None:
 async def test_a_watch_sends_nothing_to_a_revoked_token() -> None:
     """This includes events that were already queued."""
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
-    node.consensus.keep_history()
     admin, token = (
         install_token(make_token(("admin", b"")), node),
         install_token(make_token(("read", b"")), node),
@@ -266,7 +264,6 @@ async def test_opening_a_watch_with_a_revoked_token_is_unauthenticated() -> None
 
 async def test_unread_responses_are_bounded() -> None:
     node = await start_node(Limits(), other=etcd_api())
-    node.consensus.keep_history()
     watching = WatchStream(node.service, lambda _: None, lambda: None, charge=watch_charge(node))
     for _ in range(QUEUED_RESPONSES_MAX):
         await asyncio.wait_for(watching.queue.wait_for_room(), 20)
@@ -288,7 +285,6 @@ async def test_unread_responses_are_bounded() -> None:
 async def test_watches_use_connection_slots() -> None:
     """Each watch takes memory and slows down writes."""
     node = await start_node(Limits(connections_max=3), other=etcd_api())
-    node.consensus.keep_history()
     caller = Caller(node.api.port)
     stream = caller.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
     refused = []

@@ -9,7 +9,6 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -56,8 +55,6 @@ async def both(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[
     """Provides raftkv and etcd, in that order."""
     program = ETCD if request.param == "installed" else await asyncio.to_thread(newest, "etcd")
     node = await start_node(Limits(), other=etcd_api())
-    node.consensus.keep_history(level=5)
-    node.consensus.leadership = replace(node.consensus.leadership, level=5)
     async with real_etcd(tmp_path, program) as port:
         callers = Caller(node.api.port), Caller(port)
         yield callers

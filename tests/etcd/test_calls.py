@@ -27,7 +27,6 @@ TXN: Final = "/etcdserverpb.KV/Txn"
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
     node = await start_node(Limits(), other=etcd_api())
-    node.consensus.keep_history()
     yield node
     await node.api.close()
 

@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import AsyncExitStack
-from dataclasses import replace
 
 import grpc
 import pytest
@@ -58,8 +57,6 @@ async def probe(tmp_path, request):
     certificates = Certificates(tmp_path)
     security = Security(certificates.api(clients=True), auth=getattr(request, "param", "off"))
     node = await start_node(Limits(), other=etcd_api(), security=security, notes=Notes([b"s" * 32]))
-    node.consensus.keep_history(level=5)
-    node.consensus.leadership = replace(node.consensus.leadership, level=5)
     node.consensus.machine.tokens.set_state(AuthState(enabled=True))
     probe = Probe(node, certificates)
     yield probe

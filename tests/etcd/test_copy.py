@@ -43,7 +43,6 @@ class TwoPages:
 @pytest.fixture
 async def client():
     node = await start_node(Limits())
-    node.consensus.keep_history()
     async with Client(f"http://127.0.0.1:{node.api.port}") as client, asyncio.timeout(60):
         yield client
     await node.close()

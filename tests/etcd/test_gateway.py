@@ -5,7 +5,6 @@ import base64
 import hashlib
 import json
 from collections.abc import AsyncIterator
-from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -31,8 +30,6 @@ def limits() -> Limits:
 @pytest.fixture
 async def node(limits: Limits) -> AsyncIterator[Node]:
     node = await start_node(limits, other=etcd_api())
-    node.consensus.keep_history(level=5)
-    node.consensus.leadership = replace(node.consensus.leadership, level=5)
     yield node
     await node.close()
 

@@ -31,7 +31,6 @@ CHUNK = bytes(40_000)
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
     node = await start_node(Limits(), other=etcd_api())
-    node.consensus.keep_history()
     yield node
     await node.close()
 

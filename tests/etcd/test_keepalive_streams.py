@@ -13,7 +13,6 @@ from raftkv.etcd.api import etcd_api
 from raftkv.etcd.encoding import keep_alive_response
 from raftkv.etcd.methods import KEEP_ALIVE
 from raftkv.kv.operations import GrantLease
-from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.system.clock import deadline_in
 from raftkv.wire import grpc
 from tests.contract.conftest import start_node
@@ -26,8 +25,6 @@ TTLS_S = {1: 100, 2: 200, -3: 300}
 @pytest.fixture
 async def node():
     node = await start_node(Limits(), other=etcd_api())
-    node.consensus.keep_history()
-    node.service.machine.open_history.set_level(WITH_LOGGED_LEASES, 0)
     for lease, ttl_s in TTLS_S.items():
         await node.service.write(GrantLease(ttl_s * 1000, lease % (1 << 64)), deadline=deadline_in(20))
     yield node

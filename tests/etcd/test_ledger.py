@@ -22,7 +22,6 @@ from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
 from raftkv.etcd.methods import WATCH
 from raftkv.kv.quotas import TokenQuota
-from raftkv.levels import WITH_QUOTAS
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
@@ -43,7 +42,6 @@ def limits() -> Limits:
 @pytest.fixture
 async def node(limits: Limits) -> AsyncIterator[Node]:
     node = await start_node(limits, security=Security(auth="tokens"), other=etcd_api())
-    node.consensus.keep_history()
     yield node
     await node.close()
 
@@ -119,7 +117,6 @@ async def test_native_watches_waiters_and_requests_are_counted(node: Node) -> No
 
 @pytest.mark.parametrize("has_quota", [False, True])
 async def test_a_token_lists_its_own_empty_leases_and_no_others(node: Node, has_quota: bool) -> None:
-    node.consensus.leadership = replace(node.consensus.leadership, level=WITH_QUOTAS)
     granted = []
     for token in (team(node, b"a/"), team(node, b"a/")):
         if has_quota:

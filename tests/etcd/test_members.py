@@ -99,7 +99,6 @@ def test_a_new_member_knows_its_id_before_its_log_has_the_entry_that_added_it():
 
 async def test_an_idle_keepalive_stream_that_requires_a_leader_ends_without_one(node, monkeypatch):
     monkeypatch.setattr("raftkv.etcd.transport.grpc_streams.RECHECK_S", 0.01)
-    node.consensus.keep_history()
     node.etcd.require_leader()
     call = node.etcd.stream(f"/{LEASE}/LeaseKeepAlive", pb.LeaseKeepAliveRequest, pb.LeaseKeepAliveResponse)
     async with asyncio.timeout(HANG_S):

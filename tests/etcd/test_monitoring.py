@@ -19,7 +19,6 @@ from tests.etcd.peers import Caller
 @pytest.fixture
 async def node():
     node = await start_node(Limits(), other=etcd_api())
-    node.consensus.keep_history()
     yield node
     await node.close()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import replace
 
 import pytest
 
@@ -15,7 +14,9 @@ from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
 from raftkv.kv.operations import Put
-from raftkv.levels import WITH_QUOTAS
+from raftkv.levels import (
+    WITH_QUOTAS,
+)
 from raftkv.net.tls.credentials import Security
 from raftkv.rest.admin import quotas
 from tests.contract.conftest import Node, start_node
@@ -26,10 +27,8 @@ from tests.waiting import until
 
 
 @pytest.fixture
-async def node() -> AsyncIterator[Node]:
-    node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
-    node.consensus.keep_history(level=WITH_QUOTAS)
-    node.consensus.leadership = replace(node.consensus.leadership, level=WITH_QUOTAS)
+async def node(level: int) -> AsyncIterator[Node]:
+    node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api(), level=level)
     yield node
     await node.close()
 
@@ -150,8 +149,8 @@ async def test_a_malformed_quota_is_rejected(node: Node, target: str, body: byte
     assert (reply.status, reason in reply.json["detail"]) == (400, True)
 
 
+@pytest.mark.parametrize("level", [WITH_QUOTAS - 1])
 async def test_nothing_new_is_logged_while_a_member_is_older(node: Node, shop: SampleToken) -> None:
-    node.consensus.leadership = replace(node.consensus.leadership, level=WITH_QUOTAS - 1)
     headers = install_token(make_token(("admin", b"")), node).headers
     reply = await node.http("PUT", "/v1/quotas/prefix?prefix=a", b'{"keys_max": 1}', headers)
     assert "upgrade all members" in reply.json["detail"]

@@ -17,8 +17,11 @@ from raftkv.etcd.errors import Code
 from raftkv.etcd.services import keys, ranges
 from raftkv.etcd.transport import json_mapping
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Adopt, BeginTerm, Compact, GetRange, Put, operation, transaction
+from raftkv.kv.operations import Adopt, Compact, GetRange, Put, operation, transaction
 from raftkv.kv.operations import delete as delete_operations
+from raftkv.levels import (
+    WITH_UNLIMITED_KEYS,
+)
 from raftkv.service.reads import queries, scans
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
@@ -28,9 +31,8 @@ KV = "/etcdserverpb.KV"
 
 
 @pytest.fixture
-async def node() -> AsyncIterator[Node]:
-    node = await start_node(Limits(), other=etcd_api())
-    node.consensus.keep_history()
+async def node(level: int) -> AsyncIterator[Node]:
+    node = await start_node(Limits(), other=etcd_api(), level=level)
     yield node
     await node.close()
 
@@ -70,6 +72,7 @@ async def test_a_list_is_the_state_at_the_revision_in_its_header(
 
 
 @pytest.mark.parametrize("nested", [False, True])
+@pytest.mark.parametrize("level", [WITH_UNLIMITED_KEYS - 1])
 async def test_a_transaction_over_the_key_limit_is_rejected_and_not_truncated(
     node: Node, client: Caller, monkeypatch: pytest.MonkeyPatch, nested: bool
 ) -> None:
@@ -84,18 +87,13 @@ async def test_a_transaction_over_the_key_limit_is_rejected_and_not_truncated(
     assert (code, node.service.machine.keys) == (Code.INVALID_ARGUMENT, 6)
 
 
-async def reach_level_5(node: Node) -> None:
-    await node.service.write(BeginTerm(1_000, 1 << 20, 10**9, 0), deadline=deadline_in(20))
-
-
-async def test_at_level_5_ranges_of_any_size_are_read_compared_and_deleted_atomically(
+async def test_ranges_of_any_size_are_read_compared_and_deleted_atomically(
     node: Node, client: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (keys, transaction, operation, queries):
         monkeypatch.setattr(module, "RANGE_KEYS_MAX", 5)
     for module in (keys, scans):
         monkeypatch.setattr(module, "KEYS_PER_STEP", 2)
-    await reach_level_5(node)
     await fill(node, 8)
     whole, part = {"key": b"p/", "range_end": b"p0"}, {"key": b"p/00003", "range_end": b"p/00005"}
     reads = [{"request_range": keys} for keys in (part, whole, {"key": b"p/00001"}, {"key": b"q"})]
@@ -116,8 +114,6 @@ async def test_at_level_5_ranges_of_any_size_are_read_compared_and_deleted_atomi
 )
 async def test_a_transaction_with_too_much_work_is_refused_before_the_log(then: dict[str, object]) -> None:
     node = await start_node(Limits(transaction_keys_max=1_100))
-    node.consensus.keep_history()
-    await reach_level_5(node)
     await fill(node, 100)
 
     async def compare(times: int, above: int = 0, timeout: str = "5s"):
@@ -145,10 +141,8 @@ async def test_our_own_transactions_never_truncate_a_delete_either(
     monkeypatch.setattr(transaction, "RANGE_KEYS_MAX", 9 if prev else 5)
     monkeypatch.setattr(delete_operations, "PREVIOUS_BYTES_MAX", 50)
     node = await start_node(Limits(delete_keys_max=5))
-    node.consensus.keep_history()
     if level_5:
-        await reach_level_5(node)
-    await fill(node, 6)
+        await fill(node, 6)
     body = json.dumps({"success": [{"delete": {"prefix": "p/", "prev": prev}}]}).encode()
     response = await node.http("POST", "/v1/txn", body, {"Content-Type": "application/json"})
     assert (response.status, node.service.machine.keys) == ((200, 0) if level_5 else (400, 6))
@@ -182,7 +176,6 @@ async def test_a_streamed_response_equals_a_buffered_one(
 
 async def test_a_list_may_be_larger_than_the_memory_for_responses() -> None:
     node = await start_node(Limits(buffered_body_bytes_max=2 << 20), other=etcd_api())
-    node.consensus.keep_history()
     await fill(node, 35, bytes(100_000))
     client = Caller(node.api.port)
     response = await client.call(
@@ -219,7 +212,6 @@ async def test_range_stream_begins_with_a_small_piece(
 
 
 async def test_the_first_write_through_etcds_api_makes_the_history_last(node: Node, client: Caller) -> None:
-    await reach_level_5(node)
     await node.http("PUT", "/v1/kv/a", b"")
     await client.call(f"{KV}/Range", etcd.RangeRequest(key=b"a"), etcd.RangeResponse)
     assert not node.service.machine.history.lasts
@@ -231,7 +223,6 @@ async def test_a_compaction_that_comes_too_late_raises_an_alarm(node: Node, clie
     async def alarms() -> list[str]:
         return [alarm["name"] for alarm in (await node.http("GET", "/v1/status")).json["alarms"]]
 
-    await reach_level_5(node)
     await fill(node, 5, bytes(400_000))
     assert await alarms() == []
     for revision, expected in ((2, ["history_cut"]), (6, [])):
@@ -242,7 +233,6 @@ async def test_a_compaction_that_comes_too_late_raises_an_alarm(node: Node, clie
 @pytest.mark.parametrize(("limits", "most"), [(Limits(), 3 << 19), (Limits(value_bytes_max=1000), 1000)])
 async def test_a_value_may_be_as_large_as_in_etcd_unless_the_limit_is_set(limits: Limits, most: int) -> None:
     node = await start_node(limits, other=etcd_api())
-    node.consensus.keep_history()
     client = Caller(node.api.port)
     stored, rejected = [
         await client.call(f"{KV}/Put", etcd.PutRequest(key=b"a", value=bytes(size)), etcd.PutResponse)

@@ -11,7 +11,6 @@ import json
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import replace
 from io import BytesIO
 from pathlib import Path
 from random import Random
@@ -71,8 +70,6 @@ async def servers(folder: Path, release: str, operations_max: int = 128) -> Asyn
     program = ETCD if release == "installed" else await asyncio.to_thread(newest, "etcd")
     limits = Limits(transaction_operations_max=operations_max, timeout_seconds=60)
     node = await start_node(limits, other=etcd_api())
-    node.consensus.keep_history(level=5)
-    node.consensus.leadership = replace(node.consensus.leadership, level=5)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(node.api.close)
         enter = stack.enter_async_context

@@ -60,7 +60,6 @@ async def end_of(call: Any) -> tuple[int, str]:
 
 
 async def test_a_stopping_node_ends_a_watch_with_a_status_that_is_retried(node: Node, caller: Caller) -> None:
-    node.consensus.keep_history()
     call = caller.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
     await call.write(CREATE)
     assert (await call.read()).created
@@ -73,7 +72,6 @@ async def test_a_stopping_node_ends_a_watch_with_a_status_that_is_retried(node: 
 async def test_a_stopping_node_ends_an_observer_with_a_status_that_is_retried(
     node: Node, caller: Caller
 ) -> None:
-    node.consensus.keep_history()
     call = caller.stream(OBSERVE, etcd.LeaderRequest, etcd.LeaderResponse)
     await call.write(etcd.LeaderRequest(name=b"election"))
     await call.done_writing()
@@ -89,7 +87,6 @@ async def test_a_stopping_node_ends_an_observer_with_a_status_that_is_retried(
 async def test_a_stopping_node_ends_a_stream_of_the_gateway_with_an_error(
     node: Node, path: str, body: str
 ) -> None:
-    node.consensus.keep_history()
     async with aiohttp.ClientSession() as session:
         posting = asyncio.ensure_future(session.post(f"http://127.0.0.1:{node.api.port}{path}", data=body))
         await until(lambda: node.service.watches.count == 1)
@@ -103,6 +100,7 @@ async def test_a_new_watch_waits_for_the_next_leader(
     node: Node, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Until its first leader has committed an entry, a restarted node has not even applied its history."""
+    node.consensus.forget_state()
     monkeypatch.setattr(watch, "LEADER_WAIT_S", HANG_S)
     lose_leader(node, just_now=True)
     caller.require_leader()
@@ -120,7 +118,6 @@ async def test_a_new_watch_waits_for_the_next_leader(
 async def test_a_node_that_lost_its_leader_long_ago_rejects_only_what_requires_one(
     node: Node, caller: Caller
 ) -> None:
-    node.consensus.keep_history()
     lose_leader(node, just_now=False)
     assert (await caller.first(WATCH, CREATE, etcd.WatchResponse)).created
     caller.require_leader()
@@ -137,7 +134,7 @@ async def test_a_node_that_lost_its_leader_long_ago_rejects_only_what_requires_o
 async def test_a_write_waits_for_a_node_that_has_not_applied_its_log(
     node: Node, caller: Caller, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
-    node.consensus.leadership = replace(node.consensus.leadership, level=5)
+    node.consensus.forget_state()
     polls = []
     monkeypatch.setattr(pipeline, "seconds_until", lambda deadline: polls.append(1) or 1.0)
     message, kind = {
@@ -146,7 +143,7 @@ async def test_a_write_waits_for_a_node_that_has_not_applied_its_log(
     }[method]
     writing = asyncio.create_task(caller.call(f"/etcdserverpb.{method}", message, kind))
     await until(lambda: polls or writing.done())
-    node.consensus.keep_history(level=5)
+    node.consensus.keep_history()
     assert isinstance(await writing, kind)
 
 
@@ -158,6 +155,7 @@ async def test_ids_are_final_before_a_node_has_applied_its_log(node: Node, calle
         return status.header.cluster_id, status.header.member_id, status.leader
 
     node.consensus.leadership = replace(node.consensus.leadership, cluster="c" * 32)
+    node.consensus.forget_state()
     before = await ids()
     node.consensus.keep_history()
     await node.service.write(Adopt("c" * 32, 0), deadline=deadline_in(HANG_S))
@@ -167,6 +165,7 @@ async def test_ids_are_final_before_a_node_has_applied_its_log(node: Node, calle
 async def test_a_node_that_has_not_applied_its_log_sends_a_watch_elsewhere(
     node: Node, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    node.consensus.forget_state()
     monkeypatch.setattr(watch, "LEADER_WAIT_S", 0)
     lose_leader(node, just_now=True)
     call = caller.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
@@ -174,7 +173,6 @@ async def test_a_node_that_has_not_applied_its_log_sends_a_watch_elsewhere(
 
 
 async def test_a_watch_stays_until_load_balancers_have_noticed(node: Node, caller: Caller) -> None:
-    node.consensus.keep_history()
     call = caller.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
     await call.write(CREATE)
     await call.read()
@@ -216,7 +214,6 @@ async def test_a_new_watch_waits_for_a_barrier_only_on_a_node_that_is_behind(
     node: Node, caller: Caller, monkeypatch: pytest.MonkeyPatch, keeps_up: bool
 ) -> None:
     """The write that its client sends next could overtake the barrier."""
-    node.consensus.keep_history()
     node.consensus.ready = keeps_up
     barriers = []
 
@@ -231,7 +228,6 @@ async def test_a_new_watch_waits_for_a_barrier_only_on_a_node_that_is_behind(
 async def test_a_watch_begins_where_its_request_arrived_although_it_is_read_later(
     node: Node, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.consensus.keep_history()
     read_requests = grpc_streams._read_requests
 
     async def with_the_first_request(service: Any, **options: Any) -> None:
@@ -262,7 +258,6 @@ async def test_a_watch_begins_where_its_request_arrived_although_it_is_read_late
 async def test_an_observer_gets_leaders_and_values_that_last_for_one_revision(
     node: Node, caller: Caller
 ) -> None:
-    node.consensus.keep_history()
 
     async def write(*commands: Any) -> None:  # The observer has no turn in between.
         deadline = deadline_in(HANG_S)

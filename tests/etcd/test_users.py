@@ -4,7 +4,6 @@ import asyncio
 import base64
 import time
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from random import Random
 
 import aiohttp
@@ -27,8 +26,12 @@ from raftkv.etcd.methods import PUT, RANGE, WATCH
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import DeletePrefix, DeleteRange, Get, GetRange, Put, users
 from raftkv.kv.tokens import Permission, User
+from raftkv.levels import (
+    WITH_EXPIRING_SIGN_INS,
+)
 from raftkv.net.tls.credentials import Security
 from raftkv.node.restore import level_of
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import start_node
 from tests.contract.tokens import install_token, make_token
@@ -117,8 +120,6 @@ async def assert_ends(stream, code=Code.UNAUTHENTICATED):
 @asynccontextmanager
 async def two_clients(**options):
     node = await start_node(Limits(), other=etcd_api(), **options)
-    node.consensus.keep_history(level=5)
-    node.consensus.leadership = replace(node.consensus.leadership, level=5)
     clients = Client(node.api.port), Client(node.api.port)
     try:
         async with asyncio.timeout(HANG_S):
@@ -619,10 +620,9 @@ async def test_a_failed_sign_in_is_audited_and_reveals_no_user(caplog):
 
 
 @asynccontextmanager
-async def with_expiring_sign_ins(level=6):
+async def with_expiring_sign_ins(level=PROTOCOL):
     sign_ins = SignIns([b"first secret"], ttl_s=300)
-    async with two_clients(sign_ins=sign_ins) as (node, root, client):
-        node.consensus.leadership = replace(node.consensus.leadership, level=level)
+    async with two_clients(sign_ins=sign_ins, level=level) as (node, root, client):
         await root.add_users()
         await root.do("AuthEnable")
         await root.sign_in("root")
@@ -707,5 +707,5 @@ async def test_an_expiring_token_ends_with_the_secret_that_signed_it():
 
 
 async def test_sign_ins_do_not_expire_while_an_older_release_is_a_member():
-    async with with_expiring_sign_ins(level=5) as (_, _, client):
+    async with with_expiring_sign_ins(level=WITH_EXPIRING_SIGN_INS - 1) as (_, _, client):
         assert await client.sign_in("alice") == await client.sign_in("alice")

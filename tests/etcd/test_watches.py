@@ -37,7 +37,6 @@ PROGRESS = etcd.WatchRequest(progress_request={})
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
     node = await start_node(Limits(), other=etcd_api())
-    node.consensus.keep_history()
     yield node
     await node.close()
 

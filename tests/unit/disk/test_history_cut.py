@@ -29,7 +29,7 @@ MIB = 1 << 20
 )
 async def test_a_cut_begins_after_its_delay_and_is_finished(delays_s: list[float], is_cut: bool) -> None:
     consensus = LocalConsensus()
-    consensus.keep_history(64 * MIB, level=5)
+    consensus.keep_history(64 * MIB)
     service = KVService(consensus, name="n1")
     for command in (Put(b"a", bytes(MIB // 2)), Delete(b"a")) * 10:
         await service.write(command, deadline=deadline_in(HANG_S))

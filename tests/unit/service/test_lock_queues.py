@@ -32,7 +32,6 @@ LOCK = b"jobs/"
 class Bench:
     def __init__(self, waiters: int, lock: bytes = LOCK) -> None:
         consensus = LocalConsensus()
-        consensus.keep_history()
         self.machine: Machine = consensus.machine
         self.queues = LockQueues(lambda: self.machine)
         self.run(GrantLease(60_000, 1))

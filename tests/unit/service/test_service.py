@@ -39,6 +39,7 @@ from raftkv.kv.operations import (
 from raftkv.kv.operations.put import Written
 from raftkv.kv.tokens import Grant, Token
 from raftkv.model import Applied, IdempotencyMismatch, Item
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import Freshness
@@ -51,8 +52,8 @@ from tests.unit.test_budget import BUSY
 PUT = Put(b"a", b"1")
 
 
-def make_service(**bounds: Any) -> tuple[LocalConsensus, KVService]:
-    consensus = LocalConsensus()
+def make_service(level: int = PROTOCOL, **bounds: Any) -> tuple[LocalConsensus, KVService]:
+    consensus = LocalConsensus(level=level)
     return consensus, KVService(consensus, name="n1", **bounds)
 
 

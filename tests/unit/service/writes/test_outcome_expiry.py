@@ -21,7 +21,6 @@ from tests.waiting import HANG_S, until
 
 async def service_with_outcomes(count, bytes_max):
     consensus = LocalConsensus()
-    consensus.keep_history(1 << 20, level=5)
     service = KVService(consensus, name="n1", idempotency_bytes_max=bytes_max)
     for number in range(count):
         await write(service, b"key-%d" % number)

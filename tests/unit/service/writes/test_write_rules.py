@@ -106,8 +106,7 @@ async def test_only_a_followers_own_writes_need_no_token() -> None:
 
 
 async def test_backpressure_never_holds_a_response_until_its_deadline() -> None:
-    consensus, service = make_service()
-    consensus.keep_history(level=5)
+    _, service = make_service()
     for command in (SetValueMode("on"), Put(b"a", bytes(100))):
         await service.write(command, deadline=deadline_in(60))
     events: list[Any] = []

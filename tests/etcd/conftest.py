@@ -1,0 +1,3 @@
+from tests.contract.conftest import level
+
+__all__ = ["level"]
