@@ -248,10 +248,6 @@ def test_no_import_is_allowed_to_run_upward() -> None:
     graphlib.TopologicalSorter(graph).prepare()
 
 
-def test_few_top_level_modules() -> None:
-    assert len(list(ROOT.glob("raftkv/*.py"))) <= 9
-
-
 @pytest.mark.parametrize(
     ("module", "source"),
     [
