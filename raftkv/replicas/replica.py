@@ -204,7 +204,11 @@ class Replica:
 
     def _add_forgotten(self, inventory: Inventory, own: Catalogue, compared: Comparison | None) -> None:
         """Adds the objects that backups need although the table has forgotten them. A pin may have been made
-        in a mirror, and a copy may keep moments that its origin has given up."""
+        in a mirror, and a copy may keep moments that its origin has given up.
+
+        For example, a key refers to object 7 from index 100 on, and the mirror pins the snapshot at 150. The
+        key is deleted, and in time the table forgets the object. The pinned snapshot's own table still lists
+        it. So it returns to the inventory, to be checked and repaired, with the states 100 to 150."""
         self.inventory, self._states = inventory, {}
         if not inventory.ever_had_objects:
             return
@@ -367,7 +371,11 @@ class Replica:
 
     def _apply_table(self, work: _Work) -> list[int]:
         """Notes which states need each damaged object. This runs on the event loop, since the inventory may
-        be stale by now. Returns the repaired objects that the cluster has deleted meanwhile."""
+        be stale by now. Returns the repaired objects that the cluster has deleted meanwhile.
+
+        For example, object 7 is damaged, and a key has referred to it since index 100. Then every state from
+        100 on needs it. Once it is retired at 200, only those up to 199 do, and later ones can be restored.
+        The damage is dropped when the object has left the inventory, and no backup has such a state."""
         machine, own = self._member.machine, work.outcome.catalogue
 
         def is_deleted(number: int) -> bool:

@@ -10,6 +10,10 @@ top of the limit, until the requests of the larger holders end. If none ends, th
 the third a third, and so on. That sum grows only with the logarithm of the number of tokens. For bytes it
 would still be too much memory, so there the equal shares are taken of a quarter of the limit.
 
+For example, with a limit of 100 requests, token A alone may hold all 100. Token B then arrives, and may still
+take 50. A is refused until it holds fewer than 50, or until both together hold fewer than 100. This is not a
+rate limit, and nothing waits here: a request is admitted or refused at once.
+
 This is the hot path, and it is compiled.
 """
 

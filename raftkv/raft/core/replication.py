@@ -259,7 +259,10 @@ class Replication:
         self.advance_commit()
 
     def advance_commit(self) -> None:
-        """Commits what a majority of disks holds. Call it after each sync of the journal."""
+        """Commits what a majority of disks holds. Call it after each sync of the journal.
+
+        PySyncObj counts copies only for entries of the current term, which commit the earlier ones with
+        them. A later leader could still overwrite an older entry that a majority holds (Raft §5.4.2)."""
         raft = self._raft
         if not raft.is_leader:
             return
