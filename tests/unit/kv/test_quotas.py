@@ -77,6 +77,14 @@ def log() -> Log:
     return Log()
 
 
+def test_a_write_to_a_copy_of_the_machine_counts_only_there(log: Log) -> None:
+    log.limit(b"a/", keys=5)
+    log(Put(b"a/1", b"x"))
+    copy = log.machine.copy()
+    copy.apply(copy.applied_index + 1, 0, Put(b"a/2", b"x"))
+    assert (log.used(b"a/").keys, copy.quotas.accounts[b"a/"].used.keys) == (1, 2)
+
+
 @pytest.mark.parametrize(
     "write",
     [

@@ -59,6 +59,23 @@ async def test_past_ranges_have_the_keys_of_their_time(seed: int, monkeypatch: p
         ]
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_the_history_is_the_same_whether_or_not_writes_share_an_entry(seed: int) -> None:
+    """Watches read it in this order, so a range delete must follow the earlier writes of its entry."""
+    rng = random.Random(seed)
+    writes = [RangeTransaction((), (random_step(rng), random_step(rng)), ()) for _ in range(60)]
+
+    def changes(writes_per_entry: int) -> list[tuple[int, bytes]]:
+        machine = Machine()
+        machine.apply(1, 0, BeginTerm(1_000, 1 << 30, 1 << 30, 0))
+        for number, write in enumerate(writes):
+            machine.apply(2 + number // writes_per_entry, 0, write)
+        segments = machine.history.after(machine.history.floor)
+        return [change for each in segments for change in zip(each.revisions, each.keys, strict=True)]
+
+    assert changes(writes_per_entry=10) == changes(writes_per_entry=1) != []
+
+
 def test_a_loaded_history_holds_each_key_and_record_once() -> None:
     machine = Machine()
     machine.apply(1, 0, BeginTerm(150, 1 << 30, 1 << 30, 0))

@@ -176,6 +176,15 @@ def test_a_handover_costs_no_tolerance() -> None:
     assert {quorum_at(node).tolerance for node in cluster.nodes.values()} == {1}
 
 
+@pytest.mark.parametrize("limits", [(1000, 2000), (2000, 1000)])
+def test_the_voter_with_the_least_memory_sizes_the_history(limits: tuple[int, int]) -> None:
+    cluster = Cluster()
+    for follower, limit in zip((cluster.second, cluster.third), limits, strict=True):
+        afflict(follower, Condition(history_bytes_max=limit))
+    cluster.wait(1.5)
+    assert {node.engine.machine.history.window.bytes for node in cluster.nodes.values()} == {1000}
+
+
 def test_the_history_fits_into_the_memory_of_every_voter() -> None:
     cluster = Cluster()
     for limit, expected in ((1000, 1000), (2 * HISTORY.bytes, HISTORY.bytes), (None, HISTORY.bytes)):
