@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, ClassVar, Self
 
 from raftkv.kv import record
 from raftkv.kv.operations.increment import NotANumber
-from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings
+from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings, references
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import StoredBlock
-from raftkv.model import Result
+from raftkv.model import Reference, Result
 
 if TYPE_CHECKING:
     from raftkv.kv.machine import Machine
@@ -40,11 +40,14 @@ class Multiply(KeyWrite, frozen=True, tag="m"):
     def write(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
     ) -> Multiplied | NotANumber:
-        if old is None or not record.value(old).isdigit():
+        if old is None or not machine.value(old).isdigit():
             return NotANumber("only numbers can be multiplied")
-        product = int(record.value(old)) * self.factor
+        product = int(machine.value(old)) * self.factor
         machine.write(block, self.key, old, revision, record.replaced(old, revision, b"%d" % product))
         return Multiplied(revision, product)
+
+    def needs(self, machine: Machine) -> list[Reference]:
+        return references([machine.lookup(self.key)])
 
     def size_after(self, before: int | None) -> int | None:
         return None if before is None else before + len(str(self.factor))

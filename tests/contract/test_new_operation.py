@@ -34,8 +34,8 @@ def add_multiply(package: Path) -> None:
     table = operations / "__init__.py"
     text = table.read_text()
     table.unlink()
-    assert text.count(" | Touch\n") == 1
-    text = text.replace(" | Touch\n", " | Touch | Multiply\n")
+    assert text.count("\nKeyWrites = ") == 1
+    text = text.replace("\nKeyWrites = ", "\nKeyWrites = Multiply | ")
     table.write_text(
         text.replace("\n__all__", "\nfrom raftkv.kv.operations.multiply import Multiply\n__all__")
     )

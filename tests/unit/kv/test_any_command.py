@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 import string
+from functools import cache
 from typing import Any, get_args
 
 import msgspec
@@ -16,8 +17,10 @@ from msgspec import inspect
 
 from raftkv.kv.command import decode_entry, encode, encode_entry
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Adopt, BeginTerm, Command, KeepHistory
+from raftkv.kv.operations import Adopt, BeginTerm, Command, KeepHistory, Put
+from raftkv.kv.operations.values import TrimHistory
 from tests.seeds import seeds
+from tests.unit.kv.test_stored_objects import Log
 
 INTEGERS = (-(1 << 63), -1, 0, 1, 2, 7, 1000, 1 << 31, 1 << 32, (1 << 63) - 1, 1 << 63, (1 << 64) - 1)
 KEYS = (b"", b"a", b"a\0", b"a/1", b"b", b"\xff", b"\xff\xff", b"k" * 300)
@@ -27,6 +30,11 @@ LEADER_COMMANDS = (Adopt, BeginTerm, KeepHistory)
 CLIENT_COMMANDS = [kind for kind in get_args(Command) if kind not in LEADER_COMMANDS]
 
 
+@cache
+def fields_of(kind: type) -> dict[str, inspect.Type]:
+    return {field.encode_name: inspect.type_info(field.type) for field in msgspec.structs.fields(kind)}
+
+
 class ValueGenerator:
     """Generates values of a type."""
 
@@ -34,13 +42,12 @@ class ValueGenerator:
         self._rng = random.Random(seed)
         self._depth = 0
 
-    def command(self) -> Command:
-        generated: Command = self._struct(self._rng.choice(CLIENT_COMMANDS))
+    def command(self, kind: type | None = None) -> Command:
+        generated: Command = self._struct(kind or self._rng.choice(CLIENT_COMMANDS))
         return generated
 
     def _struct(self, kind: type) -> Any:
-        fields = msgspec.structs.fields(kind)
-        return kind(**{field.encode_name: self._value(inspect.type_info(field.type)) for field in fields})
+        return kind(**{name: self._value(field) for name, field in fields_of(kind).items()})
 
     def _value(self, kind: inspect.Type) -> Any:
         rng = self._rng
@@ -89,3 +96,21 @@ def test_a_command_with_any_values_can_be_applied(seed: int, begin: Any) -> None
         machine.apply(index, time_ms, command)
         machine.history  # noqa: B018  # ends the entry
         time_ms += 10
+
+
+@pytest.mark.parametrize("kind", CLIENT_COMMANDS)
+def test_a_command_names_the_stored_values_that_it_reads(kind: type) -> None:
+    """A value that `needs` omits is not at hand when the command is applied."""
+    generator, node, keys = ValueGenerator(seeds(1)[0]), Log(), sorted({*KEYS, *VALUES})
+    for key in keys:
+        node(Put(key, b"1234567890"))
+    node(TrimHistory(node.machine.revision))
+    assert node(node.moves(*keys)).count == len(keys)
+    stored = node.machine
+    for _ in range(50):
+        try:
+            _, (command,) = decode_entry(encode_entry(0, [encode(generator.command(kind))]))
+        except ValueError:
+            continue
+        node.machine = stored.copy()
+        node.with_values(command)
