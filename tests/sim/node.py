@@ -53,6 +53,7 @@ from raftkv.raft.messages import (
     SnapshotInstalled,
     VoteReply,
 )
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.raft.requests import proposals
 from raftkv.raft.snapshots import compaction, part_stream
 from raftkv.raft.snapshots.retention import CompactionLimits
@@ -66,6 +67,7 @@ from tests.sim.invariants import Durable, Entry, Invariants, RaftState, Violatio
 from tests.sim.scheduler import Owner
 from tests.sim.world import Result, World
 
+LEVEL = PROTOCOL  # of a new cluster, unless `simulate.py --level` asks for an older one
 MEMBERSHIP_ENTRY = b"\x02"
 VALUE_BYTES_MAX = 1 << 20
 
@@ -605,7 +607,7 @@ def fingerprint(machine: Machine) -> Hashable:
 
 def membership(names: tuple[str, ...]) -> Membership:
     members = tuple(Member(name, f"{name}:1", f"http://{name}:2") for name in names)
-    return Membership("5" * 32, members, tuple((name, disk_of(name)) for name in names))
+    return Membership("5" * 32, members, tuple((name, disk_of(name)) for name in names), level=LEVEL)
 
 
 def disk_of(name: str, life: int = 0) -> str:

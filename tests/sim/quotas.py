@@ -28,10 +28,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Step
 from raftkv.kv.quotas import BeyondQuota, PrefixQuota, TokenQuota
 from raftkv.kv.tokens import Token
-from raftkv.levels import WITH_QUOTAS
-from raftkv.model import Membership
 from raftkv.raft import applier
-from tests.sim import backups, node
 from tests.sim.backups import BackupWorld, small_backup_limits
 from tests.sim.invariants import Violation
 from tests.sim.node import MEMBERSHIP_ENTRY, NodeProcess, disk_of, membership, small_limits
@@ -189,20 +186,14 @@ def _content(machine: Machine) -> object:
     return machine.revision, machine.scan(b"q/", b"q0", len(KEYS)), [lease.id for lease in machine.leases]
 
 
-def founding(names: tuple[str, ...]) -> Membership:
-    return msgspec.structs.replace(membership(names), level=WITH_QUOTAS)
-
-
 def run_quotas(seed: int, nodes: int = 3) -> Result:
     rng = random.Random(f"{seed} bounds")
     with (
         small_limits(rng),
         small_backup_limits(rng),
-        mock.patch.object(node, "membership", founding),
-        mock.patch.object(backups, "membership", founding),
         mock.patch.object(applier, "LONG_ENTRY_KEYS", rng.choice((1, applier.LONG_ENTRY_KEYS))),
     ):
         world = QuotaWorld(seed, nodes)
         voters = [disk_of(name) for name in world.founders]
-        world.invariants.formed(MEMBERSHIP_ENTRY + msgspec.json.encode(founding(world.founders)), voters)
+        world.invariants.formed(MEMBERSHIP_ENTRY + msgspec.json.encode(membership(world.founders)), voters)
         return world.run()

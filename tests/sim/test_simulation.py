@@ -61,14 +61,14 @@ def test_no_seed_violates_an_invariant_when_the_state_outgrows_the_log() -> None
 
 
 def test_a_leader_that_fails_just_after_its_clock_stepped_back_is_dated_by_its_earlier_clock() -> None:
-    result = simulate("--backups", "--start", "4074", "--seeds", "1")
+    result = simulate("--backups", "--level", "1", "--start", "4074", "--seeds", "1")
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert re.search(r"[1-9]\d* entries dated by an earlier clock", result.stdout), "find a new seed"
 
 
 def test_a_restore_warns_if_the_leader_died_while_it_sent_a_destroyed_register_again() -> None:
-    result = simulate("--backups", "--start", "59092", "--seeds", "1")
+    result = simulate("--backups", "--level", "1", "--start", "59092", "--seeds", "1")
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert "1 restores of a half-repaired log" in result.stdout, "find a new seed"
@@ -114,6 +114,6 @@ def test_a_planted_bug_is_found(mutant: str, mutant_outcomes: dict[str, str]) ->
 
 
 def test_a_long_journal_without_a_snapshot_starts_from_its_carried_first_entry() -> None:
-    result = simulate("--large-state", "--seed", "70080")
+    result = simulate("--large-state", "--level", "1", "--seed", "70080")
 
     assert result.returncode == 0, result.stdout + result.stderr
