@@ -18,6 +18,7 @@ from raftkv.errors import CommitTimeout
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import OBSERVE, PUT, RANGE, WATCH
+from raftkv.kv.operations.history import MakeHistoryLast
 from raftkv.net.tls.credentials import Security
 from raftkv.server.logs import audit_to_file
 from raftkv.wire.pause_detector import reset
@@ -201,7 +202,7 @@ async def test_a_request_that_cannot_be_audited_is_rejected(tmp_path: Path) -> N
     refused = await caller.call(PUT, etcd.PutRequest(key=b"a"), etcd.PutResponse)
     assert refused[0] == 14
     await caller.close()
-    assert len(node.consensus.proposed) == proposed
+    assert node.consensus.proposed[proposed:] == [MakeHistoryLast()]  # the node's own, for etcd's client
     assert (await node.http("GET", "/v1/kv/a", headers=token.headers)).status == 404
     keepalive = await node.http("POST", "/v1/leases/beef/keepalive", b"", token.headers)
     assert keepalive.status == 200

@@ -48,7 +48,7 @@ async def test_a_cross_origin_page_cannot_write(node: Node, sender: Mapping[str,
         refused = await node.http(method, target, body, sender)
         assert (refused.status, refused.json["code"]) == (403, "foreign_origin"), (method, target)
         assert refused.json["outcome"] == "not_applied"
-    assert node.service.machine.revision == 0
+    assert not node.consensus.proposed
 
 
 @pytest.mark.parametrize("route", [route for route in ROUTES if route.method != "GET"], ids=lambda r: r.name)

@@ -480,18 +480,18 @@ async def test_a_fast_path_request_waits_behind_a_pending_one(node: Node) -> Non
     async with node.http.connect() as connection:
         connection.send(append + plain)
         assert (await connection.reply("POST")).json["length"] == 1
-        assert (await connection.reply("PUT")).json["revision"] == 2
+        assert (await connection.reply("PUT")).json["revision"] == 3
         node.consensus.hold()
         connection.send(append)
         await until(lambda: len(node.consensus.proposed) == 3)
         connection.send(plain)
         node.consensus.release()
         assert (await connection.reply("POST")).json["length"] == 2
-        assert (await connection.reply("PUT")).json["revision"] == 4
+        assert (await connection.reply("PUT")).json["revision"] == 5
         connection.send(plain[:10])
         await until(lambda: node.api.bytes_received == 2 * len(append + plain) + 10)
         connection.send(plain[10:])
-        assert (await connection.reply("PUT")).json["revision"] == 5
+        assert (await connection.reply("PUT")).json["revision"] == 6
 
 
 def test_every_state_is_reached_and_left() -> None:

@@ -450,7 +450,7 @@ async def test_head_requests_are_forwarded_too(follower: Node) -> None:
     )
     assert [reply.headers["raftkv-consistency"] for reply in replies] == ["linearizable"] * 2
     stale = await follower.http("GET", "/v1/leases?consistency=stale")
-    assert stale.headers["raftkv-applied-revision"] == "0"
+    assert stale.headers["raftkv-applied-revision"] == "1"
     await leader.api.close()
 
 
@@ -467,7 +467,7 @@ async def test_a_write_response_is_not_older_than_the_write(follower: Node) -> N
         before = leader.service.machine.revision
         revision = int((await follower.http(method, target, body)).headers["raftkv-revision"])
         assert revision == (before if name == "a stream" else before + 1), name
-    assert (await follower.http("GET", "/v1/kv?consistency=stale")).headers["raftkv-revision"] == "0"
+    assert (await follower.http("GET", "/v1/kv?consistency=stale")).headers["raftkv-revision"] == "1"
     await leader.api.close()
 
 

@@ -12,15 +12,24 @@ import pytest
 from raftkv.api import turns
 from raftkv.config.limits import Limits
 from raftkv.kv import machine
+from raftkv.kv.operations import RenewLeases
 from raftkv.levels import (
     FIRST_LEVEL,
+    WITH_LOGGED_LEASES,
 )
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.service import lock_queue, locks
 from tests.contract.conftest import Node
 from tests.contract.plain import DEADLINE_S, Http, Reply
 from tests.waiting import until
 
 JSON = {"Content-Type": "application/json"}
+
+
+@pytest.fixture(params=[PROTOCOL, WITH_LOGGED_LEASES - 1], ids=["today", "older"])
+def level(request: pytest.FixtureRequest) -> int:
+    """In a cluster with an older member, renewals stay in the leader's memory, and a claim is a plain put."""
+    return request.param
 
 
 @pytest.fixture
@@ -261,13 +270,13 @@ async def test_an_idempotency_key_is_scoped_to_its_lock(node: Node) -> None:
     assert first.json["lease"] != second.json["lease"]
 
 
-async def test_a_retried_lock_request_writes_nothing(node: Node) -> None:
+async def test_a_retried_lock_request_changes_no_key(node: Node) -> None:
     acquired = await post(node.http, "/v1/locks/jobs", {"lease": "a"})
     assert (await post(node.http, "/v1/locks/jobs", {"lease": "b"})).status == 409
-    written = len(node.consensus.proposed)
+    revision = node.service.machine.revision
     assert (await post(node.http, "/v1/locks/jobs", {"lease": "b"})).status == 409
     assert (await post(node.http, "/v1/locks/jobs", {"lease": "a"})).json == acquired.json
-    assert len(node.consensus.proposed) == written
+    assert node.service.machine.revision == revision
 
 
 async def test_a_lock_is_rejected_if_its_prefix_has_too_many_keys(
@@ -342,33 +351,24 @@ async def test_a_waiter_still_gets_a_lock_that_is_released_while_its_node_stops(
     assert (await waiting).status == 200
 
 
+@pytest.mark.parametrize("level", [PROTOCOL])
 async def test_a_waiter_rescans_claims_only_when_its_predecessor_leaves(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a thousand waiters would repeatedly scan a million claims."""
-    scans, keepalives = 0, 0
-    renewed_often = asyncio.Event()
-    queue_of, keep = node.service.lock_queues.of, node.consensus.keep_lease
+    scans = 0
+    queue_of = node.service.lock_queues.of
 
     def claims(*arguments: Any) -> Any:
         nonlocal scans
         scans += 1
         return queue_of(*arguments)
 
-    def keep_lease(lease: int) -> int | None:
-        nonlocal keepalives
-        keepalives += 1
-        if keepalives == 20:
-            renewed_often.set()
-        return keep(lease)
-
     await post(node.http, "/v1/locks/jobs", {"ttl": "60s"})
     monkeypatch.setattr(node.service.lock_queues, "of", claims)
-    monkeypatch.setattr(node.consensus, "keep_lease", keep_lease)
     monkeypatch.setattr(locks, "RENEWALS_PER_TTL", 10_000)
     waiting = asyncio.create_task(post(node.http, "/v1/locks/jobs", {"wait": "50s", "ttl": "60s"}))
-    async with asyncio.timeout(DEADLINE_S):
-        await renewed_often.wait()
+    await until(lambda: sum(isinstance(each, RenewLeases) for each in node.consensus.proposed) >= 20)
     assert scans == 2  # to validate the lock, and to find the predecessor
     waiting.cancel()
 

@@ -24,6 +24,9 @@ from raftkv.http.app import OPS_CONNECTIONS_MAX
 from raftkv.http.listeners import connections_within
 from raftkv.kv.image import Image
 from raftkv.kv.operations import Put
+from raftkv.levels import (
+    WITH_TUNNEL,
+)
 from raftkv.metrics import RequestTimes
 from raftkv.rest.keyspace.batch import BatchRunner
 from raftkv.system.clock import deadline_in
@@ -40,10 +43,10 @@ REDIRECT = {"Raftkv-Route": "redirect"}
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[tuple[Node, Node]]:
+async def pair(level: int) -> AsyncIterator[tuple[Node, Node]]:
     """Provides a follower and its leader."""
-    leader = await start_node(DEFAULT, "n1")
-    follower = await start_node(DEFAULT, "n2")
+    leader = await start_node(DEFAULT, "n1", level=level)
+    follower = await start_node(DEFAULT, "n2", level=level)
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
     yield follower, leader
     await follower.api.close()
@@ -117,7 +120,7 @@ async def test_the_local_route_returns_503_instead_of_forwarding(pair: tuple[Nod
 async def test_forward_preserves_the_key(pair: tuple[Node, Node], key: str) -> None:
     follower, leader = pair
     reply = await follower.http("PUT", "/v1/kv/" + key, b"v", {"Content-Type": "x/y"})
-    assert (reply.status, reply.json) == (201, {"revision": 1})
+    assert (reply.status, reply.json) == (201, {"revision": 2})
     response = await leader.http("GET", "/v1/kv/" + key)
     assert (response.body, response.headers["content-type"]) == (b"v", "x/y")
 
@@ -185,6 +188,7 @@ async def test_a_forward_is_retried_locally_when_this_node_becomes_leader(pair: 
     assert command.idempotency is not None
 
 
+@pytest.mark.parametrize("level", [WITH_TUNNEL - 1])
 async def test_a_forward_does_not_wait_for_dns_of_a_former_leader(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
