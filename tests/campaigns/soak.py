@@ -89,9 +89,7 @@ class Campaign:
 
 def simulation(rng: random.Random, number: int, _minutes_left: float) -> list[str]:
     seeds = ["--seeds", str(SIMULATION_SEEDS), "--start", str(rng.randrange(1 << 31))]
-    kind = number % (len(SIMULATIONS) + 1)
-    if kind == len(SIMULATIONS):
-        return ["env", "PYTHONHASHSEED=0", sys.executable, "-m", "tests.sim.coordination", *seeds]
+    kind = number % len(SIMULATIONS)
     jobs = ["--jobs", str(os.cpu_count() or 1)]
     return [sys.executable, "scripts/campaigns/simulate.py", *SIMULATIONS[kind], *seeds, *jobs]
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim import coordination, mutants
+from tests.sim import mutants
 from tests.sim.program import mutants as program_mutants
 from tests.sim.program import recovery_world
 
-ALL = (*mutants.MUTANTS, *coordination.MUTANTS, *program_mutants.MUTANTS, *recovery_world.MUTANTS)
+ALL = (*mutants.MUTANTS, *program_mutants.MUTANTS, *recovery_world.MUTANTS)
 
 
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)

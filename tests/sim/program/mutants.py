@@ -30,7 +30,7 @@ from raftkv.raft.health import fitness, fitness_monitor, records
 from raftkv.raft.requests import first_commands, forwarding, lease_deadlines, proposals, read_index
 from raftkv.raft.snapshots import compaction
 from raftkv.rest.keyspace import batch
-from raftkv.service import capacity, locks, watches
+from raftkv.service import capacity, locks, watch_feeds, watches
 from raftkv.service.reads import barrier
 from raftkv.service.writes import idempotency
 from raftkv.values import garbage
@@ -160,6 +160,24 @@ MUTANTS: tuple[Mutant, ...] = (
                 "self._queue += [(response, part) for part in split_events(events, 100)] if events "
                 "else [(response, events)]",
             ),
+        ),
+    ),
+    Mutant(
+        "cached-message-catches-up",
+        "a watcher that gets a cached message assumes that it has caught up",
+        (Edit(watch_feeds.Feed, "is_caught_up", "position >= self._machine().revision", "True"),),
+    ),
+    Mutant(
+        "woken-too-late",
+        "an idle watcher skips the change that woke it",
+        (Edit(watches.Watches, "_wake_by_lookup", "(feed, revision - 1)", "(feed, revision)"),),
+    ),
+    Mutant(
+        "half-a-revision",
+        "a message ends in the middle of a revision",
+        (
+            Edit(watch_feeds.Feed, "_build", "if size >= PIECE_BYTES and revision not in parts:", "if size:"),
+            Edit(watch_feeds.Feed, "_build", "self._make_batch(max(parts), ", "self._make_batch(revision, "),
         ),
     ),
     # --- leases and locks ---
