@@ -18,6 +18,7 @@ from pysyncobj.transport import Transport
 from raftkv.model import Member, Membership
 from raftkv.raft.core.core import Core, Timing
 from raftkv.raft.messages import Message
+from raftkv.raft.protocol import PROTOCOL
 
 
 class Clock:
@@ -85,10 +86,14 @@ def instance_of(name: str) -> str:
     return name.rjust(32, "0")
 
 
-def membership_of(voters: tuple[str, ...], learners: tuple[str, ...] = ()) -> Membership:
+def membership_of(
+    voters: tuple[str, ...], learners: tuple[str, ...] = (), level: int = PROTOCOL
+) -> Membership:
     names = tuple(sorted(voters + learners))
     members = tuple(Member(name, f"{name}:1", f"http://{name}:2") for name in names)
-    return Membership("c" * 32, members, tuple((name, instance_of(name)) for name in names), learners)
+    return Membership(
+        "c" * 32, members, tuple((name, instance_of(name)) for name in names), learners, level=level
+    )
 
 
 class Bench:

@@ -7,6 +7,7 @@ import pytest
 from raftkv.disk.space import DiskSpace
 from raftkv.disk.stages import SAVING_BYTES
 from raftkv.journal.reserve import JOURNAL_FILES, LAST_FILES, RESERVE_FILE_BYTES, Reserve
+from raftkv.kv.operations import BeginTerm
 from raftkv.raft.status import Room
 from tests.unit.journal.test_reserve import volume
 from tests.unit.raft.snapshots.test_compaction import Solo
@@ -36,6 +37,7 @@ async def test_the_room_includes_the_reserve_and_excludes_the_next_snapshot() ->
 @pytest.mark.parametrize("lack", [None, "bytes", "inodes"])
 async def test_only_a_low_disk_keeps_one_snapshot_and_takes_the_next_early(lack: str | None) -> None:
     node = OnVolume(inodes=JOURNAL_FILES if lack == "inodes" else 1000)
+    node.run(BeginTerm(1, 1, 1, 0))  # With a history, a snapshot would free none of the overwritten values.
     room_bytes_min = node.volume.capacity_bytes - SAVING_BYTES if lack == "bytes" else 0
     for _ in range(2):
         node.write()

@@ -7,7 +7,7 @@ import pytest
 from raftkv.raft.snapshots.compaction import SnapshotSchedule
 from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.snapshot import replay_cost
-from tests.unit.raft.test_engine_level_5 import cluster
+from tests.unit.raft.test_engine import Trio
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def test_a_snapshot_is_worth_it_if_replay_takes_longer(writes, records, state_by
 def test_an_import_is_followed_by_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"WRITES_MIN": 50, "IDLE_S": 0.5, "IDLE_WRITES_PER_S": 10}.items():
         monkeypatch.setattr(replay_cost, name, value)
-    trio = cluster(monkeypatch)
+    trio = Trio()
     leader = trio.elect()
     compaction = leader.engine.compaction
     for number in range(100):
@@ -47,7 +47,7 @@ def test_writes_without_a_pause_cause_a_snapshot_before_the_journal_is_full(
 ) -> None:
     for name, value in {"WRITES_MIN": 5, "RECORDS_PER_WRITE": 1_000, "IDLE_S": 1e9}.items():
         monkeypatch.setattr(replay_cost, name, value)
-    trio = cluster(monkeypatch)
+    trio = Trio()
     leader = trio.elect()
     compaction = leader.engine.compaction
     compaction._trimmer._limits = compaction._schedule._limits = CompactionLimits(log_bytes_max=1_000)

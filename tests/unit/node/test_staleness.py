@@ -85,7 +85,7 @@ def test_a_message_that_was_held_up_makes_nothing_fresh() -> None:
     *_, old = (each for _, to, each in cluster.seen if to == follower.name and type(each) is AppendEntries)
     cluster.cut = {follower.name}
     leader.put(b"a")
-    cluster.pass_time(3)
+    cluster.pass_time(3.1)
     follower.engine.receive(leader.name, leader.instance, old)
     assert cluster.age_s(follower) >= 3
     cluster.cut = set()

@@ -49,6 +49,7 @@ from raftkv.raft.messages import (
     SnapshotPart,
     VoteReply,
 )
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.raft.requests import proposals
 from raftkv.raft.snapshots.receiving import STORE_WAIT_S, STORE_WORKER
 from raftkv.raft.snapshots.retention import CompactionLimits
@@ -74,7 +75,7 @@ class Node:
         self.held_lanes: set[str] = set()
         self.journal_disk = MemoryDisk(random.Random(1))
         wal = Wal.open(self.journal_disk, bench.segment_bytes)
-        founding = membership_of(bench.names)
+        founding = membership_of(bench.names, level=bench.level)
         found(wal, founding)
         self.disk = MemoryDisk(random.Random(2))
         self.store = DirectoryStore(self.disk, clock=bench.clock)
@@ -157,7 +158,9 @@ class Trio:
         compaction: CompactionLimits | None = None,
         shared: SharedStore | None = None,
         timing: Timing | None = None,
+        level: int = PROTOCOL,
     ) -> None:
+        self.level = level
         self.clock = Clock()
         self.timing = timing or Timing()
         self.shared = shared
@@ -227,9 +230,9 @@ def test_write_is_acknowledged_and_replicated(trio: Trio) -> None:
     leader = trio.elect()
     outcome = leader.put(b"a")
     trio.settle()
-    assert applied(outcome).result == Written(1, created=True)
+    assert applied(outcome).result == Written(2, created=True)
     trio.settle()
-    assert [node.engine.machine.revision for node in trio.nodes.values()] == [1, 1, 1]
+    assert [node.engine.machine.revision for node in trio.nodes.values()] == [2, 2, 2]
 
 
 def test_write_waits_for_a_majority_of_disks(trio: Trio) -> None:
@@ -301,10 +304,10 @@ def test_atomic_batch_shares_an_entry_with_other_commands(trio: Trio) -> None:
     trio.settle()
     (results,) = batch_outcomes
     assert [outcome.result for outcome in results] == [
-        Written(2 + number, created=True) for number in range(3)
+        Written(3 + number, created=True) for number in range(3)
     ]
     assert {outcome.index for outcome in results} == {applied(before).index} == {applied(after).index}
-    assert applied(after).result == Written(5, created=True)
+    assert applied(after).result == Written(6, created=True)
     assert leader.engine.proposals.batch_commands.sum == 5
 
 
@@ -468,7 +471,7 @@ def test_overwritten_entry_is_reported_as_not_applied(trio: Trio) -> None:
     [refusal] = lost
     assert isinstance(refusal, NoLeader)
     assert refusal.outcome == "not_applied"
-    assert applied(kept).result == Written(1, created=True)
+    assert applied(kept).result == Written(2, created=True)
     assert old.engine.machine.get(b"lost") is None
 
 
@@ -1048,7 +1051,7 @@ def test_snapshot_is_built_incrementally_across_ticks(trio: Trio, monkeypatch: p
     for _ in range(6):
         trio.wait(0.02)
         assert results == []
-    trio.wait(0.1)
+    trio.wait(0.4)
     assert results[0].keys == 30
 
 

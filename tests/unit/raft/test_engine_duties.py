@@ -24,6 +24,7 @@ from raftkv.raft.messages import (
     SnapshotPart,
     VoteReply,
 )
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.raft.snapshots.retention import CompactionLimits
 from tests.hooks import set_hooks
 from tests.unit.core_bench import Bench, instance_of
@@ -66,9 +67,11 @@ def test_without_a_quorum_every_refusal_says_who_is_missing() -> None:
 
 
 def test_a_handover_is_explained_counted_and_logged(caplog) -> None:
-    cluster = Cluster()
+    cluster = Cluster(level=PROTOCOL - 1)
     old, new = cluster.leader.engine, cluster.second.engine
-    assert caplog.messages[-1].endswith("index=3 committed=True voters=n1,n2,n3 learners=none")
+    old.maintain_members(lambda name: None, level=PROTOCOL)
+    cluster.wait(0.5)
+    assert caplog.messages[-1].endswith("index=5 committed=True voters=n1,n2,n3 learners=none")
     assert not new.transfer_leadership()
     assert not old.transfer_leadership("stranger")
     assert old.transfer_leadership(new.name)
@@ -107,7 +110,8 @@ def test_an_idle_engine_announces_nothing(caplog) -> None:
 def test_a_backlog_is_applied_in_bounded_steps_and_counted(monkeypatch) -> None:
     monkeypatch.setattr(applier, "APPLY_COMMANDS_MAX", 3)
     solo, steps = Solo(), []
-    set_hooks(solo.engine, on_applied=lambda: steps.append(solo.engine.applier.commands))
+    before = solo.engine.applier.commands
+    set_hooks(solo.engine, on_applied=lambda: steps.append(solo.engine.applier.commands - before))
     for _ in range(7):
         solo.engine.proposals.append_commands([PUT])
     solo.tick()
@@ -135,7 +139,7 @@ def test_a_follower_confirms_a_snapshot_only_once_its_journal_is_synced() -> Non
 
 
 def test_each_part_of_a_large_chunk_is_sent_once() -> None:
-    trio, value = Trio(CompactionLimits(log_entries_max=2)), random.Random(1).randbytes(600_000)
+    trio, value = Trio(CompactionLimits(log_entries_max=4)), random.Random(1).randbytes(600_000)
     leader = trio.elect()
     lagging = trio.follower_of(leader)
     trio.cut = {lagging.name}
@@ -174,8 +178,8 @@ def test_a_snapshot_that_matches_the_log_keeps_the_acknowledged_entries_after_it
     solo = Solo()
     [manifest] = solo.request()
     follower = Trio().nodes["n1"]
-    entries = (Entry(manifest.term, NO_OP),) * 3
+    entries = (Entry(manifest.term, NO_OP),) * 5
     follower.engine.receive("n2", instance_of("n2"), AppendEntries(manifest.term, 1, 1, 0, 1, entries))
     follower.work()
     follower.engine.replace_state(solo.engine.machine, manifest)
-    assert [index for _, index, _ in follower.engine.wal.entries] == [2, 3, 4]
+    assert [index for _, index, _ in follower.engine.wal.entries] == [4, 5, 6]

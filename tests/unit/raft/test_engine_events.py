@@ -11,7 +11,11 @@ from msgspec.structs import replace
 from raftkv.errors import NoLeader, NotLeader, ReleaseTooOld
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import DeleteRange, GrantLease, Put
-from raftkv.levels import FIRST_LEVEL, WITH_HASHED_RANGES, WITH_LOGGED_LEASES
+from raftkv.levels import (
+    FIRST_LEVEL,
+    WITH_HASHED_RANGES,
+    WITH_LOGGED_LEASES,
+)
 from raftkv.model import FOUNDED_INDEX, Member
 from raftkv.raft import applier
 from raftkv.raft.core.election_timer import Timing
@@ -49,7 +53,7 @@ def test_a_new_member_starts_from_its_founding_and_waits_before_it_campaigns() -
 
 
 def test_the_node_hears_of_each_new_role_and_membership_once(caplog: pytest.LogCaptureFixture) -> None:
-    solo, heard = Solo(), []
+    solo, heard = Solo(PROTOCOL - 1), []
     set_hooks(
         solo.engine, on_role=lambda: heard.append("role"), on_membership=lambda: heard.append("members")
     )
@@ -103,7 +107,7 @@ def test_leadership_moves_only_while_a_leader_is_expected_or_hands_over() -> Non
 
 
 def test_a_handover_tells_its_successor_once_and_postpones_automatic_changes() -> None:
-    trio = Trio()
+    trio = Trio(level=PROTOCOL - 1)
     leader = trio.elect()
     successor, engine = trio.follower_of(leader), leader.engine
     engine.peer_disconnected(successor.name)
@@ -181,7 +185,6 @@ def test_a_learner_is_no_successor() -> None:
 
 def test_a_deposed_leader_ends_no_lease() -> None:
     solo = Solo()
-    solo.engine.maintain_members(lambda name: None, level=PROTOCOL)
     solo.run(GrantLease(100, 7))
     solo.engine.receive("n2", "disk", Heartbeat(2, 1))
     solo.engine.deadlines._propose = propose = mock.Mock()
@@ -192,7 +195,7 @@ def test_a_deposed_leader_ends_no_lease() -> None:
 
 @pytest.mark.parametrize("before", [FIRST_LEVEL, WITH_LOGGED_LEASES - 1])
 def test_a_leader_logs_its_first_commands_again_only_when_the_level_changes_them(before: int) -> None:
-    solo = Solo()
+    solo = Solo(FIRST_LEVEL)
     solo.engine.maintain_members(lambda name: None, level=before)
     solo.tick()
     assert solo.engine.machine.history.cluster == (

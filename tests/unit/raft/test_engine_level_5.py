@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-import msgspec
 import pytest
 
 from raftkv.config.limits import Limits, with_lasting_history
@@ -46,23 +45,15 @@ from raftkv.raft import applier
 from raftkv.raft.requests.lease_deadlines import CHECKPOINT_S_MIN, GRACE_S
 from raftkv.raft.snapshots.retention import CompactionLimits
 from tests.hooks import set_hooks
-from tests.unit.core_bench import membership_of
 from tests.unit.raft import test_engine
 from tests.unit.raft.test_engine import Node, Trio, applied
 
 WINDOW = (1_000, 1 << 20, 10**9, 0)
 
 
-def cluster(monkeypatch: pytest.MonkeyPatch, level: int = 5, **options: Any) -> Trio:
-    monkeypatch.setattr(
-        test_engine, "membership_of", lambda names: msgspec.structs.replace(membership_of(names), level=level)
-    )
-    return Trio(**options)
-
-
 @pytest.fixture
-def trio(monkeypatch: pytest.MonkeyPatch) -> Trio:
-    return cluster(monkeypatch)
+def trio() -> Trio:
+    return Trio()
 
 
 def propose(leader: Node, *commands: Command) -> list[Any]:
@@ -139,9 +130,20 @@ def test_an_idle_cluster_without_leases_logs_nothing(trio: Trio) -> None:
     assert leader.engine.core.last_index == index
 
 
-def test_lease_ttls_restart_when_the_cluster_reaches_level_5(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_below_level_5_a_new_leader_honours_renewals_that_it_never_saw() -> None:
+    trio = Trio(level=4)
+    leader = trio.elect()
+    write(trio, leader, GrantLease(2_000, 7))
+    trio.wait(1.5)
+    assert leader.engine.deadlines.keep(7) == 2_000
+    leader = transfer_leadership(trio, leader)
+    trio.wait(1.5)
+    assert leader.engine.machine.leases.get(7) is not None
+
+
+def test_lease_ttls_restart_when_the_cluster_reaches_level_5() -> None:
     """Earlier renewals are not in the log."""
-    trio = cluster(monkeypatch, level=4)
+    trio = Trio(level=4)
     leader = trio.elect()
     write(trio, leader, GrantLease(5_000, 7))
     for _ in range(3):
@@ -179,7 +181,7 @@ def test_a_restore_revokes_locks_before_anything_is_read(monkeypatch: pytest.Mon
         return machine
 
     monkeypatch.setattr(test_engine, "Machine", restored)
-    trio = cluster(monkeypatch, level)
+    trio = Trio(level=level)
     refused: list[NotReady] = []
 
     def read_too_early(node: Node) -> None:
@@ -267,7 +269,7 @@ def test_a_copy_of_a_machine_continues_exactly_as_the_original(monkeypatch: pyte
 
 
 def test_a_snapshot_overtakes_a_long_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    trio = cluster(monkeypatch, compaction=CompactionLimits(log_entries_max=20, backlog_bytes_max=0))
+    trio = Trio(compaction=CompactionLimits(log_entries_max=20, backlog_bytes_max=0))
     leader = trio.elect()
     follower = trio.follower_of(leader)
     propose(leader, *FILL)

@@ -43,6 +43,7 @@ from raftkv.raft.messages import (
     SnapshotInstalled,
     VoteReply,
 )
+from raftkv.raft.protocol import PROTOCOL
 from tests.unit.core_bench import Bench, MemoryLog, instance_of, membership_of
 from tests.unit.raft.test_engine import Node, Trio
 
@@ -279,7 +280,7 @@ def test_replaced_members_do_not_form_a_second_cluster_with_a_stale_node() -> No
     assert isinstance(kept[0][0], Applied)
     five.side = frozenset()
     five.wait(3.0)
-    assert {node.engine.machine.revision for node in five.nodes.values()} == {1}
+    assert {node.engine.machine.revision for node in five.nodes.values()} == {2}
 
 
 def change_and_settle(bench: Trio, leader: Node, change: Change) -> list[Any]:
@@ -352,6 +353,7 @@ def rejoin_as_learner(leader: Node) -> Node:
     """Makes a follower a learner that awaits promotion, and lacks a write because its disk is held."""
     bench, learner = leader.bench, leader.bench.follower_of(leader)
     member = leader.engine.membership.member(learner.name)
+    bench.cut = {learner.name}  # It would stop if it heard of its removal.
     for change in (Remove(learner.name), Add(member, promote=True), Bind(learner.name, learner.instance)):
         change_and_settle(bench, leader, change)
     bench.reconnect()
@@ -392,7 +394,7 @@ def test_a_learner_that_was_slow_is_promoted_only_after_another_round(leader: No
 
 
 def hello(name: str, instance: str, cluster: str, membership: Membership | None = None) -> Hello:
-    return Hello(1, "0", cluster, name, instance, "n1", (), membership)
+    return Hello(PROTOCOL, "0", cluster, name, instance, "n1", (), membership)
 
 
 def test_a_stale_node_admits_an_unknown_leader() -> None:

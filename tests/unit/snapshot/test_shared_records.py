@@ -23,7 +23,7 @@ from raftkv.snapshot.loader import load_machine, verify
 from raftkv.snapshot.store import manifest_like, write_snapshot
 from tests.releases.random_log import Commands
 from tests.unit.kv.history.test_window import run
-from tests.unit.raft.test_engine_level_5 import cluster
+from tests.unit.raft.test_engine import Trio
 from tests.unit.snapshot_samples import MEMBERSHIP, dump, pages_of, publish, reloaded
 
 BEGIN = BeginTerm(10_000, 1 << 30, 1 << 30, 0)
@@ -150,7 +150,7 @@ def test_a_node_whose_items_disagree_with_the_history_retries_in_full(
 ) -> None:
     monkeypatch.setattr("raftkv.kv.image.WITH_SHARED_RECORDS", 5)  # the level of this cluster
     monkeypatch.setattr("raftkv.raft.snapshots.compaction.RETRY_S", 0.1)
-    trio = cluster(monkeypatch)
+    trio = Trio()
     engine = trio.elect().engine
     engine.machine.items.extend([b"stray"], [record.pack(9, 9, 1, DEFAULT_CONTENT_TYPE, b"")])
     engine.compaction._start()

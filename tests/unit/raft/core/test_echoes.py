@@ -10,9 +10,8 @@ from tests.unit.raft.test_engine import Node, Trio, applied
 
 
 def elected(level: int) -> tuple[Trio, Node]:
-    trio = Trio()
+    trio = Trio(level=level)
     leader = trio.elect()
-    leader.engine.maintain_members(lambda name: None, level=level)
     trio.wait(0.5)
     trio.seen.clear()
     return trio, leader

@@ -9,12 +9,15 @@ from msgspec.structs import replace
 
 from raftkv.disk.peer_rooms import PeerRooms
 from raftkv.disk.stages import Stage
-from raftkv.levels import WITH_FITNESS
+from raftkv.levels import (
+    WITH_FITNESS,
+)
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.core.flow_control import IN_FLIGHT_MESSAGES_MAX
 from raftkv.raft.health.fitness import Condition, assess, symptoms
 from raftkv.raft.health.fitness_monitor import HANDOVER_DELAY_S
 from raftkv.raft.messages import FitnessReport, TimeoutNow
+from raftkv.raft.protocol import PROTOCOL
 from tests.hooks import set_hooks
 from tests.unit.raft.core.test_failover import kill
 from tests.unit.raft.test_engine import Node, Trio, applied
@@ -34,11 +37,10 @@ UNFIT = {
 
 
 class Cluster(Trio):
-    def __init__(self, level: int = WITH_FITNESS, timing: Timing | None = None) -> None:
-        super().__init__(timing=timing)
+    def __init__(self, level: int = PROTOCOL, timing: Timing | None = None) -> None:
+        super().__init__(timing=timing, level=level)
         self.leader = self.elect()
         self.second, self.third = (node for node in self.nodes.values() if node is not self.leader)
-        self.leader.engine.maintain_members(lambda name: None, level=level)
         self.wait(0.5)
         self._term = self.leader.engine.core.term
 

@@ -30,12 +30,12 @@ from tests.unit.raft.test_engine import Trio
 
 
 class Solo(Trio):
-    """A cluster of one, whose log begins with its membership and a no-op."""
+    """A cluster of one, whose log begins with its membership, a no-op and two first commands."""
 
     names = ("n1",)
 
-    def __init__(self, **limits: int) -> None:
-        super().__init__(CompactionLimits(**limits))
+    def __init__(self, level: int = PROTOCOL, **limits: int) -> None:
+        super().__init__(CompactionLimits(**limits), level=level)
         self.node = self.elect()
         self.engine = self.node.engine
         self.snapshots, self.core, self.wal = self.engine.compaction, self.engine.core, self.engine.wal
@@ -85,7 +85,7 @@ def test_no_entry_is_dropped_before_the_snapshot_is_durable() -> None:
 
 
 @pytest.mark.parametrize(
-    ("limits", "indexes"), [({"log_entries_max": 20}, [19, 37]), ({"log_bytes_max": 21_000}, [21, 40])]
+    ("limits", "indexes"), [({"log_entries_max": 20}, [19, 37]), ({"log_bytes_max": 21_000}, [23, 42])]
 )
 def test_a_snapshot_is_due_at_nine_tenths_of_a_limit_and_one_tenth_stays(limits: dict, indexes: list) -> None:
     solo = Solo(**limits)
@@ -104,7 +104,7 @@ def test_a_request_gets_a_snapshot_with_every_write_before_it() -> None:
     second = solo.request()
     solo.node.held_lanes = set()
     solo.settle()
-    assert [manifest.index for manifest in first + second] == [2, 3]
+    assert [manifest.index for manifest in first + second] == [4, 5]
     assert (solo.request(), solo.snapshots.snapshots_taken) == (second, 2)
 
 
@@ -120,7 +120,7 @@ def test_requests_from_the_callback_of_a_snapshot_start_one_at_a_time() -> None:
     solo.write()
     solo.node.held_lanes = set()
     solo.settle()
-    assert [manifest.index for manifest in outcomes] == [3, 3]
+    assert [manifest.index for manifest in outcomes] == [5, 5]
 
 
 def test_a_failed_snapshot_drops_nothing_and_is_retried_after_a_pause() -> None:
@@ -134,7 +134,7 @@ def test_a_failed_snapshot_drops_nothing_and_is_retried_after_a_pause() -> None:
     assert solo.snapshots.prepare_offer() is None
     assert (solo.snapshots.failures_in_row, solo.snapshots.running, solo.wal.base_index) == (2, False, 1)
     solo.tick(1)
-    assert (solo.snapshots.failures, solo.snapshots.failures_in_row, solo.wal.base_index) == (2, 0, 3)
+    assert (solo.snapshots.failures, solo.snapshots.failures_in_row, solo.wal.base_index) == (2, 0, 5)
 
 
 def test_the_same_snapshot_is_not_retried_while_the_journal_waits_for_space() -> None:
@@ -146,7 +146,7 @@ def test_the_same_snapshot_is_not_retried_while_the_journal_waits_for_space() ->
     assert solo.snapshots.manifest is None
     solo.engine.syncs.full_journal.end()
     solo.tick()
-    assert solo.snapshots.manifest.index == 2
+    assert solo.snapshots.manifest.index == 4
 
 
 def test_a_suspension_waits_for_the_current_snapshot_and_postpones_the_next() -> None:
@@ -158,7 +158,7 @@ def test_a_suspension_waits_for_the_current_snapshot_and_postpones_the_next() ->
     assert (idle, postponed) == ([True], [])
     solo.snapshots.resume()
     solo.settle()
-    assert [manifest.index for manifest in postponed] == [3]
+    assert [manifest.index for manifest in postponed] == [5]
 
 
 @pytest.mark.parametrize("reason", [None, "follower", "memory", "disk"])
@@ -176,7 +176,7 @@ def test_a_snapshot_is_throttled_unless_something_waits_for_it(monkeypatch, reas
         solo.snapshots.save_space(1000)
     solo.tick()
     assert solo.snapshots.running == (reason is None)
-    for _ in range(6):
+    for _ in range(15):
         solo.tick()
     assert solo.snapshots.snapshots_taken == 1
     solo.snapshots.note_memory(is_tight=False)
@@ -217,10 +217,10 @@ def test_any_gain_is_enough_while_the_journal_waits_for_space() -> None:
     assert solo.snapshots.running
 
 
-@pytest.mark.parametrize(("room_bytes", "kept"), [(None, 11), (10**6, 8), (6600, 3), (-1, 0)])
+@pytest.mark.parametrize(("room_bytes", "kept"), [(None, 13), (10**6, 8), (6600, 3), (-1, 0)])
 def test_on_a_low_disk_entries_for_the_backup_get_half_of_the_room(room_bytes: int | None, kept: int) -> None:
     solo = Solo()
-    set_hooks(solo.engine, archived=lambda: 4)
+    set_hooks(solo.engine, archived=lambda: 6)
     solo.write(10, size=1000)
     solo.request()
     solo.report_room(room_bytes)
@@ -269,8 +269,6 @@ def test_a_failed_snapshot_is_cleaned_up_and_its_cause_decides_what_follows(
 ) -> None:
     solo = Solo()
     solo.write()
-    solo.engine.maintain_members(lambda name: None, level=PROTOCOL)
-    solo.settle()
     with monkeypatch.context() as patch:
         patch.setattr(SnapshotWriter, "write", mock.Mock(side_effect=error))
         patch.setattr(SnapshotWriter, "abort", abort := mock.Mock())
