@@ -128,12 +128,12 @@ async def test_forward_preserves_the_key(pair: tuple[Node, Node], key: str) -> N
 async def test_forward_relays_conditions_and_errors(pair: tuple[Node, Node]) -> None:
     follower, leader = pair
     await leader.http("PUT", "/v1/kv/a", b"1")
-    assert (await follower.http("PUT", "/v1/kv/a", b"2", {"If-Match": '"1"'})).status == 200
-    refused = await follower.http("PUT", "/v1/kv/a", b"3", {"If-Match": '"1"'})
+    assert (await follower.http("PUT", "/v1/kv/a", b"2", {"If-Match": '"2"'})).status == 200
+    refused = await follower.http("PUT", "/v1/kv/a", b"3", {"If-Match": '"2"'})
     assert (refused.status, refused.json["code"], refused.headers["etag"]) == (
         412,
         "precondition_failed",
-        '"2"',
+        '"3"',
     )
     assert refused.headers["request-id"] == refused.json["request_id"]
 
@@ -275,7 +275,7 @@ async def test_a_read_fails_if_the_state_is_too_stale(node: Node) -> None:
 
 
 async def test_min_revision_waits_for_the_write(node: Node) -> None:
-    waiting = asyncio.create_task(node.http("GET", "/v1/kv/a?consistency=stale&min_revision=1"))
+    waiting = asyncio.create_task(node.http("GET", "/v1/kv/a?consistency=stale&min_revision=2"))
     await until(lambda: node.service.reads.in_flight == 1)
     await node.http("PUT", "/v1/kv/a", b"v")
     assert (await waiting).body == b"v"
@@ -303,7 +303,7 @@ async def test_a_slow_export_stays_at_one_revision(node: Node) -> None:
     *items, end = [json.loads(line) for line in body.splitlines()]
     assert ended
     assert {item["value"] for item in items} == {"x" * 500}
-    assert (end["count"], end["revision"]) == (3000, 3000)
+    assert (end["count"], end["revision"]) == (3000, 3001)
 
 
 # --- Idempotency keys ------------------------------------------------------------------------------------

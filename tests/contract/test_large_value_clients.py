@@ -176,7 +176,9 @@ def test_a_download_continues_with_the_same_revision_after_a_failure(client, buc
 
 def test_a_wrong_digest_fails_the_download(client, bucket, cli, tmp_path):
     client.put("a", LARGE)
-    Objects(bucket, CLUSTER).write(1, LARGE[::-1])
+    objects = Objects(bucket, CLUSTER)
+    [number] = objects.list_parts()
+    objects.write(number, LARGE[::-1])
     with pytest.raises(StreamCut, match="digest_mismatch"):
         client.get("a")
     assert cli("kv", "get", "a", "--file", tmp_path / "out").exit_code == 1

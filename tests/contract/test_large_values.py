@@ -273,11 +273,12 @@ async def test_an_aborted_upload_counts_only_what_has_arrived_as_garbage(node):
 
 async def test_a_download_of_another_values_bytes_never_looks_complete(node, bucket):
     assert (await node.http("PUT", "/v1/kv/a", THREE_PARTS)).status == 201
-    Objects(bucket, CLUSTER).write(1, THREE_PARTS[::-1])
+    number = node.service.machine.get(b"a").reference.object
+    Objects(bucket, CLUSTER).write(number, THREE_PARTS[::-1])
     async with node.http.connect() as connection:
         connection.send(request("GET", "/v1/kv/a"))
         assert len(await connection.reader.read()) < len(THREE_PARTS)
-    assert node.service.values.suspects == {1}
+    assert node.service.values.suspects == {number}
 
 
 @pytest.mark.parametrize("value", [b"small", LARGE], ids=["small", "large"])

@@ -36,6 +36,7 @@ from raftkv.kv.operations import (
 )
 from raftkv.levels import (
     WITH_LOCK_CLAIMS,
+    WITH_REPEATABLE_CLAIMS,
 )
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.service import locks, watches
@@ -340,8 +341,8 @@ async def test_a_waiter_does_not_take_a_newer_claim_under_its_key_for_its_own(no
 async def test_a_claim_uses_the_newest_command_that_every_member_knows(node: Node) -> None:
     await start_acquire(node, 1)
     level = node.consensus.leadership.level
-    assert node.consensus.proposed[-1].since == level
-    assert (type(claim_for(node.service, lock_request(1))) is Claim) == (level == 6)
+    assert node.consensus.proposed[-1].since == min(level, WITH_REPEATABLE_CLAIMS)
+    assert (type(claim_for(node.service, lock_request(1))) is Claim) == (level == PROTOCOL)
 
 
 async def test_a_removal_that_could_hit_a_newer_claim_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:

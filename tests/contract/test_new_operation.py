@@ -54,10 +54,10 @@ def test_a_new_operation_is_available_on_every_path(tmp_path: Path) -> None:
     )
     assert result.returncode == 0, result.stderr
     responses = json.loads(result.stdout)
-    assert responses["by itself"] == {"revision": 4, "product": 14}
-    assert responses["in a transaction"]["responses"] == [{"revision": 5, "product": 42}]
-    assert responses["in a batch"] == {"status": 200, "revision": 6, "product": 210}
-    assert responses["repeated"] == [{"revision": 7, "product": 2100}] * 2
+    assert responses["by itself"] == {"revision": 5, "product": 14}
+    assert responses["in a transaction"]["responses"] == [{"revision": 6, "product": 42}]
+    assert responses["in a batch"] == {"status": 200, "revision": 7, "product": 210}
+    assert responses["repeated"] == [{"revision": 8, "product": 2100}] * 2
     assert responses["without permission to read"] == [403, 403, 403]
     assert responses["described"] == {
         "op": True,
@@ -85,7 +85,7 @@ async def multiply() -> dict[str, Any]:
     ]
     refused = [await post(*call, writer.headers) for call in calls]
     single, transaction, batch = [await post(*call) for call in calls]
-    idempotent = admin.headers | {"Idempotency-Key": "once", "If-Match": '"6", "99"'}
+    idempotent = admin.headers | {"Idempotency-Key": "once", "If-Match": '"7", "99"'}
     repeated = [await post("/v1/kv/n?op=multiply&factor=10", None, idempotent) for _ in range(2)]
     api = (await node.http("GET", "/openapi.json", None, admin.headers)).json
     parameters = {

@@ -14,6 +14,7 @@ from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import PUT
 from raftkv.kv.operations import Command, EndLease, GrantLease, LeasedPut, Put, Transaction
+from raftkv.kv.operations.history import MakeHistoryLast
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.requests.forwarding import ForwardedWrites
 from raftkv.service.writes.dispatch import TOGETHER_BYTES_MAX
@@ -45,11 +46,12 @@ async def leader() -> AsyncIterator[FakeNode]:
 
 @pytest.fixture
 async def follower(leader: FakeNode) -> AsyncIterator[Node]:
-    """Provides a level 5 follower whose forwarded operations are applied immediately."""
+    """Provides a follower whose forwarded operations are applied immediately."""
     node = await start_node(Limits(), "n2", other=etcd_api())
     consensus = node.consensus
     consensus.follow("n1", leader.url)
     consensus.forwards_writes = True
+    consensus.machine.apply(2, 0, MakeHistoryLast())  # Otherwise etcd's first client would cause this write.
 
     def forward_soon(command: Any, callback: Any, *, deadline: Deadline, owner: str) -> None:
         consensus.proposed.append(command)

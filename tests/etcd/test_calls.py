@@ -16,6 +16,9 @@ from raftkv.etcd.errors import Code
 from raftkv.etcd.methods import RANGE, WATCH
 from raftkv.etcd.services import keys
 from raftkv.kv.operations import operation
+from raftkv.levels import (
+    WITH_UNLIMITED_KEYS,
+)
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
 from tests.waiting import until
@@ -25,8 +28,8 @@ TXN: Final = "/etcdserverpb.KV/Txn"
 
 
 @pytest.fixture
-async def node() -> AsyncIterator[Node]:
-    node = await start_node(Limits(), other=etcd_api())
+async def node(level: int) -> AsyncIterator[Node]:
+    node = await start_node(Limits(), other=etcd_api(), level=level)
     yield node
     await node.api.close()
 
@@ -51,6 +54,7 @@ async def test_puts_with_ignore_value_are_each_applied_once(node: Node) -> None:
 
 
 @pytest.mark.interpreted
+@pytest.mark.parametrize("level", [WITH_UNLIMITED_KEYS - 1])
 async def test_a_long_range_is_deleted_in_parts(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Deleting a million keys at once would block every node's loop for longer than an election timeout."""
     monkeypatch.setattr(keys, "RANGE_KEYS_MAX", 3)
@@ -135,6 +139,7 @@ async def test_member_list_needs_a_leader_only_if_linearizable(node: Node) -> No
     await caller.close()
 
 
+@pytest.mark.parametrize("level", [WITH_UNLIMITED_KEYS - 1])
 async def test_a_transaction_reads_a_bounded_number_of_bytes_from_the_past(node: Node) -> None:
     """Each range alone is within the limit."""
     node.service.admission.etcd_response_bytes_max = 50
@@ -147,6 +152,7 @@ async def test_a_transaction_reads_a_bounded_number_of_bytes_from_the_past(node:
     await caller.close()
 
 
+@pytest.mark.parametrize("level", [WITH_UNLIMITED_KEYS - 1])
 async def test_a_transaction_reads_a_bounded_number_of_keys(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,7 @@ from raftkv.kv.operations import delete as delete_operations
 from raftkv.levels import (
     WITH_UNLIMITED_KEYS,
 )
+from raftkv.raft.protocol import PROTOCOL
 from raftkv.service.reads import queries, scans
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
@@ -133,19 +134,18 @@ async def test_a_transaction_with_too_much_work_is_refused_before_the_log(then: 
     await node.close()
 
 
-@pytest.mark.parametrize("level_5", [False, True])
+@pytest.mark.parametrize("level", [WITH_UNLIMITED_KEYS - 1, PROTOCOL])
 @pytest.mark.parametrize("prev", [False, True])
 async def test_our_own_transactions_never_truncate_a_delete_either(
-    monkeypatch: pytest.MonkeyPatch, level_5: bool, prev: bool
+    monkeypatch: pytest.MonkeyPatch, level: int, prev: bool
 ) -> None:
     monkeypatch.setattr(transaction, "RANGE_KEYS_MAX", 9 if prev else 5)
     monkeypatch.setattr(delete_operations, "PREVIOUS_BYTES_MAX", 50)
-    node = await start_node(Limits(delete_keys_max=5))
-    if level_5:
-        await fill(node, 6)
+    node = await start_node(Limits(delete_keys_max=5), level=level)
+    await fill(node, 6)
     body = json.dumps({"success": [{"delete": {"prefix": "p/", "prev": prev}}]}).encode()
     response = await node.http("POST", "/v1/txn", body, {"Content-Type": "application/json"})
-    assert (response.status, node.service.machine.keys) == ((200, 0) if level_5 else (400, 6))
+    assert (response.status, node.service.machine.keys) == ((200, 0) if level == PROTOCOL else (400, 6))
     await node.close()
 
 

@@ -164,10 +164,10 @@ async def test_a_rejection_does_not_claim_not_applied_while_an_earlier_attempt_m
 
 async def test_a_new_leader_does_not_claim_not_applied_while_inherited_entries_may_commit() -> None:
     consensus, service = make_service(idempotency_records_max=-1)
-    consensus.inherited_index = 1
+    consensus.inherited_index = 2
     with pytest.raises(InFlight):
         await service.write(keyed(PUT, b"k"), deadline=deadline_in(5))
-    consensus.machine.apply(1, 0, PUT)
+    consensus.machine.apply(2, 0, PUT)
     with pytest.raises(Overloaded):
         await service.write(keyed(PUT, b"k"), deadline=deadline_in(5))
 
@@ -187,10 +187,10 @@ async def test_a_new_leader_rejects_a_keyed_write_once_it_has_applied_the_inheri
     inherited: Command, read_error: Exception | None, expected: type[Exception]
 ) -> None:
     consensus, service = make_service(idempotency_records_max=-1)
-    consensus.inherited_index, consensus.read_error = 1, read_error
+    consensus.inherited_index, consensus.read_error = 2, read_error
     write = asyncio.create_task(service.write(keyed(PUT, b"k"), deadline=deadline_in(5)))
     await asyncio.sleep(0)
-    consensus.machine.apply(1, 0, inherited)
+    consensus.machine.apply(2, 0, inherited)
     with pytest.raises(expected):
         await write
     assert (consensus.proposed, service.writes.in_flight) == ([], 0)
@@ -264,7 +264,7 @@ async def test_a_batch_is_admitted_and_released_together() -> None:
         await service.write(commands[1], deadline=deadline_in(5))
     consensus.release()
     await wait_for_outcomes(outcomes)
-    assert outcomes == [[Applied(1, Written(1 + n, created=n == 0)) for n in range(4)]]
+    assert outcomes == [[Applied(2, Written(2 + n, created=n == 0)) for n in range(4)]]
     assert consensus.proposed == commands
     assert (service.writes.in_flight, service.writes.bytes_in_flight) == (0, 0)
     assert (await service.write(commands[1], deadline=deadline_in(5))).replayed is True
@@ -362,7 +362,7 @@ async def test_reads_respect_their_freshness_requirements() -> None:
     await service.read_barrier(Freshness("stale", None, 100), deadline=deadline_in(5))
     with pytest.raises(TooStale):
         await service.read_barrier(Freshness("stale", None, 99), deadline=deadline_in(5))
-    waiting = asyncio.create_task(service.read_barrier(Freshness("stale", 1), deadline=deadline_in(5)))
+    waiting = asyncio.create_task(service.read_barrier(Freshness("stale", 2), deadline=deadline_in(5)))
     while not service.reads.in_flight:  # noqa: ASYNC110  # until it has begun
         await asyncio.sleep(0)
     with pytest.raises(Overloaded, match="--reads-in-flight-max"):
