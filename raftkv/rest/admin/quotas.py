@@ -125,16 +125,16 @@ async def list_quotas(request: Request) -> Response:
     return json_response(200, body)
 
 
-def _room_of(leader: KVService) -> schemas.Room | None:
+def _room_of(leader: KVService) -> schemas.Headroom | None:
     """Reports only what is certain, because clients refuse their own work by it. How much a disk takes before
     it is low is not certain, and neither is the room in memory while values can move to the store."""
     capacity, used_bytes = leader.capacity, leader.machine.bytes
     if (reason := capacity.refusing(used_bytes).get("disk")) is not None:
-        return schemas.Room(bytes=0, code=DiskSpaceLow.code, detail=reason)
+        return schemas.Headroom(bytes=0, code=DiskSpaceLow.code, detail=reason)
     if leader.machine.objects.mode == "on" or not capacity.quota.limit_bytes:
         return None
     error = capacity.quota.error(used_bytes)
-    return schemas.Room(bytes=capacity.quota.limit_bytes - used_bytes, code=error.code, detail=str(error))
+    return schemas.Headroom(bytes=capacity.quota.limit_bytes - used_bytes, code=error.code, detail=str(error))
 
 
 async def set_prefix_quota(request: Request) -> Response:

@@ -58,7 +58,7 @@ class TokenQuota(TypedDict):
     watches_max: Limit
 
 
-class Room(TypedDict):
+class Headroom(TypedDict):
     """How much more data the cluster takes, and the error of a write beyond that."""
 
     bytes: Annotated[int, doc("Of keys, values and content types. Negative above a lowered quota.", 4_096)]
@@ -69,7 +69,7 @@ class Room(TypedDict):
 class QuotaList(AtRevision):
     prefixes: list[PrefixQuota]
     tokens: list[TokenQuota]
-    room: NotRequired[Annotated[Room, doc("Only on request, and if a limit is known.")]]
+    room: NotRequired[Annotated[Headroom, doc("Only on request, and if a limit is known.")]]
 
 
 class QuotaChanged(AtRevision):
