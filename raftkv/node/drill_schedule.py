@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from raftkv.backup.buckets.rados import with_current_monitors
 from raftkv.backup.status import DrillStatus
 from raftkv.errors import RaftkvError
 from raftkv.node.drill import Request
@@ -106,12 +107,14 @@ class Drills:
         """Runs the drill process. Returns the problem that it found, or ""."""
         available = self._settings.memory_available()
         memory_bytes = MEMORY_BYTES_MAX if available is None else int(available * MEMORY_SHARE)
-        request = Request(self._settings.url, expected, memory_bytes, self._settings.keys, self._ended_ms)
+        environment = {**os.environ, **self._settings.environment}
+        url = await asyncio.to_thread(with_current_monitors, self._settings.url, environment)
+        request = Request(url, expected, memory_bytes, self._settings.keys, self._ended_ms)
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-P", "-m", "raftkv.node.drill"),  # -P: no module from the current directory
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            env={**os.environ, **self._settings.environment},
+            env=environment,
         )
         assert process.stdin is not None
         assert process.stdout is not None

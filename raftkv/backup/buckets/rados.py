@@ -10,6 +10,8 @@ The binding is Debian's `python3-rados`, tested with 16.2 and 18.2. Its pitfalls
   list.
 - A timeout applies to a whole operation, however well it progresses, and belongs to the handle. So large
   transfers use handles of their own, which also keeps small requests from queueing behind them.
+- An open handle follows changes of the monitors, but a new one knows only those in the configuration. If none
+  of them responds, it gets the current ones from an open handle.
 - `read` returns 8192 bytes unless it gets a length.
 - An omap read returns at most `osd_max_omap_entries_per_request` entries, and does not say that there are
   more. Only an empty page marks the end.
@@ -29,21 +31,26 @@ from __future__ import annotations
 import base64
 import contextlib
 import errno
+import json
+import logging
 import os
 import re
 import secrets
 import threading
 import time
+import weakref
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
-from urllib.parse import parse_qs, unquote, urlsplit
+from urllib.parse import parse_qs, unquote, urlencode, urlsplit
 
 from raftkv.backup.buckets.bucket import Register, run_concurrently, version_of
 from raftkv.backup.buckets.timeouts import FACTORS, Pace
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
+
+log = logging.getLogger("raftkv.backup")
 
 PACKAGE: Final = "python3-rados"
 VERSION: Final = "version"  # the omap key of a register's version
@@ -59,6 +66,7 @@ DEFAULT_CONF: Final = "/etc/ceph/ceph.conf"
 _OPTIONS: Final = ("conf", "keyring", "user")
 _KEY: Final = re.compile(rb"^\s*key\s*=\s*(\S+)", re.MULTILINE)
 _BARE_KEY: Final = re.compile(rb"([A-Za-z0-9+/]{20,}=*)\s*")
+_ROOK_ENDPOINT: Final = re.compile(r"[\w.-]+=((?:[\w.-]+|\[[0-9a-fA-F:.]+\]):[0-9]+)")
 _AES256K: Final = b"\x02\x00"
 
 # Ceph's defaults for the first two are 300 s and infinite. With objecter_timeout at its default
@@ -74,18 +82,20 @@ OPTIONS: Final = {
     "err_to_stderr": "false",
 }
 OPERATION_S: Final = 15.0  # the timeout of a small request to an OSD; Ceph's default is infinite
-CONNECT_S: Final = 12.0  # the sum of the first two timeouts above, plus a margin
+CONNECT_S: Final = 17.0  # two attempts and the request for the monitors between them, plus a margin
 
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """A pool and a Ceph user. `conf` defaults to /etc/ceph/ceph.conf, and `keyring` to the one it names."""
+    """A pool and a Ceph user. `conf` defaults to /etc/ceph/ceph.conf, and `keyring` to the one it names.
+    `monitors` replaces its `mon_host`."""
 
     pool: str
     namespace: str = ""
     conf: str | None = None
     keyring: str | None = None
     user: str = "raftkv"
+    monitors: str = ""
 
     @classmethod
     def parse(cls, url: str, environment: Mapping[str, str]) -> Location:
@@ -97,7 +107,7 @@ class Location:
         namespace = unquote(parts.path.strip("/"))
         if parts.scheme != "rados" or not parts.netloc or "/" in namespace:
             raise ConfigError(f"{url}: not of the form rados://POOL/NAMESPACE?conf=…&keyring=…&user=…")
-        if unknown := query.keys() - set(_OPTIONS):
+        if unknown := query.keys() - {*_OPTIONS, "monitors"}:  # see `with_current_monitors`
             raise ConfigError(f"{url}: unknown option {sorted(unknown)[0]!r}; allowed: conf, keyring, user")
         options = {name: values[0] for name, values in query.items()}
         for name in _OPTIONS:
@@ -119,8 +129,9 @@ def load_binding() -> Any:
     except ImportError as error:
         raise ConfigError(
             f"a rados:// store needs Debian's binding to Ceph, and this Python can't load it ({error}). On "
-            f"Debian: apt-get install {PACKAGE}, which fits only /usr/bin/python3. Then install raftkv with "
-            "pipx's --python /usr/bin/python3 --system-site-packages, or in a checkout run scripts/venv again"
+            f"Debian: apt-get install {PACKAGE}, which fits only the minor version of /usr/bin/python3. Then "
+            "install raftkv with pipx's --python /usr/bin/python3 --system-site-packages, or in a checkout "
+            "run scripts/venv again. For pyenv and uv, see docs/installing.md"
         ) from error
     return rados
 
@@ -197,16 +208,21 @@ class RadosBucket:
         run_concurrently(partial(remove_one, name) for name in names)
 
     def names(self, prefix: str) -> list[str]:
-        """The binding hides a timeout, but the time that the listing's last step took reveals it."""
-        names, heard_at = [], time.monotonic()
+        """The binding hides a timeout, so a last step that took long enough may have been one. But a single
+        step can also be a walk through all placement groups of a healthy pool. Asking for more tells them
+        apart: a complete listing ends again at once, and an interrupted one repeats its request."""
+        names = []
         with self._io() as io:
-            for entry in io.list_objects():
+            entries = io.list_objects()
+            for _ in range(2):
                 heard_at = time.monotonic()
-                if entry.key.startswith(prefix):
-                    names.append(entry.key)
-            if time.monotonic() - heard_at >= OPERATION_S:
-                raise self._rados.TimedOut("the listing is incomplete", errno.ETIMEDOUT)
-        return sorted(names)
+                for entry in entries:
+                    heard_at = time.monotonic()
+                    if entry.key.startswith(prefix):
+                        names.append(entry.key)
+                if time.monotonic() - heard_at < OPERATION_S:
+                    return sorted(names)
+            raise self._rados.TimedOut("the listing is incomplete", errno.ETIMEDOUT)
 
     def load(self, name: str) -> Register | None:
         """The version and the data take two reads, between which a writer may replace both. The version is a
@@ -303,6 +319,20 @@ def is_bare_key(keyring: str) -> bool:
     return _BARE_KEY.fullmatch(Path(keyring).read_bytes()) is not None
 
 
+def rook_monitors(conf: str) -> str:
+    """Returns the addresses if the file is Rook's list `a=ADDRESS,b=ADDRESS`, or "" for a `ceph.conf`."""
+    entries = Path(conf).read_text("utf-8-sig", errors="replace").strip().split(",")
+    addresses = [match[1] for match in map(_ROOK_ENDPOINT.fullmatch, entries) if match]
+    return ",".join(addresses) if len(addresses) == len(entries) else ""
+
+
+def with_current_monitors(url: str, environment: Mapping[str, str]) -> str:
+    """Completes a store's URL for another process, which has no open handle to ask. Blocks."""
+    if url.startswith("rados://") and (monitors := _current_monitors(Location.parse(url, environment))):
+        return f"{url}{'&' if '?' in url else '?'}{urlencode({'monitors': monitors})}"
+    return url
+
+
 def has_new_key_type(keyring: str | None) -> bool:
     """Whether a key has the type aes256k. A key is in base64, and begins with its type as a u16."""
     try:
@@ -318,14 +348,15 @@ class Connection:
 
     It connects on first use, and again after an error that may have broken its handle. Other threads may
     still be using that handle, and shutting it down would drop their operations. So a handle counts its
-    users, and once it has been replaced, the last of them closes it.
+    users, and once it has been replaced, the last of them closes it. It stays open until then, because it
+    may be the only one that knows where the monitors are.
     """
 
     def __init__(self, rados: Any, location: Location, timeout_s: float) -> None:
         self._rados = rados
         self._timeout_s = timeout_s
         self._location = location
-        self._lock = threading.Lock()  # guards `_handle`, `_connecting`, and each handle's `users`
+        self._lock = threading.Lock()  # guards `_handle` and `_connecting`
         self._pid = os.getpid()
         self._handle: _Handle | None = None
         self._connecting: threading.Thread | None = None  # the last attempt, so that hung ones don't pile up
@@ -339,32 +370,25 @@ class Connection:
             yield handle.io
         except self._rados.Error as error:
             if explain(error, self._location, connecting=False).reconnects:
-                self._drop(handle)
+                handle.is_suspect = True
             self._raise_unavailable(error, connecting=False)
         finally:
-            self._release(handle)
+            handle.release()
 
     def close(self) -> None:
         with self._lock:
             handle, self._handle = self._handle, None
-            idle = handle is not None and handle.users == 0
-        if handle is not None and idle:
-            handle.close()
+        if handle is not None:
+            handle.release(waits=True)
 
     def _acquire(self) -> _Handle:
         with self._lock:
-            if self._handle is None:
-                self._handle = self._connect()
-            self._handle.users += 1
+            if self._handle is None or self._handle.is_suspect:
+                replaced, self._handle = self._handle, self._connect()
+                if replaced is not None:
+                    replaced.release()
+            self._handle.borrow()
             return self._handle
-
-    def _release(self, handle: _Handle) -> None:
-        """Releases the handle. The last user of a dropped handle closes it in a thread, as that may block."""
-        with self._lock:
-            handle.users -= 1
-            is_last = handle.users == 0 and handle is not self._handle
-        if is_last:
-            threading.Thread(target=handle.close, name="raftkv-rados-close", daemon=True).start()
 
     def _connect(self) -> _Handle:
         """Connects in a thread that can be abandoned, since the binding may hang. The caller holds
@@ -380,13 +404,13 @@ class Connection:
 
         def work() -> None:
             try:
-                handle = _Handle(self._rados, self._location, self._timeout_s)
+                handle = self._open_handle()
             except BaseException as error:  # noqa: BLE001 (the waiting thread raises it)
                 result.append(error)
                 return
             result.append(handle)
             if abandoned.is_set():
-                handle.close()
+                handle.release(waits=True)
 
         self._connecting = threading.Thread(target=work, name="raftkv-rados-connect", daemon=True)
         self._connecting.start()
@@ -404,11 +428,18 @@ class Connection:
             raise outcome
         return outcome
 
-    def _drop(self, handle: _Handle) -> None:
-        """Makes the next operation reconnect. Those in progress keep the old handle until they end."""
-        with self._lock:
-            if self._handle is handle:
-                self._handle = None
+    def _open_handle(self) -> _Handle:
+        """The configuration comes first, because an administrator may have pointed it to another Ceph."""
+        location = self._location
+        try:
+            return _Handle(self._rados, location, self._timeout_s)
+        except self._rados.Error as error:
+            found_no_monitor = explain(error, location).reason in ("timed_out", "no_conf")
+            if not (found_no_monitor and (monitors := _current_monitors(location))):
+                raise
+        handle = _Handle(self._rados, replace(location, monitors=monitors), self._timeout_s)
+        log.warning("ceph_conf_outdated conf=%s mon_host=%s", location.conf or DEFAULT_CONF, monitors)
+        return handle
 
     def _raise_unavailable(self, error: Exception, *, connecting: bool) -> NoReturn:
         action = "connecting: " if connecting else ""
@@ -417,12 +448,16 @@ class Connection:
 
 
 class _Handle:
-    """A connection and its ioctx. `users` counts the operations in progress. The constructor may block for
-    seconds, and raises rados.Error or StoreUnavailable.
+    """A connection and its ioctx. Its users are its creator and the operations in progress. The constructor
+    may block for seconds, and raises rados.Error or StoreUnavailable.
     """
 
     def __init__(self, rados: Any, location: Location, timeout_s: float) -> None:
-        self.users = 0
+        self._rados = rados
+        self._users = 1
+        self.is_suspect = False  # whether an error may have broken it
+        self.origin = os.getpid(), location.conf
+        self.opened_at = time.monotonic()
         options = {**OPTIONS, "rados_osd_op_timeout": str(round(timeout_s))}
         _check_readable("conf", location.conf)
         if location.keyring is not None:
@@ -431,9 +466,11 @@ class _Handle:
             _check_readable("keyring", location.keyring)
             # Rook hands out a key without the keyring around it.
             options["keyfile" if is_bare_key(location.keyring) else "keyring"] = location.keyring
-        self._cluster = rados.Rados(
-            conffile=location.conf or DEFAULT_CONF, rados_id=location.user, conf=options
-        )
+        listed = rook_monitors(location.conf) if location.conf else ""
+        if monitors := location.monitors or listed:
+            options["mon_host"] = monitors
+        conf = None if listed else location.conf or DEFAULT_CONF
+        self._cluster = rados.Rados(conffile=conf, rados_id=location.user, conf=options)
         try:
             self._cluster.connect()
             self.io = self._cluster.open_ioctx(location.pool)
@@ -444,10 +481,58 @@ class _Handle:
         # Without this, writes and deletes on a full pool block until they time out, so nobody could even free
         # space there.
         self.io.set_osdmap_full_try()
+        with _handles_lock:
+            _open_handles.add(self)
 
-    def close(self) -> None:
+    def borrow(self) -> None:
+        with _handles_lock:
+            self._users += 1
+
+    def release(self, *, waits: bool = False) -> None:
+        """The last user closes the handle. That may block, so it is left to a thread unless `waits`."""
+        with _handles_lock:
+            self._users -= 1
+            if self._users:
+                return
+            _open_handles.discard(self)
+        if waits:
+            self._close()
+        else:
+            threading.Thread(target=self._close, name="raftkv-rados-close", daemon=True).start()
+
+    def _close(self) -> None:
         self.io.close()
         self._cluster.shutdown()
+
+    def monitors(self) -> str:
+        """Returns the monitors in the form of `mon_host`, or "" if none responds."""
+        try:
+            code, output, _ = self._cluster.mon_command('{"prefix": "mon dump", "format": "json"}', b"")
+        except self._rados.Error:
+            return ""
+        if code != 0:
+            return ""
+        vectors = (monitor["public_addrs"]["addrvec"] for monitor in json.loads(output)["mons"])
+        addresses = (",".join(f"{each['type']}:{each['addr']}" for each in vector) for vector in vectors)
+        return ",".join(f"[{each}]" for each in addresses)
+
+
+# All buckets share these, because a follower may first open its mirror long after the monitors have changed.
+_open_handles: Final[weakref.WeakSet[_Handle]] = weakref.WeakSet()
+_handles_lock: Final = threading.RLock()  # guards that set, and each handle's count of users
+
+
+def _current_monitors(location: Location) -> str:
+    """Asks the newest handle that was opened with the same configuration. Returns "" if there is none."""
+    with _handles_lock:
+        related = (each for each in _open_handles if each.origin == (os.getpid(), location.conf))
+        if (handle := max(related, key=lambda each: each.opened_at, default=None)) is None:
+            return ""
+        handle.borrow()
+    try:
+        return handle.monitors()
+    finally:
+        handle.release()
 
 
 def _check_readable(name: str, path: str | None) -> None:
@@ -520,6 +605,10 @@ _CONNECT_ERRORS: Final = {
         "no_conf", "{conf} or its keyring can't be found: give ?conf= and ?keyring= in the URL"
     ),
     errno.EINVAL: Handling("no_conf", "{conf} is malformed, or names no monitor that can be resolved"),
+    errno.ETIMEDOUT: Handling(
+        "timed_out",
+        "Ceph did not respond in time: are its monitors up (`ceph -s`), and does {conf} list them?",
+    ),
     errno.EIO: Handling("bad_keyring", "the keyring can't be read: {keyring}"),
     errno.EOPNOTSUPP: _WRONG_KEY,
 }

@@ -245,8 +245,13 @@ class BackupStore:
     def _load_catalogue(self, cluster: str) -> Loaded[Catalogue]:
         """Reads the register, or else the index of format 1. If neither has a catalogue, it is rebuilt."""
         catalogue, version = self.load_as(f"{cluster}.catalogue", decode)
-        if version is None and not self.bucket.load(RECORD):
-            catalogue = format_1.read_catalogues(self.bucket).get(cluster)
+        if version is None:
+            record, record_version = self.load(RECORD, StoreRecord)
+            if record_version is None:
+                catalogue = format_1.read_catalogues(self.bucket).get(cluster)
+            elif record is not None and cluster not in record.clusters:
+                # It never had a catalogue here, so a listing, which may take long, would find nothing.
+                catalogue = Catalogue(cluster=cluster, rebuilt=True)
         return Loaded(catalogue or rebuild_catalogue(self.bucket, cluster, self.now_ms()), version)
 
     def change(self, cluster: str, decide: Decision, *, flushes: bool = False) -> Catalogue:

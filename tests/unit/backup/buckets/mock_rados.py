@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from types import SimpleNamespace
@@ -27,6 +28,7 @@ class Binding:
         self.objects: dict[str, bytes] = {}
         self.omaps: dict[str, dict[str, bytes]] = {}
         self.handles: list[Handle] = []
+        self.monitor = ""  # its address, once it has left that of the configuration
         self.before: Callable[[str], object] = lambda request: None
 
     def Rados(self, conffile: str, rados_id: str, conf: dict[str, str]) -> Handle:
@@ -76,7 +78,16 @@ class Handle:
 
     def connect(self) -> None:
         self._pool.before("connect")
+        if self._pool.monitor not in self.options.get("mon_host", ""):
+            raise Binding.TimedOut("no monitor", errno.ETIMEDOUT)
         self.events.append("connect")
+
+    def mon_command(self, command: str, data: bytes) -> tuple[int, bytes, str]:
+        assert "shutdown" not in self.events
+        if not self._pool.monitor:
+            return -errno.ETIMEDOUT, b"", ""
+        monitor = {"public_addrs": {"addrvec": [{"type": "v2", "addr": self._pool.monitor}]}}
+        return 0, json.dumps({"mons": [monitor]}).encode(), ""
 
     def open_ioctx(self, pool: str) -> Handle:
         return self

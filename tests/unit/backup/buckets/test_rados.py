@@ -5,9 +5,11 @@ from __future__ import annotations
 import errno
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -26,6 +28,7 @@ ENDED = [*SET_UP, "close", "shutdown"]
 def binding(monkeypatch: pytest.MonkeyPatch) -> Binding:
     binding = Binding()
     monkeypatch.setattr(rados, "load_binding", lambda: binding)
+    monkeypatch.setattr(rados, "_open_handles", weakref.WeakSet())
     return binding
 
 
@@ -96,17 +99,23 @@ def test_an_object_is_missing_only_while_its_pool_exists(binding: Binding, bucke
 
 
 @pytest.mark.parametrize("slow", ["list", "end of list"])
-def test_a_listing_fails_only_if_its_last_step_timed_out(binding, bucket, monkeypatch, slow: str) -> None:
+def test_a_slow_listing_succeeds(binding, bucket, monkeypatch, slow: str) -> None:
     steps: list[str] = []
     binding.objects["a"], binding.before = b"", steps.append
     monkeypatch.setattr(
         rados, "time", SimpleNamespace(monotonic=lambda: steps.count(slow) * rados.OPERATION_S)
     )
 
-    if slow == "list":
-        assert bucket.names("") == ["a"]
-    else:
-        assert reason_of(bucket.names, "") == "timed_out"
+    assert bucket.names("") == ["a"]
+
+
+def test_a_listing_fails_if_asking_for_more_times_out_again(bucket: RadosBucket, monkeypatch) -> None:
+    entries = MagicMock()
+    monkeypatch.setattr(Handle, "list_objects", lambda _: entries)
+    clock = SimpleNamespace(monotonic=lambda: entries.__iter__.call_count * rados.OPERATION_S)
+    monkeypatch.setattr(rados, "time", clock)
+
+    assert reason_of(bucket.names, "") == "timed_out"
 
 
 def test_a_register_is_swapped_only_from_its_version(binding: Binding, bucket: RadosBucket) -> None:
@@ -233,3 +242,35 @@ def test_a_missing_library_is_named_with_the_way_to_install_it(monkeypatch: pyte
 
     with pytest.raises(ConfigError, match=f"apt-get install {rados.PACKAGE}"):
         rados.load_binding()
+
+
+def test_new_handles_find_replaced_monitors_but_never_those_of_another_ceph(
+    binding, bucket, tmp_path
+) -> None:
+    binding.fail("read", errno.ETIMEDOUT)
+    reason_of(bucket.read, "a")
+    binding.monitor = "127.0.0.2:3300"
+    (other := tmp_path / "other.conf").touch()
+
+    bucket.write([("small", b""), ("large", bytes(4 << 20))])
+
+    assert RadosBucket(Location("mirror")).names("") == ["large", "small"]
+    assert Location.parse(rados.with_current_monitors(PLACE.url, {}), {}).monitors == "[v2:127.0.0.2:3300]"
+    assert reason_of(RadosBucket(Location("pool", conf=str(other))).names, "") == "timed_out"
+
+
+@pytest.mark.parametrize(
+    ("text", "monitors"),
+    [
+        ("a=127.0.0.1:6789", "127.0.0.1:6789"),
+        ("b=127.0.0.2:3300,aa=[::1]:3300\r\n", "127.0.0.2:3300,[::1]:3300"),
+        ("[global]\nmon_host=127.0.0.1:6789", None),
+        ("", None),
+    ],
+)
+def test_rooks_list_of_monitors_stands_in_for_the_configuration(binding, tmp_path, text, monitors) -> None:
+    (conf := tmp_path / "conf").write_text(text)
+
+    RadosBucket(Location("pool", conf=str(conf))).names("")
+
+    assert binding.handles[0].options.get("mon_host") == monitors
