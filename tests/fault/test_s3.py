@@ -99,12 +99,16 @@ def drop_responses(request: Any, **_: object) -> None:
 
 
 def test_a_write_with_a_lost_response_is_not_mistaken_for_a_conflict(bucket: S3Bucket) -> None:
-    events(bucket).register("before-send.s3.PutObject", drop_responses)
-    with pytest.raises(StoreUnavailable) as caught:
-        bucket.create("claim", b"mine")
-    assert caught.value.reason == "timed_out"
-    with pytest.raises(StoreUnavailable):
-        bucket.swap("register", b"mine", None)
+    seen = set()
+
+    def lose_the_first(request: Any, **_: object) -> None:
+        if request.url not in seen:
+            seen.add(request.url)
+            drop_responses(request)
+
+    events(bucket).register("before-send.s3.PutObject", lose_the_first)
+    bucket.create("claim", b"mine")
+    assert bucket.swap("register", b"mine", None) == bucket.load("register").version
     assert (bucket.read("claim"), bucket.read("register")) == (b"mine", b"mine")
 
 

@@ -13,7 +13,7 @@ Credentials, region, endpoint and CA come from the standard AWS configuration, n
 This module replaces two features of boto3:
 
 - Retries. After a write without a response, boto3 would send it again, fail the condition because of its own
-  first attempt, and report a conflict.
+  first attempt, and report a conflict. Here the object is read to see whose write it has.
 - Messages. boto3's own can contain the endpoint's URL with a password, or what a credential program printed.
 """
 
@@ -56,6 +56,7 @@ RESTART_S: Final = 3.0
 _URL = re.compile(r"s3://(?P<bucket>[a-z0-9][a-z0-9.-]{1,61}[a-z0-9])(?P<prefix>(/[\w.-]+)*)/?", re.ASCII)
 # NoSuchKey is the response to If-Match on a missing object.
 _PRECONDITION_CODES: Final = frozenset({"PreconditionFailed", "NoSuchKey"})
+_PROBE: Final = "raftkv.check."  # begins the name of the object with which `prepare` tests a server
 
 Rule = Mapping[str, Any]
 
@@ -110,7 +111,7 @@ class S3Bucket:
     def _probe(self, bare_etags: bool) -> bool:
         """Returns whether a write with the current ETag in this form succeeds. Raises StoreUnavailable if the
         server accepts a write whose condition is false."""
-        name = f"raftkv.check.{secrets.token_hex(4)}"
+        name = _PROBE + secrets.token_hex(4)
         put = partial(self._put_if, name, bare_etags=bare_etags)
         wrong_etag = f'"{"0" * 32}"'
         try:
@@ -151,7 +152,7 @@ class S3Bucket:
         try:
             register = self._get(name, **options)
         except StoreUnavailable as error:
-            if _is_internal_server_error(error):
+            if _status_of(error) == HTTPStatus.INTERNAL_SERVER_ERROR:
                 # The outcome of a read is never in doubt. This is how a server reports an unreadable object.
                 raise StoreUnavailable(str(error), reason="io") from error
             raise
@@ -239,9 +240,18 @@ class S3Bucket:
 
     def _put_if(self, name: str, data: bytes, version: str | None, *, bare_etags: bool) -> str | None:
         """Writes only over `version`, or, if that is None, only if the object doesn't exist."""
-        if version is None:
-            return self._put(name, data, IfNoneMatch="*")
-        return self._put(name, data, IfMatch=version.strip('"') if bare_etags else version)
+        try:
+            if version is None:
+                return self._put(name, data, IfNoneMatch="*")
+            return self._put(name, data, IfMatch=version.strip('"') if bare_etags else version)
+        except StoreUnavailable as error:
+            if _status_of(error) != HTTPStatus.NOT_IMPLEMENTED:
+                raise
+            raise StoreUnavailable(
+                f"{self.url}: the service lacks conditional writes (status 501 for If-None-Match or "
+                "If-Match), without which two leaders could destroy each other's backup. Use another one",
+                reason="no_conditions",
+            ) from error
 
     def _put(self, name: str, data: bytes, **condition: str) -> str | None:
         """Returns the new version, or None if the condition isn't met."""
@@ -258,8 +268,21 @@ class S3Bucket:
                     return None
                 raise
 
+        in_doubt: list[Exception] = []
         with self._pace.transfer(len(data)) as factor:
-            return self._connection.request(put, is_idempotent=not condition, is_upload=True, factor=factor)
+            version = self._connection.request(put, on_doubt=in_doubt.append, is_upload=True, factor=factor)
+        if version is not None or not in_doubt:
+            return version
+        # The condition may have failed only because an earlier attempt has succeeded.
+        current = self.load(name)
+        if current is not None and current.data == data:
+            return current.version
+        if name.startswith(_PROBE):  # Nobody would have replaced what that attempt wrote.
+            return None
+        raise StoreUnavailable(
+            f"{self.url}: a write of {name} failed, and may have happened before another writer changed it",
+            reason="timed_out",
+        ) from in_doubt[-1]
 
 
 class _Connection:
@@ -282,11 +305,11 @@ class _Connection:
         self,
         work: Callable[[Any], T],
         *,
-        is_idempotent: bool = True,
+        on_doubt: Callable[[Exception], None] = lambda _: None,
         is_upload: bool = False,
         factor: int = 1,
     ) -> T:
-        """Retries a failed request if that can help, and if it is idempotent or certainly had no effect."""
+        """Retries a failed request if that can help. `on_doubt` gets each error that may hide a success."""
         until = time.monotonic() + RETRY_S
         pause_s = PAUSE_S
         while True:
@@ -300,7 +323,9 @@ class _Connection:
                 if reason == "unreachable" and not is_upload:
                     self._refused_at = refused_at = self._refused_at or time.monotonic()
                     until = refused_at + RESTART_S
-                may_retry = remedy is Remedy.RETRY or (remedy is Remedy.RETRY_IF_HARMLESS and is_idempotent)
+                if remedy is Remedy.RETRY_IN_DOUBT:
+                    on_doubt(error)
+                may_retry = remedy in (Remedy.RETRY, Remedy.RETRY_IN_DOUBT)
                 if not may_retry or time.monotonic() + pause_s > until:
                     advice = advice.format(status=_status(error), bucket=self._bucket)
                     raise StoreUnavailable(
@@ -337,10 +362,9 @@ def _config(factor: int) -> Config:
     )
 
 
-def _is_internal_server_error(error: StoreUnavailable) -> bool:
-    """Whether `_Connection.request` gave up because of a response with status 500."""
-    cause = error.__cause__
-    return isinstance(cause, ClientError) and _status(cause) == HTTPStatus.INTERNAL_SERVER_ERROR
+def _status_of(error: StoreUnavailable) -> int:
+    """Returns the status of the response after which `_Connection.request` gave up, or 0."""
+    return _status(error.__cause__) if isinstance(error.__cause__, ClientError) else 0
 
 
 def _code(error: BotoCoreError | ClientError) -> str:
@@ -361,7 +385,7 @@ class Remedy(Enum):
     NONE = auto()  # Fail at once, so that a read can turn to the mirror.
     RECONNECT = auto()  # Fail, and read the AWS settings again: they may have been renewed.
     RETRY = auto()  # The request had no effect.
-    RETRY_IF_HARMLESS = auto()  # It may have had one, and a conditional write would conflict with itself.
+    RETRY_IN_DOUBT = auto()  # It may have had one, so a conditional write may conflict with itself.
 
 
 class Handling(NamedTuple):
@@ -381,9 +405,9 @@ _TABLE: Final = {
         "error", Remedy.RETRY, "the request did not arrive intact (status {status})"
     ),
     "HTTPClientError IncompleteReadError": Handling(
-        "timed_out", Remedy.RETRY_IF_HARMLESS, "the server did not respond in time, or the connection broke"
+        "timed_out", Remedy.RETRY_IN_DOUBT, "the server did not respond in time, or the connection broke"
     ),
-    "5xx": Handling("timed_out", Remedy.RETRY_IF_HARMLESS, "the server failed with status {status}"),
+    "5xx": Handling("timed_out", Remedy.RETRY_IN_DOUBT, "the server failed with status {status}"),
     "ConnectTimeoutError": Handling("timed_out", Remedy.NONE, "the server did not respond in time"),
     "ConnectionError": Handling(
         "unreachable",

@@ -174,3 +174,35 @@ def test_a_rule_counts_only_if_it_covers_the_store(client, bucket, scope: dict, 
     assert bool(findings("Expiration").harmful_rules) == covers
     assert findings("NoncurrentVersionExpiration") == s3.Findings([], keeps_old_versions=not covers)
     assert findings("AbortIncompleteMultipartUpload").keeps_old_versions
+
+
+@pytest.mark.parametrize("exists", [False, True])
+@pytest.mark.parametrize("meanwhile", [{}, {"prod/a": b"mine"}, {"prod/a": b"another's"}])
+def test_a_conditional_write_survives_an_internal_error(
+    client, bucket, monkeypatch, exists, meanwhile
+) -> None:
+    def fail_once(**_: object) -> None:
+        del client.put_object
+        client.objects |= meanwhile
+        raise refusal(500)
+
+    monkeypatch.setattr(s3, "RETRY_S", 60)
+    monkeypatch.setattr(s3, "PAUSE_S", 0)
+    version = bucket.swap("a", b"old", None) if exists else None
+    client.put_object = fail_once
+
+    if b"another's" in meanwhile.values():
+        with pytest.raises(StoreUnavailable, match="may have happened"):
+            bucket.swap("a", b"mine", version)
+    else:
+        assert bucket.swap("a", b"mine", version) == bucket.load("a").version
+    assert client.objects == {"prod/a": b"mine"} | meanwhile
+    client.put_object = fail_once
+    bucket.prepare()
+
+
+def test_a_service_without_conditional_writes_is_named_as_such(client: Client, bucket: s3.S3Bucket) -> None:
+    client.put_object = Mock(side_effect=refusal(501, "NotImplemented"))
+
+    with pytest.raises(StoreUnavailable, match="lacks conditional writes"):
+        bucket.prepare()

@@ -48,7 +48,7 @@ class FailingClient:
     ("error", "reason", "advice", "retried"),
     [
         (exceptions.SSLError(endpoint_url=URL, error=""), "bad_certificate", "AWS_CA_BUNDLE", "never"),
-        (exceptions.ReadTimeoutError(endpoint_url=URL), "timed_out", "[ReadTimeoutError]", "if harmless"),
+        (exceptions.ReadTimeoutError(endpoint_url=URL), "timed_out", "[ReadTimeoutError]", "always"),
         (exceptions.ConnectTimeoutError(endpoint_url=URL), "timed_out", "in time", "never"),
         (exceptions.EndpointConnectionError(endpoint_url=URL), "unreachable", "AWS_ENDPOINT_URL", "always"),
         (exceptions.NoCredentialsError(), "wrong_key", "get-caller-identity", "never"),
@@ -59,16 +59,16 @@ class FailingClient:
         (refusal(409), "contended", "other writers", "always"),
         (refusal(429), "busy", "throttling", "always"),
         (refusal(503, "SlowDown"), "busy", "throttling", "always"),
-        (refusal(500), "timed_out", "status 500", "if harmless"),
+        (refusal(500), "timed_out", "status 500", "always"),
         (refusal(408), "error", "status 408", "always"),
         (refusal(400, "RequestTimeout"), "error", "status 400", "always"),
         (
             exceptions.IncompleteReadError(actual_bytes=1, expected_bytes=2),
             "timed_out",
             "broke",
-            "if harmless",
+            "always",
         ),
-        (exceptions.SSLError(endpoint_url=URL, error="EOF occurred"), "timed_out", "broke", "if harmless"),
+        (exceptions.SSLError(endpoint_url=URL, error="EOF occurred"), "timed_out", "broke", "always"),
         (exceptions.ProxyConnectionError(proxy_url=URL), "unreachable", "proxy", "always"),
         (refusal(507, "InsufficientCapacity"), "full", "--backup-window", "never"),
         (refusal(400, "XMinioAdminBucketQuotaExceeded"), "full", "--backup-window", "never"),
@@ -82,7 +82,7 @@ class FailingClient:
         (exceptions.ClientError({}, ""), "error", "status 0 [no code]", "never"),
     ],
 )
-def test_an_s3_error_is_explained_and_is_retried_only_if_that_is_safe(
+def test_an_s3_error_is_explained_and_is_retried_only_if_that_can_help(
     monkeypatch: pytest.MonkeyPatch, error: Exception, reason: str, advice: str, retried: str
 ) -> None:
     def attempt(*, conditional: bool) -> StoreUnavailable | None:
