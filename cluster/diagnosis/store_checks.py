@@ -1,11 +1,12 @@
 """Checks a backup store by doing what a leader does there. The checks leave nothing behind.
 
-The probe writes, reads and deletes a few plain objects, and one register: an object that is replaced by
-compare-and-swap. Their names are random, so the store may be in use meanwhile.
+The probe tries each operation of a `Bucket` on a few objects, and on one register: an object that is replaced
+by compare-and-swap. Their names are random, so the store may be in use meanwhile.
 """
 
 from __future__ import annotations
 
+import random
 import secrets
 import time
 from collections.abc import Callable, Iterator
@@ -102,7 +103,8 @@ def _connect(bucket: Bucket) -> str:
 def _write(bucket: Bucket, name: str) -> str:
     bucket.prepare()
     _update_register(bucket, _register_of(name))
-    data = secrets.token_bytes(PROBE_BYTES)
+    _create_once(bucket, _objects_of(name)[0])  # It is overwritten next, as in a repair.
+    data = _content_of(name)
     started_at = time.monotonic()
     bucket.write((each, data) for each in _objects_of(name))
     return f"{PROBE_OBJECTS * PROBE_BYTES / (time.monotonic() - started_at) / 1e6:.0f} MB/s"
@@ -114,17 +116,38 @@ def _update_register(bucket: Bucket, name: str) -> None:
     first = bucket.load(name)
     if first is None or bucket.swap(name, b"second", first.version) is None:
         raise StoreUnavailable(f"{bucket.url} rejected a valid conditional write", reason="no_conditions")
+    if any(bucket.swap(name, b"third", outdated) for outdated in (None, first.version)):
+        raise StoreUnavailable(f"{bucket.url} accepted an outdated conditional write", reason="no_conditions")
+
+
+def _create_once(bucket: Bucket, name: str) -> None:
+    bucket.create(name, b"first")
+    with suppress(FileExistsError):
+        bucket.create(name, b"second")
+        raise StoreUnavailable(f"{bucket.url} created the same object twice", reason="no_conditions")
 
 
 def _read(bucket: Bucket, name: str) -> str:
+    names, data = _objects_of(name), _content_of(name)
     started_at = time.monotonic()
-    size = sum(len(bucket.read(each)) for each in _objects_of(name))
-    return f"{size / (time.monotonic() - started_at) / 1e6:.0f} MB/s"
+    is_same = all(bucket.read(each) == data for each in names)
+    seconds = time.monotonic() - started_at
+    if not is_same or bucket.read(names[0], offset=100, size=10) != data[100:110]:
+        raise StoreUnavailable(f"{bucket.url} returned other bytes than were written", reason="io")
+    if not set(names) <= set(bucket.names(name)):
+        raise StoreUnavailable(f"{bucket.url} does not list the objects that were written", reason="io")
+    return f"{PROBE_OBJECTS * PROBE_BYTES / seconds / 1e6:.0f} MB/s"
 
 
 def _delete(bucket: Bucket, name: str) -> str:
     bucket.remove([_register_of(name), *_objects_of(name)])
+    if bucket.load(_register_of(name)) is not None:
+        raise StoreUnavailable(f"{bucket.url} still has an object that was deleted", reason="io")
     return "the probe's objects are gone"
+
+
+def _content_of(name: str) -> bytes:
+    return random.Random(name).randbytes(PROBE_BYTES)
 
 
 def _register_of(name: str) -> str:

@@ -31,6 +31,7 @@ from raftkv.system.sync import sync_fully
 # hangs.
 LOCK_WAIT_S = 15.0
 _LOCK_POLL_S = 0.02
+_NO_LINKS = (errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EPERM, errno.EMLINK)  # as link(2) says it
 _REASONS: Mapping[int | None, str] = {
     errno.ENOSPC: "full",
     errno.EDQUOT: "full",
@@ -85,6 +86,14 @@ class DirectoryBucket:
             temporary = _write_temporary(path, data)
             try:
                 os.link(temporary, path)  # unlike a rename, this fails if the name exists
+            except OSError as error:
+                if error.errno not in _NO_LINKS:
+                    raise
+                raise StoreUnavailable(
+                    f"snapshot store {self.url}: {error.strerror}: the file system has no hard links, which "
+                    "a store needs. Use another share, S3 or Ceph",
+                    reason="io",
+                ) from error
             finally:
                 os.unlink(temporary)
             _sync_directory(self._objects)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -366,6 +369,25 @@ def test_doctor_reports_the_first_failure_and_stops(tmp_path: Path) -> None:
     result = run("doctor", "--snapshots", "rados://p/n?conf=/nowhere/ceph.conf")
     assert result.exit_code == 1
     assert "conf /nowhere/ceph.conf: No such file" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "fault", "message"),
+    [
+        (os, "link", Mock(side_effect=OSError(errno.EOPNOTSUPP, "Not supported")), "has no hard links"),
+        (os, "link", Mock(), "created the same object twice"),
+        (DirectoryBucket, "names", Mock(return_value=[]), "does not list"),
+        (DirectoryBucket, "write", Mock(), "returned other bytes"),
+        (DirectoryBucket, "remove", Mock(), "still has an object"),
+    ],
+)
+def test_doctor_tries_each_operation_of_a_node(tmp_path, monkeypatch, owner, name, fault, message) -> None:
+    monkeypatch.setattr("cluster.diagnosis.store_checks.PROBE_BYTES", 200)
+    monkeypatch.setattr(owner, name, fault)
+
+    result = run("doctor", "--snapshots", tmp_path.as_uri())
+
+    assert (result.exit_code, message in result.stdout) == (1, True), result.stdout
 
 
 def test_doctor_does_not_mistake_a_writable_directory_for_a_store(tmp_path: Path) -> None:
