@@ -7,5 +7,6 @@ survivors.py        counts the keys and leases that a restored cluster will have
 drill.py            restores into scratch nodes, and compares them with the backup
 comparison.py       the differences between two states, and the writes that revert them
 node_snapshots.py   reads a snapshot through a node, instead of from a store
+freshness.py        chooses that node, and says how old its data may be
 progress.py         a progress bar
 """

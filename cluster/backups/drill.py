@@ -74,6 +74,7 @@ def drill(
         store=Destination(own_store(directory).as_uri()),
         keys=DiskKeys(tuple(keys), encrypts=bool(keys)),
         revisions="long",  # Allowing short ones changes the state, which would then differ from the backup.
+        is_drill=True,
     )
     recovered, restored = restore_from(url, target, new, report)
     restored_at = time.monotonic()

@@ -41,8 +41,8 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
             loaded = snapshot_file.load(data)
     except FileNotFoundError:
         raise BadRequest(
-            f"there is no snapshot file {path}. A backup store must be file:///ABSOLUTE/PATH, "
-            "s3://BUCKET/PREFIX or rados://POOL/NAMESPACE"
+            f"there is no snapshot file {path}, and no such directory. Any other store must be "
+            "file:///ABSOLUTE/PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE"
         ) from None
     except OSError as error:
         raise SnapshotMissing(f"{path} can't be read: {error.strerror}") from error

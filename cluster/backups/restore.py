@@ -37,7 +37,7 @@ from raftkv.backup.restore import restore_plan
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import Recovered, Target, recover
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
-from raftkv.errors import BadRequest, Fatal, StoreUnavailable
+from raftkv.errors import BadRequest, ConfigError, Fatal, StoreUnavailable
 from raftkv.model import Member
 from raftkv.node.restore import (
     Restored,
@@ -48,12 +48,23 @@ from raftkv.node.restore import (
     restore,
 )
 from raftkv.peers.identity import draw_id, unfinished_claimant
+from raftkv.replicas.check import Check
 from raftkv.snapshot.codec import time_of
+
+
+def store_url(source: str) -> str:
+    """Returns the URL of a directory that is given by its path, and anything else as it is."""
+    return Path(source).absolute().as_uri() if "://" not in source and os.path.isdir(source) else source
 
 
 @contextmanager
 def open_store(url: str, keys: Sequence[bytes]) -> Iterator[BackupStore]:
     """`keys` decrypt an encrypted store. Raises RaftkvError."""
+    if "://" not in (url := store_url(url)):
+        raise ConfigError(
+            f"there is no directory {url!r}. Any other store must be file:///ABSOLUTE/PATH, "
+            "s3://BUCKET/PREFIX or rados://POOL/NAMESPACE"
+        )
     store = BackupStore(open_bucket(url, os.environ, keys))
     try:
         yield store
@@ -71,6 +82,7 @@ class NewCluster:
     shared_id: str | None = None  # `--new-cluster-id`; without it, the id is random
     keys: DiskKeys = NOT_ENCRYPTED  # for both stores, and for the directories
     revisions: Revisions = "auto"
+    is_drill: bool = False  # A drill records what it finds in the source, which a real restore only reads.
 
 
 def restore_from(
@@ -113,10 +125,11 @@ class _Restore:
 
     def alone(self, source: BackupStore) -> tuple[Recovered, Restored]:
         """Nobody else knows the random id, so there is nothing to agree on."""
-        recovered = _read(source, self.target, self.bar)
+        check = Check(source, self.bar.report, self.bar.show) if self.new.is_drill else None
+        recovered = _read(source, self.target, self.bar, check)
         choose_revisions(recovered, self.bar.report, self.new.revisions)
         cluster = draw_id()
-        self._copy_values(recovered, source, cluster)
+        self._copy_values(recovered, source, cluster, check)
         return recovered, self._write(recovered, cluster)
 
     def with_other_machines(self, source: BackupStore, cluster: str) -> tuple[Recovered, Restored]:
@@ -156,8 +169,12 @@ class _Restore:
         restore_plan.check_matches_plan(plan, recovered)
         return recovered
 
-    def _copy_values(self, recovered: Recovered, source: BackupStore, cluster: str) -> None:
+    def _copy_values(
+        self, recovered: Recovered, source: BackupStore, cluster: str, check: Check | None = None
+    ) -> None:
         if not has_values(recovered.machine):
+            if check is not None:  # The record may assume that this state still needs a lost object.
+                check.record_values(recovered.cluster, recovered.machine, lost={}, read=())
             return
         shared = bool(self.new.shared_id)
         with open_store(self.new.store.url, self.new.keys.keys) as store:
@@ -172,6 +189,7 @@ class _Restore:
                 target=store,
                 skip_lost=self.new.store.skip_lost,
                 shared=shared,
+                check=check,
             )
 
     def _write(
@@ -213,9 +231,9 @@ def _refuse_used_id(store: BackupStore, cluster: str) -> None:
         )
 
 
-def _read(store: BackupStore, target: Target, bar: ProgressBar) -> Recovered:
+def _read(store: BackupStore, target: Target, bar: ProgressBar, check: Check | None = None) -> Recovered:
     started_at = time.monotonic()
-    recovered = recover(store, target, bar.report, bar.show)
+    recovered = recover(store, target, bar.report, bar.show) if check is None else check.state(target)
     machine = recovered.machine
     if recovered.entries:
         bar.report(

@@ -14,15 +14,17 @@ from cluster.backups.progress import ProgressBar
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import has_copied_values, mark_copied_values
 from raftkv.backup.restore.recovery import Recovered
+from raftkv.backup.restore.timeline import Timeline
 from raftkv.errors import RaftkvError, SnapshotDamaged
 from raftkv.kv.image import Section
 from raftkv.kv.machine import Machine
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Item
+from raftkv.replicas.check import Check, problem_with
 from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.loader import load_machine, read_section
+from raftkv.snapshot.loader import read_section
 from raftkv.snapshot.store import Reader
-from raftkv.values.copying import affects_keys, copy_values, describe_lost, live_objects, read_pieces
+from raftkv.values.copying import copy_values, describe_lost, live_objects, read_pieces
 from raftkv.values.objects import Objects
 
 
@@ -38,15 +40,13 @@ def has_values(machine: Machine) -> bool:
     return any(stored.state == "live" for stored in machine.objects.scan())
 
 
-def state_with_values(reader: Reader, manifest: Manifest) -> Machine | None:
-    """Returns the snapshot's state, or None if it has no values in the store.
-
-    Loading is expensive, so it is skipped if the level or an empty table of objects rules out such values.
-    """
-    if manifest.membership.level < WITH_STORED_VALUES or not read_section(reader, manifest, Section.OBJECTS):
-        return None
-    machine = load_machine(reader, manifest.id)
-    return machine if has_values(machine) else None
+def refers_to_values(reader: Reader, manifest: Manifest) -> bool:
+    """Like `has_values`, without loading the snapshot."""
+    machine = Machine()
+    if manifest.membership.level >= WITH_STORED_VALUES:
+        for page in read_section(reader, manifest, Section.OBJECTS):
+            machine.objects.table.extend(page.keys, page.records)
+    return has_values(machine)
 
 
 def copy_to_cluster(
@@ -58,11 +58,13 @@ def copy_to_cluster(
     target: BackupStore,
     skip_lost: bool,
     shared: bool,
+    check: Check | None = None,
 ) -> None:
     """Gives the new `cluster` its own copy of the values. Raises SnapshotDamaged or StoreUnavailable.
 
     A failed copy is removed, unless it is `shared` with restores on other machines. Those continue an
-    unfinished copy, and never repeat a finished one: the cluster may be running already.
+    unfinished copy, and never repeat a finished one: the cluster may be running already. A drill passes its
+    `check`, which records the result in `source`.
     """
     machine = recovered.machine
     old, new = Objects(source.bucket, recovered.cluster), Objects(target.bucket, cluster)
@@ -74,14 +76,17 @@ def copy_to_cluster(
     sizes = live_objects(machine)
     bar.report(f"values: copying {sum(sizes.values())} bytes to {target.url}, for cluster {cluster}")
     try:
-        if lost := copy_values(machine, old, new, bar.show):
-            problem = describe_lost(machine, old, lost)
-            if not skip_lost and affects_keys(machine, old, lost):
-                raise SnapshotDamaged(
-                    f"{problem}. Restore from a mirror, which `cluster recover` takes as --snapshots, or "
-                    "another moment. To give up those values instead, add --skip-lost-values"
-                )
-            bar.report(f"WARNING: {problem}")
+        lost = copy_values(machine, old, new, bar.show)
+        if check is not None:
+            check.record_values(recovered.cluster, machine, lost, read=sizes)
+        if not skip_lost and (problem := problem_with(machine, old, lost)):
+            raise SnapshotDamaged(
+                f"{problem}. Restore from a mirror, which `cluster recover` takes as --snapshots, or "
+                "another moment. To give up those values instead, add --skip-lost-values"
+                f"{_alternatives(source, recovered)}"
+            )
+        if lost:
+            bar.report(f"WARNING: {describe_lost(machine, old, lost)}")
         mark_copied_values(target, cluster)
     except BaseException:
         if not shared:
@@ -90,6 +95,14 @@ def copy_to_cluster(
                 target.remove_cluster(cluster, parts)
         raise
     bar.report(f"values: copied and verified in {time.monotonic() - started_at:.1f} s")
+
+
+def _alternatives(source: BackupStore, recovered: Recovered) -> str:
+    """Names the nearest states that have their values, if the store knows which ones don't."""
+    timeline, index = Timeline(source, recovered.cluster), recovered.machine.applied_index
+    if timeline.lacks_values(index) and (nearest := timeline.around(index)):
+        return f". Restorable: {'; '.join(map(str, nearest))}"
+    return ""
 
 
 def with_value(item: Item, objects: Objects) -> Item:

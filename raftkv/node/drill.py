@@ -26,13 +26,11 @@ import msgspec
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import StoredLog
-from raftkv.backup.restore.recovery import Target, recover
+from raftkv.backup.restore.recovery import Target
 from raftkv.errors import RaftkvError
-from raftkv.replicas.backups import StoredBackups
+from raftkv.replicas.check import Check
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.store import manifest_like
-from raftkv.values.copying import affects_keys, describe_lost, record_lost, verify_values
-from raftkv.values.objects import Objects
 
 MIB: Final = 1 << 20
 NICENESS: Final = 19  # the lowest priority
@@ -58,16 +56,13 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
     """Returns what a restore gets wrong, or "". Raises RaftkvError if there is nothing to restore."""
     _wait_for_log(store, expected, sleep)
     target = Target(cluster=expected.cluster, to_index=expected.index, tokens_index=expected.index)
-    recovered = recover(store, target)
+    check = Check(store, threads=1)
+    recovered = check.state(target)
     restored = manifest_like(expected, recovered.machine)
     if difference := _difference(expected, restored):
         return difference
-    objects = Objects(store.bucket, expected.cluster)
-    lost = verify_values(recovered.machine, objects, threads=1)
-    if affects_keys(recovered.machine, objects, lost):
-        with contextlib.suppress(RaftkvError):
-            record_lost(store, expected.cluster, recovered.machine, lost)
-        return describe_lost(recovered.machine, objects, lost)
+    if problem := check.values(expected.cluster, recovered.machine):
+        return problem
     if recovered.damage:
         return (
             f"a restore still gives the right state, but only without a part: DAMAGED: {recovered.damage[0]}"
@@ -103,18 +98,6 @@ def new_losses(store: BackupStore, cluster: str, since_ms: int) -> str:
     return f"the newest state can be restored, but {store.url} has lost {', '.join(catalogue.losses)}{cause}"
 
 
-def _restore_and_record_damage(store: BackupStore, expected: Manifest) -> str:
-    """Returns the problem, or "". Any damage behind it is recorded in the store for the leader to repair."""
-    try:
-        problem = problem_of(store, expected)
-    except RaftkvError as error:
-        problem = str(error)
-    if problem:
-        with contextlib.suppress(RaftkvError):
-            StoredBackups(store, expected.cluster).verify_state(expected.index)
-    return problem
-
-
 def _wait_for_log(store: BackupStore, expected: Manifest, sleep: Callable[[float], None]) -> None:
     """Waits until the store has the log up to the snapshot. After a timeout, the restore reports the gap."""
     log = StoredLog(store, expected.cluster)
@@ -134,7 +117,7 @@ def _run(request: Request) -> str:
     """Returns the drill's problem, or "" if it has passed."""
     try:
         store = BackupStore(open_bucket(request.url, os.environ, request.keys))
-        if problem := _restore_and_record_damage(store, request.expected):
+        if problem := problem_of(store, request.expected):
             return problem
         return new_losses(store, request.expected.cluster, request.since_ms)
     except MemoryError:

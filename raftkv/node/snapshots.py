@@ -9,21 +9,26 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 from raftkv.backup.layout.snapshots import Listed, PublishedSnapshots
+from raftkv.backup.restore.replay import Progress
 from raftkv.backup.shipping.backup import Backup
 from raftkv.errors import BadRequest, SnapshotDamaged
 from raftkv.kv.image import Layout
 from raftkv.node.store_duties import StoreDuties
 from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
+from raftkv.replicas.check import Check
 from raftkv.snapshot.codec import FORMATS, Chunk, Manifest
 from raftkv.snapshot.conversion import Conversion
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import check, stored_chunk
 from raftkv.snapshot.store import Reader
 from raftkv.system.futures import callback_for
+
+T = TypeVar("T")
 
 NEWEST_FORMAT: Final = FORMATS[-1]
 CONVERSIONS_MAX: Final = 2  # Each holds a copy of the recent values. Two nightly jobs may overlap.
@@ -54,6 +59,7 @@ class Snapshots:
         self._running = running
         self._cluster = cluster
         self._converter = _Converter(executors)
+        self._verifying: dict[str, float] = {}  # by snapshot, how far the current step of `verify` has come
 
     @property
     def backup(self) -> Backup | None:
@@ -117,7 +123,7 @@ class Snapshots:
         """`format_max` is the newest format that the client reads. Raises SnapshotMissing, SnapshotDamaged or
         StoreUnavailable."""
         reader = self._reader()
-        stored = await self._executors.call_store(lambda: reader.manifest(name))
+        stored = await self._executors.call_store(lambda: _recording(reader, name, reader.manifest))
         if _needs_conversion(stored, format_max):
             return (await self._converter.convert(reader, stored, format_max)).manifest
         return stored
@@ -131,12 +137,24 @@ class Snapshots:
                 conversion = await self._converter.convert(reader, stored, format_max)
                 if number < len(conversion.manifest.chunks):
                     return await self._executors.call_store(lambda: conversion.chunk(number))
-        return await self._executors.call_store(lambda: stored_chunk(reader, name, number))
+        return await self._executors.call_store(
+            lambda: _recording(reader, name, partial(stored_chunk, reader, number=number))
+        )
 
     async def verify(self, name: str) -> Manifest:
-        """Reads back the whole snapshot. Raises SnapshotMissing, SnapshotDamaged or StoreUnavailable."""
+        """Reads it back, with its values. Raises SnapshotMissing, SnapshotDamaged or StoreUnavailable."""
         reader = self._reader()
-        return await self._executors.call_store(lambda: _verify(reader, name), timeout_s=None)
+
+        def progress(step: str, done: int, total: int) -> None:
+            self._verifying[name] = done / max(total, 1)
+
+        try:
+            return await self._executors.call_store(lambda: _verify(reader, name, progress), timeout_s=None)
+        finally:
+            self._verifying.pop(name, None)
+
+    def verified_share(self, name: str) -> float:
+        return self._verifying.get(name, 0.0)
 
     async def delete(self, name: str) -> None:
         """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned or the journal
@@ -155,16 +173,24 @@ class Snapshots:
         await self._executors.call("snapshot", lambda: local.delete(name))
 
 
-def _verify(reader: PublishedSnapshots | DirectoryStore, name: str) -> Manifest:
-    manifest = reader.manifest(name)
+def _verify(
+    reader: PublishedSnapshots | DirectoryStore, name: str, progress: Progress = lambda *_: None
+) -> Manifest:
     if isinstance(reader, PublishedSnapshots):
-        catalogue = reader.catalogue()
-        catalogue = reader.confirm(catalogue, catalogue.snapshot(name))
-        if problem := catalogue.problem_of(catalogue.snapshot(name)):  # The scrub has read the values.
-            raise SnapshotDamaged(problem)
-    else:
-        check(reader, manifest)
+        return Check(reader.store, progress=progress, threads=1).snapshot(reader.cluster, name)
+    manifest = reader.manifest(name)
+    check(reader, manifest)
     return manifest
+
+
+def _recording(reader: PublishedSnapshots | DirectoryStore, name: str, read: Callable[[str], T]) -> T:
+    """Reads a part of a snapshot for a client. Damage that this finds in a store is recorded there."""
+    try:
+        return read(name)
+    except SnapshotDamaged:
+        if isinstance(reader, PublishedSnapshots):
+            Check(reader.store).record_snapshot(reader.cluster, name)
+        raise
 
 
 def _needs_conversion(stored: Manifest, format_max: int) -> bool:

@@ -9,6 +9,7 @@ the alarms and the restorable spans derive.
 
     replica.py       the pass; start here
     backups.py       what it does with snapshots and the log
+    check.py         the same reads and record for one backup, for the commands and drills
     schedule.py      when it reads what
     scrub.py         the passes for the cluster's store, and their status
     mirroring.py     the passes for the mirror, and its retention

@@ -85,13 +85,13 @@ class StoredBackups:
         return any(head is None for _, head in self.log.scan(part))
 
     def verify_state(self, index: int) -> None:
-        """Reads back what a restore of this log index needs, except for its values."""
+        """Reads back what a restore of this log index needs, and that entry itself, but no values."""
         base = max(
             (each.index for each in self.snapshots.catalogue().intact if each.index <= index), default=0
         )
         self._verify(
             snapshots=lambda snapshot: snapshot.index == base,
-            parts=lambda part: part.overlaps(base + 1, index),
+            parts=lambda part: part.overlaps(min(base + 1, index), index),
         )
 
     def _verify(self, snapshots: Callable[[Upload], bool], parts: Callable[[Extent], bool]) -> None:

@@ -10,8 +10,11 @@ from collections.abc import Callable, Iterator
 from operator import lt
 
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
-from raftkv.kv.image import Page, Section
+from raftkv.kv.history import format_6
+from raftkv.kv.history.changes import is_gone
+from raftkv.kv.image import Layout, Page, Section
 from raftkv.kv.machine import Machine
+from raftkv.kv.record import Key, Record
 from raftkv.snapshot.codec import Chunk, Manifest, check_chunk, decode_pages, decompress, manifest_name
 from raftkv.snapshot.store import Reader, damaged
 
@@ -29,13 +32,13 @@ def load_machine(store: Reader, snapshot: str, progress: Progress = lambda done,
     return machine
 
 
-def verify(store: Reader, snapshot: str) -> Manifest:
+def verify(store: Reader, snapshot: str, progress: Progress = lambda done, total: None) -> Manifest:
     """Reads everything, one chunk at a time, and checks the hashes, the order of the records and their
     number. Raises SnapshotMissing, SnapshotDamaged."""
     manifest = store.manifest(snapshot)
     counts = dict.fromkeys(Section, 0)
     previous: Page | None = None
-    for page in read_pages(store, manifest):
+    for page in read_pages(store, manifest, progress):
         counts[page.section] += len(page)
         if not _is_in_order(page, previous):
             reason = f"records of section {page.section.name} out of order"
@@ -98,6 +101,22 @@ def read_section(store: Reader, manifest: Manifest, section: Section) -> list[Pa
         if pages and pages[0].section < section:
             break
     return decoded
+
+
+def select_items(store: Reader, manifest: Manifest, is_wanted: Callable[[Record], bool]) -> dict[Key, Record]:
+    """Returns some of the items, without keeping the others in memory. Raises SnapshotDamaged."""
+    selected: dict[Key, Record] = {}
+    for page in read_pages(store, manifest):
+        if page.section == Section.ITEMS:
+            items = zip(page.keys, page.records, strict=True)
+            selected.update((key, record) for key, record in items if record and is_wanted(record))
+        elif page.section == Section.HISTORY and manifest.layout is Layout.SHARED:
+            # The record of a recently written item is only here, as the result of its key's last change.
+            for _, _, _, key, _, new in format_6.decode(page.keys, page.records):
+                selected.pop(key, None)
+                if not is_gone(new) and is_wanted(new):
+                    selected[key] = new
+    return selected
 
 
 def read_pages(

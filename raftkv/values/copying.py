@@ -21,8 +21,6 @@ from operator import attrgetter
 from typing import Final
 
 from raftkv.backup.buckets.timeouts import ObjectErrors
-from raftkv.backup.layout.catalogue import Catalogue, with_findings
-from raftkv.backup.layout.damage import NO_END, Damage
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.replay import Progress
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, ValueLost
@@ -37,7 +35,7 @@ THREADS: Final = 4  # enough to overlap reading, checksums and writing
 PARTS_PER_THREAD: Final = 4  # They stay in memory until it is their turn to be hashed.
 EXAMPLES_MAX: Final = 5  # keys that a message about lost values names
 
-Lost = dict[int, str]  # by object number, what is wrong with it
+Lost = dict[int, ValueLost]  # by object number, what is wrong with it
 ReadPart = Callable[[int, int, int], bytes]  # like `Objects.read_part`: object number, part, object size
 
 
@@ -74,7 +72,7 @@ def supply_objects(
     supply: ReadPart,
     threads: int = 1,
     progress: Callable[[int, int], None] = lambda *_: None,
-) -> dict[int, ValueLost]:
+) -> Lost:
     """The loop that copies, repairs and verifies values, for a pass and for a restore alike. It calls
     `supply` for each part of the objects in `sizes`, and checks the bytes against the digests in `records`.
 
@@ -107,9 +105,15 @@ def supply_objects(
     return errors
 
 
-def copy_values(machine: Machine, source: Objects, target: Objects, progress: Progress) -> Lost:
+def copy_values(
+    machine: Machine,
+    source: Objects,
+    target: Objects,
+    progress: Progress,
+    sizes: dict[int, int] | None = None,
+) -> Lost:
     """Copies the parts that `target` lacks. A damaged part is copied as it is, since most of its values may
-    still be readable. Raises StoreUnavailable."""
+    still be readable. `sizes` is as for `verify_values`. Raises StoreUnavailable."""
 
     def copy(number: int, part: int, size: int) -> bytes:
         name = target.part_name(number, part)
@@ -122,24 +126,35 @@ def copy_values(machine: Machine, source: Objects, target: Objects, progress: Pr
                 target.bucket.write([(name, damaged)])
         return source.read_part(number, part, size)  # This raises the source's error, not the target's.
 
-    return _supply_state(machine, source, copy, partial(progress, "copying the values"), THREADS)
+    return _supply_state(machine, source, copy, partial(progress, "copying the values"), THREADS, sizes)
 
 
 def verify_values(
-    machine: Machine, source: Objects, progress: Progress = lambda *_: None, threads: int = THREADS
+    machine: Machine,
+    source: Objects,
+    progress: Progress = lambda *_: None,
+    threads: int = THREADS,
+    sizes: dict[int, int] | None = None,
 ) -> Lost:
-    """Reads every object of the state. Raises StoreUnavailable."""
-    return _supply_state(machine, source, source.read_part, partial(progress, "reading the values"), threads)
+    """Reads every object of the state, or only those in `sizes`. Raises StoreUnavailable."""
+    return _supply_state(
+        machine, source, source.read_part, partial(progress, "reading the values"), threads, sizes
+    )
 
 
 def _supply_state(
-    machine: Machine, source: Objects, supply: ReadPart, progress: Callable[[int, int], None], threads: int
+    machine: Machine,
+    source: Objects,
+    supply: ReadPart,
+    progress: Callable[[int, int], None],
+    threads: int,
+    sizes: dict[int, int] | None,
 ) -> Lost:
-    sizes, records = live_objects(machine), dict[int, list[Record]]()
+    sizes = live_objects(machine) if sizes is None else sizes
+    records: dict[int, list[Record]] = {}
     for number, _, found in chain.from_iterable(referring(machine, sizes)):
         records.setdefault(number, []).append(found)
-    errors = supply_objects(source, sizes, records, supply, threads, progress)
-    return {number: str(error) for number, error in errors.items()}
+    return supply_objects(source, sizes, records, supply, threads, progress)
 
 
 def lost_keys(machine: Machine, source: Objects, lost: Lost) -> Iterator[Key]:
@@ -152,23 +167,6 @@ def lost_keys(machine: Machine, source: Objects, lost: Lost) -> Iterator[Key]:
                 pass
         except ValueLost:
             yield key
-
-
-def record_lost(store: BackupStore, cluster: str, machine: Machine, lost: Lost) -> None:
-    """Enters those of the objects that keys refer to in the store's record of damage. It is unknown here for
-    how long they did, so every later state counts as affected until the leader has looked."""
-    objects = filter(None, map(machine.objects.get, lost))
-    found = [
-        Damage("value", str(each.number), each.first_index, NO_END, "can't be read", is_lost=True)
-        for each in objects
-        if each.live
-    ]
-
-    def record(known: Catalogue) -> Catalogue:
-        keys = {each.key for each in known.damage}
-        return with_findings(known, (*known.damage, *(each for each in found if each.key not in keys)))
-
-    store.record_finding(cluster, "values", record)
 
 
 def affects_keys(machine: Machine, source: Objects, lost: Lost) -> bool:

@@ -395,6 +395,9 @@ class LocalSnapshots:
             raise SnapshotMissing(f"there is no snapshot {name!r}")
         return stored_chunk(self.reader, name, number)
 
+    def verified_share(self, name: str) -> float:
+        return 0.0
+
     async def verify(self, name: str) -> Manifest:
         return await self.manifest(name)
 

@@ -8,16 +8,19 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from cluster.backups.freshness import choose_node
 from cluster.commands.backups import maintenance, status
 from cluster.commands.backups.past import changes, diff, export
 from cluster.commands.backups.restore import restore
 from cluster.commands.backups.revert import revert
-from cluster.commands.backups.snapshot import download, drill_command, verify
+from cluster.commands.backups.snapshot import copy_snapshot, download, drill_command, verify
+from cluster.commands.backups.snapshot_sources import opened_source
 from cluster.commands.backups.store_options import store_option
-from cluster.commands.connection import with_client
+from cluster.commands.connection import client_settings, with_client
 from cluster.commands.group import Group
 from cluster.commands.progress import showing_progress
 from raftkv.client import SyncClient
+from raftkv.snapshot.codec import cluster_of
 
 
 @click.group(
@@ -67,8 +70,8 @@ def create(directory: Path | None, url: str | None, store_id: str | None, client
     """Take a backup now, into the cluster's store or into DIRECTORY.
 
     Nodes with --snapshots back up continuously, so they need this only to shorten a restore. A copy in
-    DIRECTORY is verified, and is a store of its own. If the cluster keeps values in its store, the copy needs
-    --from.
+    DIRECTORY is verified, and is a store of its own. It comes from a member that is current. If a cluster
+    without a store has no quorum, it comes from the most advanced member, with a warning.
     """
     ctx = click.get_current_context()
     if store_id is not None:
@@ -83,8 +86,10 @@ def create(directory: Path | None, url: str | None, store_id: str | None, client
         raise click.UsageError(
             f"{node['name']} has no backup store: give a DIRECTORY, or start the nodes with --snapshots URL"
         )
+    # With a store, the leader takes the snapshot. Without one, any node would, however old its data is.
+    chosen, staleness = (None, "") if node.get("archive") else choose_node(client, node)
     with showing_progress("taking the backup") as on_progress:
-        created = client.create_snapshot(on_progress=on_progress)
+        created = client.create_snapshot(chosen, on_progress=on_progress)
     name = created["id"]
     if "damage" in created:
         click.echo(f"raftkv: warning: {name} is incomplete: {created['damage']}", err=True)
@@ -92,8 +97,13 @@ def create(directory: Path | None, url: str | None, store_id: str | None, client
         click.echo(f"{name}: now in {node['archive']['store']}")
         return
     # Without a store, only the node that took the snapshot has it.
-    connection = {"endpoints": (client.node,), "timeout_s": ctx.params["timeout_s"]}
-    ctx.invoke(download, name=name, directory=directory, source=url, **connection)
+    endpoint, source = chosen or client.node, None if chosen else url
+    assert endpoint is not None
+    with (
+        SyncClient((endpoint,), timeout_s=ctx.params["timeout_s"], **client_settings()) as only,
+        opened_source(source, cluster_of(name), only) as snapshots,
+    ):
+        copy_snapshot(snapshots, name, directory, staleness)
 
 
 def _create_store(ctx: click.Context, url: str | None, store_id: str) -> None:

@@ -1,6 +1,6 @@
 """The commands of `raftkv backup` that look after the store: its pins, keys, identity and clusters.
 
-None of them needs a running node. `rekey` and `remove-cluster` must not miss an object, but a degraded Ceph
+With --from, none needs a node. `rekey` and `remove-cluster` must not miss an object, but a degraded Ceph
 silently omits some from its listings. So both add the names in a cluster's catalogue, and those of the values
 in its newest state.
 """
@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from cluster.commands.backups.store_options import (
     cluster_option,
+    cluster_store_option,
     opened_snapshots,
     opened_store,
     store_option,
@@ -33,6 +34,7 @@ from raftkv.backup.restore.moments import NotRestorable, text_of
 from raftkv.backup.restore.recovery import History, Target, choose_cluster, clusters_in
 from raftkv.client.encoding import key_text
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.snapshot.codec import cluster_of
 from raftkv.values.objects import Objects
 
 ENDED_MS = 3_600_000  # A cluster that has sent a backup within this time is assumed to be running.
@@ -42,26 +44,26 @@ _FULL_ID = re.compile(r"[0-9a-f]{32}")  # of a store or of a cluster
 
 
 @click.command(epilog='Example: raftkv backup pin ID --reason "before the move" --from rados://raftkv/prod')
-@click.argument("snapshot_id", metavar="ID")
+@click.argument("snapshot", metavar="ID")
 @click.option("--reason", default="by hand", show_default=True, help="Shown by `raftkv backup status`.")
-@store_option
+@cluster_store_option
 @cluster_option
-def pin(snapshot_id: str, reason: str, url: str, cluster: str) -> None:
+def pin(snapshot: str, reason: str, url: str, cluster: str) -> None:
     """Keep a snapshot regardless of its age."""
     if not reason:
         raise click.UsageError("--reason is empty; `raftkv backup unpin` stops keeping a snapshot")
-    with opened_snapshots(url, cluster) as snapshots:
-        snapshots.pin(snapshot_id, reason)
+    with opened_snapshots(url, cluster or cluster_of(snapshot)) as snapshots:
+        snapshots.pin(snapshot, reason)
 
 
 @click.command(epilog="Example: raftkv backup unpin ID --from rados://raftkv/prod")
-@click.argument("snapshot_id", metavar="ID")
-@store_option
+@click.argument("snapshot", metavar="ID")
+@cluster_store_option
 @cluster_option
-def unpin(snapshot_id: str, url: str, cluster: str) -> None:
+def unpin(snapshot: str, url: str, cluster: str) -> None:
     """Unpin a snapshot, so that it expires like any other."""
-    with opened_snapshots(url, cluster) as snapshots:
-        snapshots.unpin(snapshot_id)
+    with opened_snapshots(url, cluster or cluster_of(snapshot)) as snapshots:
+        snapshots.unpin(snapshot)
 
 
 @click.command(
@@ -130,7 +132,7 @@ def new_key() -> None:
 
 
 @click.command(epilog="Example: raftkv backup rekey --from rados://raftkv/prod --backup-key-file backup-keys")
-@store_option
+@cluster_store_option
 def rekey(url: str) -> None:
     """Encrypt everything in the store with the first backup key, so that older keys can be retired.
 
@@ -186,7 +188,7 @@ def _rekey_all(store: BackupStore, on_damage: Callable[[str], None]) -> int:
     is_flag=True,
     help="Also delete the values that the cluster keeps in the store. Its nodes' disks have no copy of them.",
 )
-@store_option
+@cluster_store_option
 @yes_option
 def remove_cluster(id_prefix: str, delete_values: bool, url: str, yes: bool) -> None:
     """Delete all backups of a cluster that no longer exists.

@@ -22,10 +22,10 @@ from cluster.backups.progress import ProgressBar
 from cluster.backups.values import with_value
 from cluster.commands.backups.store_options import (
     cluster_option,
+    cluster_store_option,
     is_newest,
     opened_store,
     parse_moment,
-    store_option,
     target_options,
 )
 from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_OTHER
@@ -121,7 +121,7 @@ Examples:
     type=click.Path(path_type=Path, dir_okay=False),
     help="Write to this file instead of stdout.",
 )
-@store_option
+@cluster_store_option
 @target_options
 def export(keys: Keys, path: Path | None, url: str, target: Target) -> None:
     """Export keys as of a past moment, as NDJSON that `raftkv kv import` reads.
@@ -151,7 +151,7 @@ Examples:
 @click.option(
     "--to", "end", callback=parse_moment, metavar="TIME", help="The later moment. [default: the newest]"
 )
-@partial(store_option, flags=("--store",))
+@partial(cluster_store_option, flags=("--store",))
 @cluster_option
 @output_option
 def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output: str) -> None:
@@ -218,7 +218,7 @@ Examples:
     show_default=True,
     help="Maximum number of revisions to show.",
 )
-@store_option
+@cluster_store_option
 @target_options
 @output_option
 def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, output: str) -> None:
@@ -229,7 +229,15 @@ def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, out
 
     def read(history: History) -> _Found:
         _report_backup_age(history, target, bar.report)
-        return _search(history, keys, target, count, deletes=deletes)
+        found = _search(history, keys, target, count, deletes=deletes)
+        for change in found.revisions:
+            if history.lacks_values(change.index - 1) or history.lacks_values(change.index):
+                bar.report(
+                    f"WARNING: around revision {change.revision}, some values are lost or have expired"
+                )
+            elif not history.accepts(change.time_ms):
+                bar.report(f"WARNING: select revision {change.revision} by its number, and not by its time")
+        return found
 
     with opened_store(url) as store, _bar() as bar:
         found, why_fewer = read_history(store, target.cluster, read, bar.report, bar.show)

@@ -15,16 +15,17 @@ from pathlib import Path
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from cluster.backups.drill import drill
 from cluster.backups.progress import ProgressBar
-from cluster.backups.values import state_with_values
+from cluster.backups.values import refers_to_values
 from cluster.commands.backups.snapshot_sources import Snapshots, with_snapshots
 from cluster.commands.backups.store_options import (
     backup_keys,
+    cluster_store_option,
     exit_on_refusal,
     opened_store,
-    store_option,
     target_options,
 )
 from cluster.commands.confirmation import confirm, yes_option
@@ -35,20 +36,18 @@ from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.progress import showing_progress
 from cluster.local import NodeFailed
 from cluster.local.data_directory import NODES_MAX
-from raftkv.backup.layout.catalogue import LOST_VALUES
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import Target
-from raftkv.backup.restore.tokens import save_download
+from raftkv.backup.restore.tokens import Download, load_download, save_download
 from raftkv.client import SyncClient
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.image import Section
+from raftkv.replicas.check import Check
 from raftkv.snapshot.codec import Manifest, time_of
 from raftkv.snapshot.loader import read_section
-from raftkv.snapshot.loader import verify as verify_everything
 from raftkv.snapshot.store import Reader
-from raftkv.values.copying import copy_values, describe_lost
 from raftkv.values.objects import Objects
 
 _COLUMNS = ("id", "index", "term", "revision", "time", "keys", "bytes")
@@ -133,8 +132,8 @@ Examples:
 def verify(name: str, snapshots: Snapshots) -> None:
     """Read a snapshot back, by default the latest, and check every hash.
 
-    With --from, also load every record, read the values in the store, and list the keys whose values are
-    lost.
+    It also reads the values in the store, and records any damage there. With --from, it lists all keys whose
+    values are lost.
     """
     started_at = time.monotonic()
     document = snapshots.verify(name)
@@ -154,45 +153,67 @@ Examples:
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
 @with_snapshots
 def download(name: str, directory: Path, snapshots: Snapshots) -> None:
-    """Copy a snapshot into DIRECTORY and verify it. DIRECTORY is then a store: --from file:///DIRECTORY.
+    """Copy a snapshot into DIRECTORY and verify it. DIRECTORY is then a store: --from DIRECTORY.
 
     The latest snapshot may be old: `raftkv snapshot create` takes a new one. Values in the store are copied
-    too, which needs --from.
+    too, so this machine must then reach the store.
 
     Nodes without a store each have their own snapshots: select the node with --endpoints. --timeout applies
     to each chunk.
     """
+    copy_snapshot(snapshots, name, directory)
+
+
+def copy_snapshot(snapshots: Snapshots, name: str, directory: Path, staleness: str | None = None) -> None:
+    """`staleness` replaces `Snapshots.staleness`, for a caller that knows how the snapshot was taken."""
     target = directory.absolute().as_uri()
     with opened_store(target) as store:
-        reader, manifest = snapshots.reader(name)
-        # The values and tokens are fetched before the snapshot is copied. Otherwise a failed download would
-        # become the newest state in DIRECTORY, without its values or the news of revoked tokens.
-        problem = _download_values(snapshots, reader, manifest, store)
-        has_tokens = bool(read_section(reader, manifest, Section.TOKENS))
-        current_tokens = snapshots.tokens(manifest.cluster) if has_tokens else None
-        downloaded = PublishedSnapshots(store, manifest.cluster)
-        downloaded.copy(reader, manifest.id)
-        if current_tokens is not None:
-            save_download(store, manifest.cluster, current_tokens)
-        verify_everything(downloaded, manifest.id)
-        if problem:  # The rest is worth having: `restore --skip-lost-values` can use it.
-            raise SnapshotDamaged(problem)
+        try:
+            reader, manifest = snapshots.reader(name)
+            # The values and tokens are fetched before the snapshot is copied. Otherwise a failed download
+            # would become the newest state in DIRECTORY, without its values or the news of revoked tokens.
+            problem = _download_values(snapshots, reader, manifest, store)
+            staleness = snapshots.staleness(manifest) if staleness is None else staleness
+            has_tokens = bool(read_section(reader, manifest, Section.TOKENS))
+            tokens = snapshots.tokens(manifest.cluster) if has_tokens else None
+            downloaded = PublishedSnapshots(store, manifest.cluster)
+            downloaded.copy(reader, manifest.id)
+        except SnapshotDamaged:
+            snapshots.note_damage(name)
+            raise
+        _describe_download(downloaded, manifest, tokens, staleness)
+        try:  # A copy with lost values stays: `restore --skip-lost-values` can use it.
+            Check(store).snapshot(manifest.cluster, manifest.id)
+        except SnapshotDamaged as error:
+            raise SnapshotDamaged(problem or str(error)) from error
     click.echo(f"{manifest.id}: {manifest.bytes} bytes, now in {target}")
-    click.echo(f"It has what was written up to {text_of(time_of(manifest.id))}")
+    if staleness:
+        click.echo(f"It has what was written up to revision {manifest.revision}")
+        click.echo(f"raftkv: warning: the backup may be stale: {staleness}", err=True)
+    else:
+        click.echo(f"It has what was written up to {text_of(time_of(manifest.id))}")
 
 
-def _download_values(
-    snapshots: Snapshots, reader: Reader, manifest: Manifest, store: BackupStore
-) -> str | None:
-    """Copies the values that the snapshot refers to. Returns a description of the lost ones, if any."""
-    machine = state_with_values(reader, manifest)
-    if machine is None:
-        return None
-    objects = snapshots.objects(manifest.cluster)
-    store.identify(manifest.cluster, recorded=None)
-    with ProgressBar(click.echo) as bar:
-        lost = copy_values(machine, objects, Objects(store.bucket, manifest.cluster), bar.show)
-    return describe_lost(machine, objects, lost) if lost else None
+def _download_values(snapshots: Snapshots, reader: Reader, manifest: Manifest, store: BackupStore) -> str:
+    """Copies the values that the snapshot refers to. Returns a description of the lost ones, or ""."""
+    if not refers_to_values(reader, manifest):
+        return ""
+    with snapshots.store() as source, ProgressBar(click.echo) as bar:
+        store.identify(manifest.cluster, recorded=None)
+        return Check(source, progress=bar.show).values_of(manifest, Objects(store.bucket, manifest.cluster))
+
+
+def _describe_download(
+    downloaded: PublishedSnapshots, manifest: Manifest, tokens: Download | None, staleness: str
+) -> None:
+    """Keeps what a later restore should know about the newest snapshot in the copy."""
+    newest = downloaded.catalogue().snapshots[-1]
+    before = load_download(downloaded.store, manifest.cluster, newest.index)
+    if newest.index != manifest.index:
+        staleness = "" if before is None else before.warning
+    if tokens or before or staleness:
+        known = tokens or before or Download(time_ms=time_of(manifest.id))
+        save_download(downloaded.store, manifest.cluster, replace(known, warning=staleness))
 
 
 @snapshot.command(
@@ -202,7 +223,7 @@ Examples:
   raftkv snapshot prune --keep 5 --from rados://raftkv/prod"""
 )
 @click.option(
-    "--keep", type=click.IntRange(1), required=True, metavar="N", help="Keep the newest N intact snapshots."
+    "--keep", type=click.IntRange(1), required=True, metavar="N", help="Keep the newest N sound snapshots."
 )
 @click.option(
     "--age-seconds", type=click.FloatRange(0), hidden=True, help="Deprecated. Also delete older snapshots."
@@ -210,7 +231,9 @@ Examples:
 @yes_option
 @with_snapshots
 def prune(keep: int, age_seconds: float | None, yes: bool, snapshots: Snapshots) -> None:
-    """Delete old snapshots of one cluster. Asks first on a terminal. The oldest one kept is verified first.
+    """Delete old snapshots of one cluster. Asks first on a terminal.
+
+    The oldest one kept is verified first, with its values. If none is sound, nothing is deleted.
 
     With --from, also delete the log before it and unfinished uploads. The leader does all this itself,
     according to --backup-window. Nodes without a store each have their own snapshots: select the node with
@@ -229,8 +252,8 @@ def prune(keep: int, age_seconds: float | None, yes: bool, snapshots: Snapshots)
 
 
 def _count_younger(snapshots: Snapshots, age_seconds: float) -> int:
-    """Counts the intact snapshots that are at most this old. Retention counts those with lost values too."""
-    intact = (entry for entry in snapshots.list() if entry.get("damage", "") in ("", LOST_VALUES))
+    """Counts the snapshots without known damage that are at most this old."""
+    intact = (entry for entry in snapshots.list() if not entry.get("damage"))
     ages = (datetime.now(UTC) - datetime.fromisoformat(entry["time"]) for entry in intact)
     return len([age for age in ages if age.total_seconds() <= age_seconds])
 
@@ -242,7 +265,7 @@ Examples:
   raftkv backup drill --from rados://raftkv/prod
   raftkv backup drill --from file:///mnt/backup --nodes 1 --to-revision 4711""",
 )
-@store_option
+@cluster_store_option
 @target_options
 @click.option(
     "--nodes", type=click.IntRange(1, NODES_MAX), default=3, show_default=True, help="Number of nodes."
@@ -250,7 +273,8 @@ Examples:
 def drill_command(url: str, target: Target, nodes: int) -> None:
     """Test a backup: restore it into temporary nodes on this machine, and compare their state with it.
 
-    Exit code 0 if everything matches, and nonzero otherwise. Nothing is left behind.
+    Exit code 0 if everything matches, and nonzero otherwise. Damage is recorded in the store, so that the
+    leader repairs it. Nothing else is left behind.
     """
     with exit_on_refusal(), tempfile.TemporaryDirectory(prefix="raftkv-drill-") as directory:
         try:

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cached_property, partial, wraps
 from typing import Any, Final, NamedTuple, Protocol
 
 import click
 
+from cluster.backups.freshness import NODE_S, describe_staleness
 from cluster.backups.node_snapshots import NodeReader
 from cluster.backups.progress import ProgressBar
-from cluster.backups.values import state_with_values
-from cluster.commands.backups.store_options import backup_key_option, cluster_option, opened_store
+from cluster.commands.backups.store_options import backup_key_option, cluster_option, opened_store, store_of
 from cluster.commands.connection import with_client
 from cluster.commands.output import escaped
 from cluster.commands.progress import showing_progress
@@ -23,16 +23,15 @@ from raftkv.backup.expiry.retention import Newest
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.recovery import History, choose_cluster
-from raftkv.backup.restore.tokens import Download, records_of
+from raftkv.backup.restore.timeline import Timeline
+from raftkv.backup.restore.tokens import Download, records_of, staleness_of
 from raftkv.client import BadRequest, ClientError, NotFound, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.replicas.check import Check
 from raftkv.rest.schemas.snapshots import describe_snapshot, inspect_snapshot
 from raftkv.snapshot.codec import Manifest, cluster_of, time_of
-from raftkv.snapshot.loader import verify as verify_everything
 from raftkv.snapshot.store import Reader
-from raftkv.values.copying import describe_lost, lost_keys, record_lost, verify_values
-from raftkv.values.objects import Objects
 
 ROOM_WAIT_S: Final = 60  # Ceph lifts the block on a full pool only after its OSDs have reported their usage.
 
@@ -57,15 +56,21 @@ class Snapshots(Protocol):
     def reader(self, name: str) -> tuple[Reader, Manifest]:
         """Opens the snapshot for copying."""
 
-    def objects(self, cluster: str) -> Objects:
-        """Returns the objects that hold the cluster's values. Raises UsageError without `--from`."""
+    def store(self) -> AbstractContextManager[BackupStore]:
+        """Opens the store that has the cluster's values."""
+
+    def note_damage(self, name: str) -> None:
+        """Has the store record what is wrong with a snapshot that could not be copied."""
+
+    def staleness(self, manifest: Manifest) -> str:
+        """Says why the snapshot may lack writes from before its time, or returns ""."""
 
     def tokens(self, cluster: str) -> Download | None:
         """Returns which tokens are valid now, or None if that is unknown. A download keeps this beside the
         snapshot, so that a restore doesn't bring back a token that was revoked in between."""
 
     def prune(self, keep: int) -> Pruned:
-        """Deletes the snapshots that are older than the newest `keep` intact ones."""
+        """Deletes the snapshots that are older than the newest `keep` sound ones."""
 
 
 class _NodeSnapshots:
@@ -94,8 +99,19 @@ class _NodeSnapshots:
         reader = NodeReader(self._client)
         return reader, reader.manifest(self._resolved(name))
 
-    def objects(self, cluster: str) -> Objects:
-        raise click.UsageError("the cluster keeps values in its store: run this again with --from URL")
+    def store(self) -> AbstractContextManager[BackupStore]:
+        return opened_store(store_of(self._client.status()))
+
+    def note_damage(self, name: str) -> None:
+        """The node has done that."""
+
+    def staleness(self, manifest: Manifest) -> str:
+        """Only a leader publishes to a store. Without one, a cut-off node's last state is in doubt."""
+        with suppress(ClientError):
+            node = self._client.status(self._client.node, timeout_s=NODE_S)
+            if not (node["ready"] or node.get("archive")) and node["applied_index"] == manifest.index:
+                return describe_staleness(node)
+        return ""
 
     def tokens(self, cluster: str) -> Download | None:
         """Whoever may download a snapshot may also list all tokens. A restore warns if this has failed."""
@@ -166,41 +182,22 @@ class _StoreSnapshots:
         return inspect_snapshot(self._find(name))
 
     def verify(self, name: str) -> Mapping[str, Any]:
-        name = self._resolved(name)
-        try:
-            manifest = verify_everything(self._snapshots, name)
-        except SnapshotDamaged:
-            self._record_condition(name)
-            raise
-        catalogued = self._snapshots.catalogue().snapshots
-        was_marked_damaged = any(each.damage for each in catalogued if each.snapshot == name)
-        if was_marked_damaged:
-            self._record_condition(name)
-        self._verify_values(manifest)
-        return describe_snapshot(manifest)
+        def print_key(key: bytes) -> None:
+            bar.report(f"lost: {escaped(key_text(key))}")
 
-    def _verify_values(self, manifest: Manifest) -> None:
-        """Reads the values in the store. If any are lost, prints their keys and raises SnapshotDamaged."""
-        machine = state_with_values(self._snapshots, manifest)
-        if machine is None:
-            return
-        objects = self.objects(manifest.cluster)
         with ProgressBar(click.echo) as bar:
-            lost = verify_values(machine, objects, bar.show)
-        if lost:
-            with suppress(StoreUnavailable):  # This user may only be allowed to read.
-                record_lost(self._store, manifest.cluster, machine, lost)
-            for key in lost_keys(machine, objects, lost):
-                click.echo(f"lost: {escaped(key_text(key))}")
-            raise SnapshotDamaged(describe_lost(machine, objects, lost))
+            check = Check(self._store, progress=bar.show, on_lost_key=print_key)
+            return describe_snapshot(check.snapshot(self._snapshots.cluster, self._resolved(name)))
 
-    def _record_condition(self, name: str) -> None:
-        """Tells the leader and `backup list` that the snapshot is damaged, or no longer is."""
-        with suppress(StoreUnavailable):  # This user may only be allowed to read.
-            self._snapshots.verify(name)
+    def store(self) -> AbstractContextManager[BackupStore]:
+        return nullcontext(self._store)
 
-    def objects(self, cluster: str) -> Objects:
-        return Objects(self._store.bucket, cluster)
+    def note_damage(self, name: str) -> None:
+        Check(self._store).record_snapshot(self._snapshots.cluster, self._resolved(name))
+
+    def staleness(self, manifest: Manifest) -> str:
+        timeline = Timeline(self._store, manifest.cluster)
+        return staleness_of(timeline) if manifest.index == timeline.last_index else ""
 
     def tokens(self, cluster: str) -> Download | None:
         history = History(self._store, cluster, partial(click.echo, err=True))
@@ -212,9 +209,16 @@ class _StoreSnapshots:
         return self._snapshots, self._find(name)
 
     def prune(self, keep: int) -> Pruned:
-        before = self._snapshots.catalogue().snapshots
+        base, catalogue = self._oldest_kept(keep), self._snapshots.catalogue()
+        before, kept = (
+            catalogue.snapshots,
+            [each.snapshot for each in catalogue.intact if base and each.snapshot >= base],
+        )
+        if before and not kept:  # The log may still lead to states from before the damage.
+            click.echo("kept: everything, because no snapshot is sound", err=True)
         try:
-            pruned = prune(self._snapshots, Newest(keep))
+            # They are spared, because a snapshot that the leader adds meanwhile has not been checked.
+            pruned = prune(self._snapshots, Newest(len(kept)) if kept else None, spared=kept)
         except StoreUnavailable as error:
             if not (is_full(error) and self._store.has_unrecorded(self._snapshots.cluster)):
                 raise
@@ -222,6 +226,21 @@ class _StoreSnapshots:
             left = {each.snapshot for each in self._snapshots.catalogue().snapshots}
             return Pruned([each.snapshot for each in before if each.snapshot not in left], unfinished=0)
         return Pruned(list(pruned.snapshots), len(pruned.unfinished))
+
+    def _oldest_kept(self, keep: int) -> str | None:
+        """Returns the oldest of the newest `keep` sound snapshots, after checking it with its values."""
+        failed: set[str] = set()
+        while True:
+            catalogue = self._snapshots.catalogue()
+            offered = (each.snapshot for each in catalogue.snapshots if not catalogue.problem_of(each))
+            if not (kept := [name for name in offered if name not in failed][-keep:]):
+                return None
+            try:
+                with ProgressBar(click.echo) as bar:
+                    return Check(self._store, progress=bar.show).snapshot(catalogue.cluster, kept[0]).id
+            except (SnapshotDamaged, SnapshotMissing) as error:
+                click.echo(f"not counted: {error}", err=True)
+                failed.add(kept[0])
 
     def _record_once_there_is_room(self) -> None:
         """The objects are deleted, but the catalogue still lists them. Raises if the store stays full."""
@@ -244,10 +263,11 @@ class _StoreSnapshots:
     def _resolved(self, name: str) -> str:
         if name != "latest":
             return name
-        stored = self._snapshots.catalogue().snapshots
-        if not stored:
-            raise SnapshotMissing(f"there is no snapshot in {self._snapshots.url}")
-        return stored[-1].snapshot
+        catalogue = self._snapshots.catalogue()
+        if not catalogue.snapshots:
+            advice = ", but it has a log, which `raftkv backup drill` tests" if catalogue.log else ""
+            raise SnapshotMissing(f"there is no snapshot in {self._snapshots.url}{advice}")
+        return catalogue.snapshots[-1].snapshot
 
 
 def with_snapshots(command: Callable[..., None]) -> Callable[..., None]:
@@ -255,20 +275,20 @@ def with_snapshots(command: Callable[..., None]) -> Callable[..., None]:
 
     @wraps(command)
     def run(*args: Any, source: str | None, cluster: str, client: SyncClient, **options: Any) -> None:
-        with _opened(source, cluster or cluster_of(options.get("name", "")), client) as snapshots:
+        with opened_source(source, cluster or cluster_of(options.get("name", "")), client) as snapshots:
             command(*args, snapshots=snapshots, **options)
 
     return click.option(
         "--from",
         "source",
         metavar="URL",
-        help="Read the store itself, without a node: file:///PATH, s3://BUCKET/PREFIX or "
+        help="Read the store itself, without a node: a directory, s3://BUCKET/PREFIX or "
         "rados://POOL/NAMESPACE. RAFTKV_CEPH_CONF, _KEYRING and _USER apply.",
     )(backup_key_option(cluster_option(with_client(run))))
 
 
 @contextmanager
-def _opened(source: str | None, cluster: str, client: SyncClient) -> Iterator[Snapshots]:
+def opened_source(source: str | None, cluster: str, client: SyncClient) -> Iterator[Snapshots]:
     if source is None:
         yield _NodeSnapshots(client)
     else:

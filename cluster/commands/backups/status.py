@@ -7,22 +7,19 @@ same document, so both forms always agree.
 from __future__ import annotations
 
 import os
-from functools import partial
 from typing import Any
 
 import click
 
-from cluster.commands.backups.store_options import opened_store, store_option
-from cluster.commands.connection import client_settings, connection_options
-from cluster.commands.failures import exit_on_error
+from cluster.commands.backups.store_options import cluster_store_option, opened_store
 from cluster.commands.output import output_option, print_json, print_table
 from raftkv.backup.layout.damage import NO_END
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import load_move, successor_of
 from raftkv.backup.restore.moments import Moment, text_of
 from raftkv.backup.restore.recovery import History, clusters_in
-from raftkv.client import SyncClient
-from raftkv.errors import StoreUnavailable
+from raftkv.backup.restore.tokens import staleness_of
+from raftkv.model import FOUNDED_INDEX
 
 
 @click.command(
@@ -31,39 +28,20 @@ Examples:
   raftkv backup status
   raftkv backup status --from file:///mnt/backup -o json"""
 )
-@partial(store_option, required=False)
-@connection_options
+@cluster_store_option
 @output_option
-def status(url: str | None, endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
+def status(url: str, output: str) -> None:
     """Show the restorable time ranges, damage and size of each cluster in the store.
 
     Without --from, it uses the running cluster's store.
     """
-    with opened_store(url or _store_of_cluster(endpoints, timeout_s)) as store:
-        if not url and store.is_new():
-            raise StoreUnavailable(
-                f"this machine can't see the cluster's store {store.url}. Run this command on a member, or "
-                "mount the store here. `raftkv snapshot list` asks the cluster instead",
-                reason="no_store",
-            )
+    with opened_store(url) as store:
         documents = [_describe(store, cluster) for cluster in clusters_in(store)]
     for document in documents:
         if output == "json":
             print_json(document)
         else:
             _print_summary(document, store.url)
-
-
-def _store_of_cluster(endpoints: tuple[str, ...], timeout_s: float) -> str:
-    with exit_on_error(), SyncClient(endpoints, timeout_s=timeout_s, **client_settings()) as client:
-        node = client.status()
-    if not node.get("archive"):
-        raise click.UsageError(
-            f"{node['name']} has no backup store: start the nodes with --snapshots URL, or give --from URL"
-        )
-    url: str = node["archive"]["store"]
-    click.echo(f"raftkv: the cluster sends its backups to {url}", err=True)
-    return url
 
 
 def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
@@ -88,6 +66,8 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
             {"from": first, "to": None if last == NO_END else last}
             for first, last in history.catalogue.with_lost_values
         ],
+        "lost_end": history.end_is_unknown and history.catalogue.written_by_format > 1,
+        "stale": staleness_of(history) or None,
         "pinned": {snapshot.snapshot: snapshot.pinned for snapshot in snapshots if snapshot.pinned},
         "moved_to": successor_of(store, cluster),
         "moved_from": [each.url for each in move.previous] if move.inherited_below else [],
@@ -124,13 +104,18 @@ def _print_summary(document: dict[str, Any], url: str) -> None:
         click.echo(
             f"LOST: values of the states from log entry {lost['from']} to {lost['to'] or 'the newest'}"
         )
+    if document["lost_end"]:
+        click.echo("LOST: the newest part of the log, so a restore needs --to-revision or --to-time")
+    if document["stale"]:
+        click.echo(f"WARNING: the newest snapshot may be stale: {document['stale']}")
     if document["bytes_of"]:
         _print_snapshots(document)
 
 
 def _span_row(span: dict[str, Any]) -> tuple[object, ...]:
     begin, end = span["from"], span["to"]
-    return begin["time"] or "-", end["time"] or "-", begin["revision"] or 1, end["revision"] or "-"
+    first_revision = begin["revision"] or (1 if begin["index"] == FOUNDED_INDEX else "-")
+    return begin["time"] or "-", end["time"] or "-", first_revision, end["revision"] or "-"
 
 
 def _print_snapshots(document: dict[str, Any]) -> None:

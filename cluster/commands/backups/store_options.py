@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import wraps
@@ -20,7 +20,8 @@ from typing import Any, TypeVar
 
 import click
 
-from cluster.backups.restore import open_store
+from cluster.backups.restore import open_store, store_url
+from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.exit_codes import (
     EXIT_NOT_FOUND,
     EXIT_OTHER,
@@ -28,10 +29,12 @@ from cluster.commands.exit_codes import (
     EXIT_UNAVAILABLE,
     EXIT_USAGE,
 )
+from cluster.commands.failures import exit_on_error
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.moments import NotRestorable
 from raftkv.backup.restore.recovery import LATEST, Target, choose_cluster
+from raftkv.client import ClientError, SyncClient
 from raftkv.config.secrets import read_backup_keys
 from raftkv.encryption import DiskKeys
 from raftkv.errors import (
@@ -63,8 +66,55 @@ def store_option(
         envvar="RAFTKV_SNAPSHOTS",
         show_envvar=True,
         metavar="URL",
-        help="The store: file:///PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE.",
+        callback=lambda ctx, option, value: value and store_url(value),
+        help="The store: a directory, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE."
+        + ("" if required else " [default: the running cluster's]"),
     )(backup_key_option(command))
+
+
+def cluster_store_option(
+    command: Callable[..., None], flags: Sequence[str] = ("--from", "--store"), *, connects: bool = False
+) -> Callable[..., None]:
+    """Like `store_option`, but the running cluster supplies the default, also for a `--cluster` below this
+    decorator. It adds the `connection_options`, unless the command `connects` and so has them itself."""
+
+    @wraps(command)
+    def run(
+        *args: Any, url: str | None, endpoints: tuple[str, ...], timeout_s: float, **options: Any
+    ) -> None:
+        if url is None:
+            with exit_on_error(), SyncClient(endpoints, timeout_s=timeout_s, **client_settings()) as client:
+                try:
+                    node = client.status()
+                except ClientError:
+                    click.echo(f"raftkv: without a running cluster, name the store with {flags[0]}", err=True)
+                    raise
+            url = store_of(node, flags[0])
+            if options.get("cluster") == "":
+                options["cluster"] = cluster_of(options.get("snapshot", "")) or node["cluster_id"]
+        if connects:
+            options |= {"endpoints": endpoints, "timeout_s": timeout_s}
+        command(*args, url=url, **options)
+
+    return store_option(run if connects else connection_options(run), flags, required=False)
+
+
+def store_of(node: Mapping[str, Any], flag: str = "--from") -> str:
+    """Returns the URL of the store that a node's status names. Exits unless this machine can open it."""
+    if not node.get("archive"):
+        raise click.UsageError(
+            f"{node['name']} has no backup store: start the nodes with --snapshots URL, or give {flag} URL"
+        )
+    url: str = node["archive"]["store"]
+    click.echo(f"raftkv: the cluster sends its backups to {url}", err=True)
+    with opened_store(url) as store:
+        if store.is_new():
+            raise StoreUnavailable(
+                f"this machine can't see the cluster's store {store.url}. Run this command on a member, or "
+                "mount the store here. `raftkv snapshot list` asks the cluster instead",
+                reason="no_store",
+            )
+    return url
 
 
 def _remember_key_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:

@@ -195,7 +195,7 @@ def _partial_manifest(upload: Upload, cluster: str) -> Manifest:
         index=upload.index,
         term=codec.term_of(upload.snapshot),
         revision=upload.revision,
-        time_ms=upload.time_ms,
+        time_ms=codec.time_of(upload.snapshot),
         log_time_ms=upload.log_time_ms,
         sequence=0,
         membership=Membership(cluster, (), ()),

@@ -6,7 +6,7 @@ No states are compared, because `History.new` has the changes of the last applie
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import groupby
 from operator import itemgetter
 
@@ -28,6 +28,7 @@ class Changed:
     changed: int
     deleted: int
     expired: int
+    index: int = field(default=0, compare=False)  # of its log entry
 
 
 class Changes:
@@ -79,5 +80,6 @@ class Changes:
                         changed=changed,
                         deleted=deleted,
                         expired=expired,
+                        index=machine.applied_index,
                     )
                 )

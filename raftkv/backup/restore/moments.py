@@ -67,6 +67,9 @@ class Span:
     begin: Moment
     end: Moment
 
+    def covers(self, index: int) -> bool:
+        return self.begin.index <= index <= self.end.index
+
 
 def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int, floor: int = 0) -> list[Span]:
     """Returns the restorable spans, oldest first: contiguous parts of the log that begin at a snapshot or at
@@ -92,7 +95,7 @@ def without(
     offered: Iterable[Span], hole: Extent, snapshots: Sequence[Moment], blocks: Sequence[Block]
 ) -> Iterator[Span]:
     """Cuts the states of `hole` out of the spans. What is left begins and ends where the time is known: a
-    span ends with a block or a snapshot, and the next one begins at a snapshot."""
+    span ends with a block or a snapshot, and the next one begins at a snapshot, or is only the last state."""
     ends = [*snapshots, *(Moment(block.last, block.revision, block.latest_ms) for block in blocks)]
     for span in offered:
         begin, end = span.begin, span.end
@@ -101,9 +104,12 @@ def without(
             continue
         if begin.index < hole.first:
             before = (moment for moment in ends if begin.index < moment.index < hole.first)
-            yield Span(begin, max(before, key=lambda moment: moment.index, default=begin))
+            last = max(before, key=lambda moment: moment.index, default=begin)
+            yield Span(begin, replace(last, time_ms=max(last.time_ms, begin.time_ms)))
         if after := [moment for moment in snapshots if hole.last < moment.index <= end.index]:
             yield Span(after[0], replace(end, time_ms=max(end.time_ms, after[0].time_ms)))
+        elif hole.last < end.index:
+            yield Span(end, end)
 
 
 def _contiguous(blocks: Sequence[Block]) -> Iterator[list[Block]]:

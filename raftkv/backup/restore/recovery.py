@@ -13,6 +13,7 @@ those of the restored moment.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, TypeVar
 
@@ -22,7 +23,7 @@ from raftkv.backup.restore.changes import Changes
 from raftkv.backup.restore.moments import Moment, NotRestorable, text_of
 from raftkv.backup.restore.replay import Base, Progress, Replay, Replayer, Reporter
 from raftkv.backup.restore.timeline import Timeline
-from raftkv.backup.restore.tokens import tokens_at
+from raftkv.backup.restore.tokens import staleness_of, tokens_at
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
 from raftkv.kv.machine import Machine
 from raftkv.kv.tokens import TokenTable
@@ -74,8 +75,10 @@ def recover(
     target: Target,
     report: Reporter = lambda _: None,
     progress: Progress = lambda *_: None,
+    on_unreadable: Callable[[tuple[str, int]], None] = lambda _: None,
 ) -> Recovered:
-    """Raises NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
+    """`on_unreadable` gets the cluster and the index of each snapshot or entry that could not be read. Raises
+    NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
     damage: list[str] = []  # from all attempts, each of which has a new History
 
     def attempt(history: History) -> Recovered:
@@ -83,6 +86,8 @@ def recover(
             return history.recover(target)
         finally:
             damage.extend(history.damage)
+            for index in history.unreadable:
+                on_unreadable((history.cluster, index))
 
     recovered = read_history(store, target.cluster, attempt, report, progress)
     return replace(recovered, damage=tuple(damage))
@@ -166,6 +171,8 @@ class History(Timeline):
             self._report(
                 f"WARNING: the cluster has moved to {successor}, and only that store has later changes"
             )
+        if staleness := staleness_of(self):
+            self._report(f"WARNING: the newest snapshot may be stale: {staleness}")
         recovered = self.state(target)
         machine, tokens_index = recovered.machine, target.tokens_index or self.last_index
         tokens = tokens_at(self, tokens_index, machine, self._report, on_damage=self._note_damage)
@@ -228,8 +235,12 @@ class History(Timeline):
         confirmed = []
         indexes = [moment.index for moment in nearest] or [self.last_index]
         for index in indexes:  # the list grows during the loop
+            if self.lacks_values(index):
+                indexes += [moment.index for moment in self.around(index) if moment.index not in indexes]
+                continue
             try:
-                confirmed.append(_dated_moment(replayer.at_index(index)))
+                moment = _dated_moment(replayer.at_index(index))
+                confirmed.append(moment if self.accepts(moment.time_ms) else replace(moment, time_ms=0))
             except NotRestorable as error:
                 indexes += [moment.index for moment in error.nearest if moment.index not in indexes]
             except (SnapshotDamaged, SnapshotMissing):
@@ -246,12 +257,24 @@ class History(Timeline):
         if snapshot is not None:
             return replayer.from_snapshot(snapshot)
         if target.to_revision is not None:
-            return replayer.at_revision(target.to_revision)
+            return self._at_revision(target.to_revision, replayer)
         if target.to_time_ms is not None:
             return replayer.at_index(self.index_at(target.to_time_ms))
         if target.to_index is not None:
             return replayer.at_index(target.to_index)
         return self._latest(replayer)
+
+    def _at_revision(self, revision: int, replayer: Replayer) -> Replay:
+        """Values move without a new revision. So the first state with this one may need an object that is
+        gone, although the status offers a later state with the same revision."""
+        replay = replayer.at_revision(revision)
+        if self.lacks_values(replay.machine.applied_index):
+            for later in self.around(replay.machine.applied_index)[-1:]:
+                if later.revision in (revision, 0):
+                    with suppress(NotRestorable):
+                        if (other := replayer.at_index(later.index)).machine.revision == revision:
+                            return other
+        return replay
 
     def _latest(self, replayer: Replayer) -> Replay:
         if self.last_index == 0:

@@ -136,10 +136,14 @@ class Replayer:
         return _Choice(None, damage)
 
     def _load(self, upload: Upload) -> Base:
-        manifest = self._timeline.snapshots.manifest(upload.snapshot)
-        self._report(f"snapshot {manifest.id}: {manifest.keys} keys, {manifest.bytes} bytes")
-        progress = partial(self._progress, "reading the snapshot")
-        return Base(load_machine(self._timeline.snapshots, manifest.id, progress), manifest.term, manifest)
+        snapshots, progress = self._timeline.snapshots, partial(self._progress, "reading the snapshot")
+        try:
+            manifest = snapshots.manifest(upload.snapshot)
+            self._report(f"snapshot {manifest.id}: {manifest.keys} keys, {manifest.bytes} bytes")
+            return Base(load_machine(snapshots, manifest.id, progress), manifest.term, manifest)
+        except SnapshotDamaged:
+            self._timeline.unreadable.add(upload.index)
+            raise
 
     def _run(self, replay: Replay) -> str | None:
         """Feeds the log to the replay. Returns None at its goal, or else why it can go no further."""
@@ -158,6 +162,7 @@ class Replayer:
                 if replay.is_done():
                     return None
         except SnapshotDamaged as error:
+            timeline.unreadable.add(replay.machine.applied_index + 1)
             return None if replay.is_done() else str(error)
         return "the log ends there" if chain.is_growing else "later entries never reached the store"
 

@@ -3,12 +3,16 @@
 Most answers come from the catalogue and the heads of the ranges. `index_at` and `last_level` also read
 entries. No snapshot is loaded and no entry is applied, so a moment that is offered here can still turn out to
 be damaged. `recovery.py` restores it.
+
+Every command takes its moments from here, so a time or a revision that one of them prints selects a state
+that the status offers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import cached_property
 from itertools import pairwise, product
 
 from raftkv.backup.comparison import Holdings
@@ -45,6 +49,9 @@ class Timeline:
         self.log = LogReader(self.store, cluster)
         held = Holdings.read(self.store, cluster)
         self.newest, self.catalogue, self.last_index = held.newest, held.catalogue, held.last_index
+        self.unreadable: set[int] = (
+            set()
+        )  # the indexes of the snapshots and entries that a read has failed on
 
     @property
     def as_of_ms(self) -> int:
@@ -58,10 +65,12 @@ class Timeline:
 
     @property
     def last_time_ms(self) -> int:
-        """The approximate time of the latest data in the store, or 0 if it has none."""
-        in_log = 0 if self.newest is None else self.newest.range.head.bounds_ms.latest_ms
-        snapshot_times = (time_of(upload.snapshot) for upload in self.catalogue.snapshots)
-        return max([self.as_of_ms, in_log, *snapshot_times])
+        """The latest time that can be restored, or else that of the latest data, or 0."""
+        if not self.offered:
+            return max([self.as_of_ms, *(time_of(each.snapshot) for each in self.catalogue.snapshots)])
+        end = self.offered[-1].end
+        is_end_of_log = self.newest is not None and self.newest.last == end.index
+        return max(end.time_ms, self.as_of_ms if is_end_of_log else 0)
 
     @property
     def end_is_unknown(self) -> bool:
@@ -132,15 +141,68 @@ class Timeline:
             offered = list(without(offered, hole, snapshots, blocks))
         return offered
 
+    @cached_property
+    def _blocks(self) -> list[Block]:
+        return list(self.blocks())
+
+    @cached_property
+    def offered(self) -> list[Span]:
+        return self.spans(self._blocks)
+
+    def is_restorable(self, index: int) -> bool:
+        """Next to a lost value this is more exact than the spans, which end where the time is known."""
+        readable = spans(self._blocks, self.snapshot_moments(), FOUNDED_INDEX, self.catalogue.values_floor)
+        return any(span.covers(index) for span in readable) and not self.lacks_values(index)
+
+    def landmarks(self) -> list[Moment]:
+        """Returns the moments that the status names: its sound snapshots, and the ends of its spans."""
+        snapshots = (each for each in self.snapshot_moments() if not self.lacks_values(each.index))
+        ends = (end for span in self.offered for end in (span.begin, span.end))
+        return sorted((*snapshots, *ends), key=lambda each: each.index)
+
+    def around(self, index: int) -> list[Moment]:
+        """Returns the nearest restorable moment on each side of a state, to offer instead."""
+        edges = (edge for hole in self.catalogue.without_values for edge in (hole.first - 1, hole.last + 1))
+        moments = {edge: Moment(edge) for edge in filter(self.is_restorable, edges)}
+        moments |= {each.index: each for each in self.landmarks()}
+        before = [each for each in sorted(moments) if each < index]
+        after = [each for each in sorted(moments) if each > index]
+        return [moments[each] for each in before[-1:] + after[:1]]
+
+    def accepts(self, time_ms: int) -> bool:
+        """Whether this time selects a restorable state. An entry's may not, if a later one shares it."""
+        with suppress(NotRestorable):
+            return self.is_restorable(self.index_at(time_ms))
+        return False
+
+    def lacks_values(self, index: int) -> bool:
+        """Whether values of this state are known to be unreadable, or may have expired."""
+        catalogue = self.catalogue
+        has_expired = index < catalogue.values_floor and all(each.index != index for each in catalogue.intact)
+        return has_expired or any(hole.overlaps(index, index) for hole in catalogue.without_values)
+
     def index_at(self, time_ms: int) -> int:
-        """Returns the last log index of the state at `time_ms`. Raises NotRestorable."""
-        snapshot_times, blocks, newest = self._snapshot_times(), list(self.blocks()), self.newest
-        if newest is not None and not blocks:  # The whole log of an idle cluster may have expired.
-            idle_since_ms = snapshot_times.get(newest.last)
-            if idle_since_ms is not None and idle_since_ms <= time_ms <= self.as_of_ms:
-                return newest.last
+        """Returns the last log index of the state at `time_ms`. Raises NotRestorable.
+
+        The log decides if it can. But it may have a gap there, or lead to a neighbouring state that can't be
+        restored. The exact time of a landmark then stands for that landmark."""
+        named = [each.index for each in self.landmarks() if each.time_ms == time_ms]
+        try:
+            index = self._index_in_log(time_ms)
+        except NotRestorable:
+            if not named:
+                raise
+            return named[-1]
+        return named[-1] if named and not self.is_restorable(index) else index
+
+    def _index_in_log(self, time_ms: int) -> int:
+        snapshot_times, blocks, newest = self._snapshot_times(), self._blocks, self.newest
         # `as_of_ms` vouches for the whole log, so it says nothing about blocks that lack the last entries.
         has_end = newest is not None and bool(blocks) and blocks[-1].last >= newest.last
+        if newest is not None and not has_end:  # An idle cluster's last entries may be expired or lost.
+            idle_since_ms = snapshot_times.get(newest.last)
+            if idle_since_ms is not None and min(idle_since_ms, self.as_of_ms) <= time_ms <= self.as_of_ms:
+                return newest.last
         try:
             last = index_at(time_ms, blocks, self.as_of_ms if has_end else 0, self._times, snapshot_times)
             self._check_gaps(time_ms, blocks, last)
@@ -162,12 +224,17 @@ class Timeline:
     def _times(self, block: Block) -> Iterator[tuple[int, TimeBounds]]:
         chain = self.chain_with(block.first)
         assert chain is not None
-        for log_range in self.log.walk(chain, block.first - 1, self.newest):
-            for index, times in enumerate(log_range.times(), log_range.head.first):
-                if index >= block.first:
-                    yield index, times
-                if index == block.last:  # The next range may be lost.
-                    return
+        index = block.first - 1
+        try:
+            for log_range in self.log.walk(chain, block.first - 1, self.newest):
+                for index, times in enumerate(log_range.times(), log_range.head.first):
+                    if index >= block.first:
+                        yield index, times
+                    if index == block.last:  # The next range may be lost.
+                        return
+        except SnapshotDamaged:
+            self.unreadable.add(index + 1)
+            raise
 
     def _check_gaps(self, time_ms: int, blocks: Sequence[Block], last: int) -> None:
         """Raises NotRestorable if later entries that never reached the store may have been written by

@@ -57,6 +57,7 @@ def _closest_tokens(
         try:
             pages = read_section(snapshots, snapshots.manifest(upload.snapshot), Section.TOKENS)
         except (SnapshotDamaged, SnapshotMissing) as error:
+            timeline.unreadable.add(upload.index)
             on_damage(str(error))
             continue
         for page in pages:
@@ -97,6 +98,7 @@ def _replay_tokens(timeline: Timeline, machine: Machine, index: int, last: int) 
             problem = str(error)
     if reached >= last:
         return ""
+    timeline.unreadable.add(reached + 1)
     return problem or f"log entry {reached + 1} is not in the store"
 
 
@@ -116,6 +118,7 @@ class Download(msgspec.Struct, frozen=True, kw_only=True):
     index: int = 0
     records: tuple[tuple[bytes, bytes], ...] | None = None
     valid_ids: tuple[str, ...] | None = None
+    warning: str = ""  # why the newest snapshot may be older than its time says
 
     def update(self, tokens: TokenTable) -> None:
         """Brings a snapshot's tokens up to the time of the download."""
@@ -139,6 +142,12 @@ def records_of(tokens: TokenTable) -> tuple[tuple[bytes, bytes], ...]:
 def load_download(store: BackupStore, cluster: str, last_index: int) -> Download | None:
     download, _ = store.load(f"{cluster}.download", Download)
     return download if download is not None and download.index >= last_index else None
+
+
+def staleness_of(timeline: Timeline) -> str:
+    """Says why the newest state may lack writes from before its time, or returns ""."""
+    download = load_download(timeline.store, timeline.cluster, timeline.last_index)
+    return "" if download is None else download.warning
 
 
 def save_download(store: BackupStore, cluster: str, download: Download) -> None:

@@ -123,8 +123,10 @@ class Operations:
             raise NoSuchOperation(
                 f"no operation {quoted(name)} on this node; the last {OPERATIONS_MAX} are kept"
             )
-        if (operation["kind"], operation["state"]) == ("snapshot", "running"):
-            operation["progress"] = request.service.consensus.snapshots.progress()
+        if operation["state"] == "running":
+            snapshots = request.service.consensus.snapshots
+            _, _, verified = operation["kind"].partition("verify-")
+            operation["progress"] = snapshots.verified_share(verified) if verified else snapshots.progress()
         return json_response(200, operation)
 
     async def close(self) -> None:

@@ -49,7 +49,7 @@ PARTS = {
     "snapshot": FOUNDATION | {"encryption", "kv", "journal.disk", "journal.reserve"},
     "backup": FOUNDATION | {"encryption", "kv", "snapshot"},
     "values": FOUNDATION | {"backup", "kv", "metrics"},
-    "replicas": FOUNDATION | {"backup", "kv", "snapshot.codec", "values"},
+    "replicas": FOUNDATION | {"backup", "kv", "snapshot.codec", "snapshot.loader", "values"},
     "raft": FOUNDATION | {"kv", "journal", "snapshot", "metrics", "backup.status"},
     "disk": FOUNDATION | {"journal", "kv", "raft", "snapshot"},
     "peers": FOUNDATION | {"net", "raft"},

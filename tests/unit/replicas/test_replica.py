@@ -22,8 +22,9 @@ from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.kv.operations import Delete, Put
 from raftkv.kv.operations.values import CondemnObjects, ForgetObjects
 from raftkv.replicas import replica, scrub
+from raftkv.replicas.check import Check
 from raftkv.replicas.replica import RELIST_S, SUSPECT_MS
-from raftkv.values.copying import record_lost, verify_values
+from raftkv.values.copying import verify_values
 from raftkv.values.objects import PART_BYTES
 from tests.unit.leader import KEEP, MIRROR, NEW, OLD, Leader
 from tests.unit.replicas.test_repair import offered, run_jobs, write_history
@@ -209,11 +210,16 @@ async def test_a_value_that_the_mirror_could_not_supply_is_lost_there_too(start,
     assert restores_what_it_offers(leader, MIRROR)
 
 
+def record_lost(leader: Leader, *numbers: int) -> None:
+    lost = {number: leader.objects(OLD).lost(number, 0, "missing", "is missing") for number in numbers}
+    Check(leader.store(OLD)).record_values(CLUSTER, leader.machine, lost, read=numbers)
+
+
 async def test_the_mirror_reads_its_copy_of_a_lost_value_only_once(start) -> None:
     leader = start(mirror=MIRROR, **NEVER)
     number = leader.upload(b"a")
     await run_jobs(leader)
-    record_lost(leader.store(OLD), CLUSTER, leader.machine, {number: ""})
+    record_lost(leader, number)
 
     reads = [await reads_of(leader, "mirror") for _ in range(2)]
 
@@ -299,8 +305,11 @@ async def test_what_a_command_finds_counts_until_the_leader_has_looked(start) ->
     await leader.run("scrub")
 
     for _ in range(2):
-        record_lost(leader.store(OLD), CLUSTER, leader.machine, {needed: "", unneeded: ""})
-    assert [(each.number, each.last, each.is_lost) for each in recorded(leader)] == [(needed, NO_END, True)]
+        record_lost(leader, needed, unneeded)
+    assert [(each.number, each.last, each.is_lost) for each in recorded(leader)] == [
+        (needed, NO_END, True),
+        (unneeded, leader.machine.applied_index - 1, True),
+    ]
     await leader.run("scrub")
     assert (recorded(leader), leader.maintenance.scrub.status().lost) == ((), 0)
 

@@ -83,7 +83,7 @@ def test_another_keys_bytes_with_valid_checksums_are_never_taken_for_the_value()
 
     lost = verify_values(machine, store)
 
-    assert "SHA-256" in lost[1]
+    assert "SHA-256" in str(lost[1])
     assert list(lost_keys(machine, store, lost)) == [b"k"]
     assert copy_values(machine, store, objects_with({}), lambda *_: None).keys() == {1}
     pieces = read_pieces(store, reference)

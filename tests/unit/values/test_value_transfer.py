@@ -58,9 +58,9 @@ def test_a_restore_keeps_damaged_parts_and_names_the_keys_that_they_affect(
 
     lost = copy_values(leader.machine, source, target, lambda *_: None)
 
-    assert lost == verify_values(leader.machine, source)
+    assert repr(lost) == repr(verify_values(leader.machine, source))
     assert [
-        problem in lost[number] for number, problem in enumerate(("truncated", "missing", "SHA-256"), 1)
+        problem in str(lost[number]) for number, problem in enumerate(("truncated", "missing", "SHA-256"), 1)
     ] == [True] * 3
     assert target.bucket.read(target.part_name(damaged, 0)) == b"damaged"
     start = f"3 objects of values are lost, starting with this one: {lost[damaged]}. Affected keys: 'a', 'b'"
@@ -151,4 +151,4 @@ def test_a_restore_goes_on_past_a_part_that_cannot_be_read_at_all(leader: Leader
 
     lost = copy_values(leader.machine, source, leader.objects(NEW), lambda *_: None)
     assert (list(lost), leader.numbers_in(NEW)) == ([unreadable], [intact])
-    assert "input/output error" in lost[unreadable]
+    assert "input/output error" in str(lost[unreadable])

@@ -116,7 +116,7 @@ def test_a_span_before_a_gap_does_not_resume_at_a_snapshot_after_it(tmp_path: Pa
 
     spans = history.spans(list(history.blocks()))
 
-    assert [(each.begin.index, each.end.index) for each in spans] == [(1, 1), (26, 26), (31, 31)]
+    assert [(each.begin.index, each.end.index) for each in spans] == [(1, 1), (12, 12), (26, 26), (31, 31)]
     assert spans[-1].end.time_ms == spans[-1].begin.time_ms
 
 

@@ -1,0 +1,51 @@
+"""Chooses the node to copy a snapshot from, and says what such a copy may lack.
+
+A snapshot is dated by when it was taken. Only a node in contact with a majority has every write up to then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from raftkv.client import ClientError, SyncClient
+
+NODE_S: Final = 5.0  # for each node; long enough for an election
+
+
+class ChosenNode(NamedTuple):
+    url: str
+    warning: str  # or "" if the node has every write that was acknowledged before it was chosen
+
+
+def choose_node(client: SyncClient, status: Mapping[str, Any]) -> ChosenNode:
+    """Returns a current member, or else the one that has applied the most. `status` is the client's last
+    response. Raises no ClientError, because saving a node without a quorum must stay possible."""
+    assert client.node is not None
+    statuses = {client.node: status}
+    members = (str(peer["client_url"]) for peer in status["peers"] if peer["name"] != status["name"])
+    for url in dict.fromkeys((client.node, *client.endpoints, *members)):
+        with suppress(ClientError):
+            found = client.status(url, timeout_s=NODE_S)
+            if found["cluster_id"] == status["cluster_id"]:
+                statuses[url] = found
+                client.check_ready(url, timeout_s=NODE_S)
+                return ChosenNode(url, warning="")
+    url = max(statuses, key=lambda each: statuses[each]["applied_index"])
+    return ChosenNode(url, describe_staleness(statuses[url]))
+
+
+def describe_staleness(status: Mapping[str, Any]) -> str:
+    """Says how old the data of a node that isn't ready may be."""
+    name, voters = status["name"], [peer for peer in status["peers"] if peer["role"] != "learner"]
+    silences_ms = (0 if peer["name"] == name else peer["last_contact_ms"] for peer in voters)
+    heard_ms = sorted(each for each in silences_ms if each is not None)
+    cause = f"it was copied from {name}, which could not confirm with a quorum that it was current"
+    majority = len(voters) // 2 + 1
+    if len(heard_ms) < majority or not (seconds := round(heard_ms[majority - 1] / 1000)):
+        return f"{cause}, so its data may be of any age"
+    return (
+        f"{cause}. It may lack the writes of the {seconds} s before that, in which {name} heard from no "
+        f"majority, and earlier ones if {name} was lagging"
+    )

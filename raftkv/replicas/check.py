@@ -1,0 +1,207 @@
+"""The check of one backup, which `verify`, `download`, both drills and a prune by hand all use.
+
+A state is *sound* if it can be read, and so can the value of each of its keys. A check reads with the
+routines of a pass (`replica.py`), and enters its results in the same record of damage. So the status stops
+offering what a tool has failed to read, and the leader repairs it. Unlike a pass, a check needs no running
+cluster: it learns from the backups themselves which values they need.
+
+A restore judges values by the same rule (`problem_with`), but only reads its source.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftkv.backup.layout.catalogue import Catalogue, with_findings
+from raftkv.backup.layout.damage import NO_END, UNCHECKED, Damage, Extent
+from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.markers import report_suspects
+from raftkv.backup.restore.recovery import Recovered, Target, recover
+from raftkv.backup.restore.replay import Progress, Reporter
+from raftkv.errors import RaftkvError, SnapshotDamaged, StoreUnavailable
+from raftkv.kv import record
+from raftkv.kv.machine import Machine
+from raftkv.kv.objects import ObjectTable
+from raftkv.kv.record import Key, Record
+from raftkv.replicas.backups import StoredBackups
+from raftkv.snapshot import loader
+from raftkv.snapshot.codec import Manifest
+from raftkv.values.copying import (
+    THREADS,
+    Lost,
+    affects_keys,
+    copy_values,
+    describe_lost,
+    live_objects,
+    lost_keys,
+    referring,
+    verify_values,
+)
+from raftkv.values.inventory import BackedUp
+from raftkv.values.objects import OTHER_BYTES, UNANSWERED, Objects
+
+# A serving node checks snapshots too, and has no room for a second copy of its keys. So a snapshot is read
+# once for each share of its objects that about this many keys refer to.
+KEYS_AT_ONCE: Final = 250_000
+
+
+def problem_with(machine: Machine, objects: Objects, lost: Lost) -> str:
+    """Says why a state without the `lost` objects is not sound, or returns ""."""
+    return describe_lost(machine, objects, lost) if affects_keys(machine, objects, lost) else ""
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """Checks backups in `store`. The methods block, and raise StoreUnavailable if the store can't be read.
+    That it can't be written is no error, because a user may only be allowed to read."""
+
+    store: BackupStore
+    report: Reporter = lambda _: None
+    progress: Progress = lambda *_: None
+    on_lost_key: Callable[[Key], None] | None = None
+    threads: int = THREADS
+
+    def snapshot(self, cluster: str, name: str) -> Manifest:
+        """Checks a snapshot with its values. Raises SnapshotMissing or SnapshotDamaged."""
+        snapshots = self._snapshots(cluster)
+        was_damaged = snapshots.catalogue().snapshot(name).damage
+        try:
+            manifest = loader.verify(snapshots, name, partial(self.progress, "reading the snapshot"))
+        except SnapshotDamaged:
+            self.record_snapshot(cluster, name)
+            raise
+        if was_damaged:
+            self.record_snapshot(cluster, name)
+        if problem := self.values_of(manifest):
+            raise SnapshotDamaged(problem)
+        return manifest
+
+    def state(self, target: Target) -> Recovered:
+        """Reads any state into memory, for `values` to go on with. Raises like `recover`."""
+        suspects: set[tuple[str, int]] = set()
+        try:
+            return recover(self.store, target, self.report, self.progress, suspects.add)
+        finally:
+            for cluster, index in sorted(suspects):
+                with _if_possible():
+                    StoredBackups(self.store, cluster).verify_state(index)
+
+    def values(self, cluster: str, machine: Machine) -> str:
+        """Reads the values of a state. Returns why it is not sound, or ""."""
+        return self._values(cluster, machine, live_objects(machine), copy_to=None)
+
+    def values_of(self, manifest: Manifest, copy_to: Objects | None = None) -> str:
+        """Like `values`, for a snapshot. Raises SnapshotDamaged if that is itself unreadable."""
+        shares = _shares(self._snapshots(manifest.cluster), manifest)
+        problems = [self._values(manifest.cluster, machine, sizes, copy_to) for machine, sizes in shares]
+        return next(filter(None, problems), "")
+
+    def _values(self, cluster: str, machine: Machine, sizes: dict[int, int], copy_to: Objects | None) -> str:
+        objects = Objects(self.store.guarded, cluster)
+        if copy_to is None:
+            lost = verify_values(machine, objects, self.progress, self.threads, sizes)
+        else:
+            lost = copy_values(machine, objects, copy_to, self.progress, sizes)
+        # A copy skips what its target has already, so its success proves nothing about this store.
+        self.record_values(cluster, machine, lost, read=sizes if copy_to is None else ())
+        if lost and self.on_lost_key is not None:
+            for key in lost_keys(machine, objects, lost):
+                self.on_lost_key(key)
+        return problem_with(machine, objects, lost)
+
+    def record_snapshot(self, cluster: str, name: str) -> None:
+        """Finds out which of its chunks are damaged, if any, because other snapshots may share them."""
+        with _if_possible():
+            self._snapshots(cluster).verify(name)
+
+    def record_values(self, cluster: str, machine: Machine, lost: Lost, read: Collection[int]) -> None:
+        """Records that of the objects which were `read` for this state, just the `lost` ones have failed."""
+        if lost and self.store.id() is None:  # In a directory that is not mounted, everything seems missing.
+            raise StoreUnavailable(f"{self.store.url} is gone: is it still mounted?", reason="other_store")
+        with _if_possible():
+            catalogue, index = self.store.catalogue(cluster), machine.applied_index
+            # An expired state has not lost its values: retention has deleted them.
+            if not (lost or catalogue.damaged_values) or not catalogue.has_state(Extent(index, index)):
+                return
+            used = {number for number, _, _ in chain.from_iterable(referring(machine, {*read, *lost}))}
+            found = list(self._damage_of(catalogue, machine, lost, used))
+            unused = {each.number for each in catalogue.damaged_values} - live_objects(machine).keys()
+            decide = partial(
+                _with_values,
+                index=index,
+                found=found,
+                readable=set(read) - lost.keys(),
+                unused=(unused | {*read, *lost}) - used,
+            )
+            self.store.record_finding(cluster, ("values", index, min(lost, default=0)), decide)
+            if found:  # A pass that has begun earlier overwrites the record. The next one then reads them.
+                report_suspects(self.store, cluster, lost)
+
+    def _damage_of(
+        self, catalogue: Catalogue, machine: Machine, lost: Lost, used: Collection[int]
+    ) -> Iterator[Damage]:
+        """An object spoils every state from its creation until one that is known to do without it."""
+        tables = BackedUp(self._snapshots(catalogue.cluster))
+        for number, error in lost.items():
+            stored = machine.objects.get(number)
+            assert stored is not None
+            states = Extent(stored.first_index, NO_END if number in used else machine.applied_index - 1)
+            last = tables.last_use(number, states, catalogue)
+            is_lost = error.problem != UNANSWERED
+            yield Damage("value", str(number), states.first, last, error.problem, is_lost, error.part)
+
+    def _snapshots(self, cluster: str) -> PublishedSnapshots:
+        return PublishedSnapshots(self.store.with_object_errors(), cluster)
+
+
+def _if_possible() -> AbstractContextManager[None]:
+    """Surrounds a change of the record, whose failure must not hide the result of the check."""
+    return suppress(RaftkvError)
+
+
+def _with_values(
+    known: Catalogue, index: int, found: list[Damage], readable: set[int], unused: set[int]
+) -> Catalogue:
+    """Updates the record after a check of the state at `index`, which has no key in the `unused` objects."""
+    entries = {each.key: each for each in (*found, *known.damage)}
+    for each in known.damaged_values:
+        # Wrong bytes with right checksums may belong to a key that this state doesn't have.
+        if each.number in readable and each.problem != OTHER_BYTES:
+            del entries[each.key]
+        elif each.number in unused and each != UNCHECKED and each.first < index <= each.last:
+            entries[each.key] = replace(each, last=index - 1)  # No key ever returns to an older object.
+    return with_findings(known, tuple(entries.values()))
+
+
+def _shares(snapshots: PublishedSnapshots, manifest: Manifest) -> Iterator[tuple[Machine, dict[int, int]]]:
+    """Divides a snapshot's objects. Yields their sizes, after a machine with only the keys that use them."""
+    table = snapshots.object_table(manifest.id)
+    sizes = [(each.number, each.size) for each in table.scan() if each.state == "live"]
+    count = max(1, min(len(sizes), manifest.keys // KEYS_AT_ONCE))
+    for first in range(count):
+        share = dict(sizes[first::count])
+        yield _users_of(share, table, snapshots, manifest), share
+
+
+def _users_of(
+    numbers: Collection[int], table: ObjectTable, snapshots: PublishedSnapshots, manifest: Manifest
+) -> Machine:
+    machine = Machine()
+    machine.advance(manifest.index)
+    machine.objects = table
+
+    def is_user(found: Record) -> bool:
+        return record.is_reference(found) and record.reference_fields(found)[0] in numbers
+
+    if numbers and (users := loader.select_items(snapshots, manifest, is_user)):
+        keys = sorted(users)
+        machine.items.extend(keys, [users[key] for key in keys])
+    return machine
