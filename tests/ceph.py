@@ -5,15 +5,17 @@ It starts on first use, stops at the end of the test run, and keeps all its stat
 
 from __future__ import annotations
 
+import json
 import mmap
 import os
+import re
 import secrets
 import shutil
 import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -28,7 +30,10 @@ SCRIPT = Path(__file__).parents[1] / "scripts" / "ceph-dev.sh"
 
 
 class Ceph:
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, address: str = "127.0.0.1") -> None:
+        self.address = address
+        self.cleanup = ExitStack()
+        self._monitor = "a"
         self.directory = directory
         self.conf = directory / "client.conf"
         self.keyring = directory / "client.keyring"
@@ -36,6 +41,7 @@ class Ceph:
     def run(self, *arguments: str) -> str:
         """Runs `scripts/ceph-dev.sh` and returns its stdout."""
         environment = {**os.environ, "CEPH_DIR": str(self.directory), "CEPH_OSD_SIZE": str(4 << 30)}
+        environment["CEPH_ADDRESS"] = self.address
         result = subprocess.run([str(SCRIPT), *arguments], env=environment, capture_output=True, text=True)
         assert result.returncode == 0, f"ceph-dev.sh {arguments}: {result.stdout}{result.stderr}"
         return result.stdout
@@ -60,6 +66,31 @@ class Ceph:
 
     def admin(self, *arguments: str) -> str:
         return self.run("ceph", *arguments)
+
+    @property
+    def endpoints(self) -> str:
+        """The monitor, as Rook lists it."""
+        (address,) = re.findall(r"mon host = \[v2:(.*)\]", (self.directory / "ceph.conf").read_text())
+        return f"{self._monitor}={address}"
+
+    def replace_monitor(self) -> None:
+        """Adds a monitor on another port, and removes the only other one. `conf` still names the first."""
+        old, new, home = self._monitor, chr(ord(self._monitor) + 1), self.directory
+        address, conf = f"[v2:{self.address}:{find_base_port(1)}]", home / "ceph.conf"
+        files = (
+            f"--{name}={home}/{new}.{name}" for name in ("mon-data", "log-file", "pid-file", "admin-socket")
+        )
+        command = ["ceph-mon", "--conf", conf, "--id", new, *files]
+        self.admin("mon", "getmap", "-o", str(home / "map"))
+        subprocess.run(["monmaptool", "--addv", new, address, home / "map"], check=True)
+        subprocess.run(
+            [*command, "--mkfs", "--monmap", home / "map", "--keyring", home / "keyring"], check=True
+        )
+        self.cleanup.callback(self.cleanup.enter_context(subprocess.Popen([*command, "-f"])).kill)
+        wait_until(lambda: new in json.loads(self.admin("quorum_status"))["quorum_names"])
+        conf.write_text(re.sub(r"mon host = .*", f"mon host = {address}", conf.read_text()))
+        self.admin("mon", "rm", old)  # It then exits.
+        self._monitor = new
 
     def damage(self, data: bytes) -> None:
         """Overwrites the start of these random bytes wherever the OSD's disk has them, underneath Ceph."""
@@ -164,14 +195,15 @@ def ceph() -> Iterator[Ceph]:
 
 
 @contextmanager
-def running_ceph() -> Iterator[Ceph]:
+def running_ceph(address: str = "127.0.0.1") -> Iterator[Ceph]:
     load_binding()
     # The path must be short, because it holds admin sockets, whose paths are limited to 107 bytes.
     directory = Path(tempfile.mkdtemp(prefix="raftkv-ceph-", dir="/tmp")) / "c"
-    cluster = Ceph(directory)
+    cluster = Ceph(directory, address)
     try:
         cluster.start()
         yield cluster
     finally:
-        cluster.run("reset")
+        with cluster.cleanup:
+            cluster.run("reset")
         shutil.rmtree(directory.parent, ignore_errors=True)

@@ -156,8 +156,10 @@ snapshots:
     existingSecret: ""
     # The Secret's entry that has the keyring or a bare key. For the Secret of a Rook CephClient: the client's name.
     secretKey: keyring
-    # Addresses of the monitors. If they are given, the Secret needs no ceph.conf.
+    # Addresses or DNS names of the monitors. If they are given, the Secret needs no ceph.conf.
     monitors: []
+    # Instead of monitors: a ConfigMap like Rook's rook-ceph-mon-endpoints, in this namespace. Running pods follow it.
+    monitorsConfigMap: ""
     # Ceph's user, without `client.`
     user: raftkv
   encryption:

@@ -98,6 +98,7 @@ class Namespace:
         self.network = Network([*self._slots, "job"])
         self._objects: list[Object] = []
         self._secrets: dict[str, Object] = {}  # these survive an upgrade and an uninstall
+        self.config_maps: dict[str, Object] = {}  # those that are no part of the release
         self._pods: dict[int, Pod] = {}
         self._addresses_assigned = 0
         self.hosts = directory / "hosts"  # shared by all pods, updated in place
@@ -137,6 +138,12 @@ class Namespace:
         self._scale()
         if pod_of(before) != pod_of(after):
             self._roll(wait_s)
+
+    def apply(self, manifest: Object) -> None:
+        """Emulates `kubectl apply` of a Secret or a ConfigMap. Running pods see its new content."""
+        kept = self._secrets if manifest["kind"] == "Secret" else self.config_maps
+        kept[manifest["metadata"]["name"]] = manifest
+        self._apply(self._objects)
 
     def uninstall(self) -> None:
         """Emulates `helm uninstall`: deletes all pods at once, and keeps volumes and Secrets."""
@@ -342,21 +349,24 @@ class Pod:
 
     def write_files(self, manifests: list[Object], secrets: Mapping[str, Object]) -> None:
         """Writes the projected volume and hosts file under /etc, and the files that variables refer to."""
+        manifests = [*manifests, *self._namespace.config_maps.values()]
         self._maps = {
             manifest["metadata"]["name"]: manifest["data"]
             for manifest in manifests
             if manifest["kind"] == "ConfigMap"
         }
-        shutil.rmtree(self._files, ignore_errors=True)
+        if self.process is None:  # A running pod's overlay sees only changes within the same files.
+            shutil.rmtree(self._files, ignore_errors=True)
         etc = self._files
-        etc.mkdir(parents=True)
+        etc.mkdir(parents=True, exist_ok=True)
         (etc / "hosts").touch()
         for volume in self._template["spec"].get("volumes", ()):
             for source in volume.get("projected", {}).get("sources", ()):
                 for path, content in _content(source, manifests, secrets).items():
                     file = etc / "raftkv" / path
                     file.parent.mkdir(parents=True, exist_ok=True)
-                    file.write_bytes(content)
+                    if not file.exists() or file.read_bytes() != content:
+                        file.write_bytes(content)
                     file.chmod(0o440)
 
     def start(self) -> None:
@@ -451,7 +461,8 @@ class Pod:
 def _content(source: Object, manifests: list[Object], secrets: Mapping[str, Object]) -> dict[str, bytes]:
     if "configMap" in source:
         data = one(manifests, "ConfigMap", source["configMap"]["name"])["data"]
-        return {name: text.encode() for name, text in data.items()}
+        items = source["configMap"].get("items") or [{"key": name, "path": name} for name in data]
+        return {item["path"]: data[item["key"]].encode() for item in items}
     wanted = source["secret"]
     secret = secrets.get(wanted["name"])
     if secret is None:

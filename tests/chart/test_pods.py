@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,6 +12,8 @@ import pytest
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
+from tests.campaigns.network import HUB_ADDRESS
+from tests.ceph import running_ceph
 from tests.chart.pods import Namespace
 from tests.chart.rendering import NAME
 
@@ -260,3 +263,41 @@ def test_empty_volumes_are_restored_from_a_snapshot_only_once(namespace: Namespa
     assert "the volume stays empty" in namespace.log(2)
     assert "the disk of kv-raftkv-2 is empty" in namespace.log(2)
     namespace.wait(lambda: namespace.get(f"{namespace.url(1)}/v1/kv/new") == (200, b"3"))
+
+
+@pytest.mark.soak
+@pytest.mark.needs("ceph")
+def test_pods_follow_the_monitors_that_rook_lists(namespace: Namespace) -> None:
+    secret, endpoints = "rook-ceph-client-raftkv", "rook-ceph-mon-endpoints"
+    rook = {"existingSecret": secret, "secretKey": "raftkv", "monitorsConfigMap": endpoints}
+
+    def list_monitors() -> None:
+        data = {"data": ceph.endpoints, "mapping": '{"node":{}}', "maxMonId": "0"}
+        namespace.apply({"kind": "ConfigMap", "metadata": {"name": endpoints}, "data": data})
+
+    def back_up(key: str, size: int) -> None:
+        put(namespace, 0, key, os.urandom(size))
+        assert "now in rados://raftkv/prod" in namespace.execute(0, "raftkv", "backup", "create")
+
+    with namespace.network.entered(), running_ceph(HUB_ADDRESS) as ceph:
+        key = base64.b64encode(ceph.keyring.read_bytes().split()[-1]).decode()
+        namespace.apply(
+            {"kind": "Secret", "metadata": {"name": secret}, "data": {"raftkv": key, "userKey": key}}
+        )
+        list_monitors()
+        namespace.install(
+            {**VALUES, "replicas": 1, "snapshots": {"url": "rados://raftkv/prod", "ceph": rook}}
+        )
+        namespace.wait_ready()
+        back_up("before", 1)
+
+        ceph.replace_monitor()
+        list_monitors()
+
+        back_up("after", 1_000_000)
+        verified = namespace.execute(0, "raftkv", "backup", "verify", "--from", "rados://raftkv/prod")
+        assert ("sound: 2 keys" in verified, namespace.restarts) == (True, {0: 0})
+        assert "ceph_conf_outdated" not in namespace.log(0)
+        namespace.delete_pod(0)
+        namespace.wait_ready()
+        back_up("in a new pod", 1)

@@ -248,7 +248,7 @@ OOM-killed during a snapshot, and so are the others, which hold the same data. *
 - secret:
     name: {{ . | quote }}
     items:
-      {{- if not $.Values.snapshots.ceph.monitors }}
+      {{- if not (or $.Values.snapshots.ceph.monitors $.Values.snapshots.ceph.monitorsConfigMap) }}
       - {key: ceph.conf, path: ceph/ceph.conf}
       {{- end }}
       - {key: {{ $.Values.snapshots.ceph.secretKey | default "keyring" | quote }}, path: ceph/keyring}
@@ -256,6 +256,10 @@ OOM-killed during a snapshot, and so are the others, which hold the same data. *
 - configMap:
     name: {{ include "raftkv.fullname" $ }}
     items: [{key: ceph.conf, path: ceph/ceph.conf}]
+{{- else if $.Values.snapshots.ceph.monitorsConfigMap }}
+- configMap:
+    name: {{ $.Values.snapshots.ceph.monitorsConfigMap | quote }}
+    items: [{key: data, path: ceph/ceph.conf}]
 {{- end }}
 {{- end }}
 {{- with .Values.snapshots.encryption.existingSecret }}

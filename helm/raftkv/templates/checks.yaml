@@ -39,3 +39,6 @@
 {{- if and .Values.service.nodePort (eq .Values.service.type "ClusterIP") }}
 {{- fail (printf "service.nodePort is %d, and service.type is ClusterIP: set NodePort or LoadBalancer, or leave the port at 0" (int .Values.service.nodePort)) }}
 {{- end }}
+{{- if and .Values.snapshots.ceph.monitors .Values.snapshots.ceph.monitorsConfigMap }}
+{{- fail "snapshots.ceph.monitors and snapshots.ceph.monitorsConfigMap are both set: keep one of them" }}
+{{- end }}
