@@ -39,7 +39,7 @@ def _sections() -> dict[str, str]:
     return sections
 
 
-def _commands(text: str) -> set[str]:
+def commands_in(text: str) -> set[str]:
     """Finds the lines of the blocks marked as not run, and the `raftkv` commands within sentences."""
     code = "".join(block.text for block in blocks(text) if block.why_not_run)
     lines = filter(None, code.replace("\\\n", "").splitlines())
@@ -47,7 +47,7 @@ def _commands(text: str) -> set[str]:
 
 
 SECTIONS = _sections()
-COMMANDS = set().union(*map(_commands, SECTIONS.values()))
+COMMANDS = set().union(*map(commands_in, SECTIONS.values()))
 
 
 def follows(*sections: str) -> Callable[[T], T]:

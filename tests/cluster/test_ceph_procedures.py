@@ -33,16 +33,16 @@ def test_a_pool_and_a_user_are_set_up_and_used(
     for line in (
         "ceph osd pool create raftkv",
         "ceph osd pool application enable raftkv raftkv",
-        "ceph auth get-or-create client.raftkv mon 'allow r' osd 'allow rwx pool=raftkv namespace=prod' "
+        "ceph auth get-or-create client.raftkv mon 'allow r' osd 'allow rwx pool=raftkv' "
         "> ceph.client.raftkv.keyring",
         "ceph auth caps client.raftkv mon 'allow r' "
-        "osd 'allow rwx pool=raftkv namespace=prod, allow rwx pool=raftkv-mirror namespace=prod'",
+        "osd 'allow rwx pool=raftkv, allow rwx pool=raftkv-mirror'",
     ):
         as_administrator(line, "manual")
     ceph.admin("osd", "pool", "create", "manual-mirror")
     for line in (
         "ceph-authtool --create-keyring ceph.client.raftkv.keyring --name client.raftkv --gen-key "
-        "--cap mon 'allow r' --cap osd 'allow rwx pool=raftkv namespace=prod'",
+        "--cap mon 'allow r' --cap osd 'allow rwx pool=raftkv'",
         "ceph auth import -i ceph.client.raftkv.keyring",
     ):
         as_administrator(line, "imported")
@@ -84,6 +84,40 @@ def test_a_pool_and_a_user_are_set_up_and_used(
         assert len(site.raftkv("snapshot", "list", "--from", store, "-o", "json").splitlines()) == 2
         for url in (store, mirror):
             assert "sound" in site.raftkv("backup", "verify", "--from", url)
+        second = ("--snapshots", "rados://manual/prod-2", "--data-dir", tmp_path / "restored")
+        assert "values: copied" in site.raftkv("backup", "restore", "--from", store, *second)
+
+
+@follows("ceph.md: When monitors change", "ceph.md: With cephadm")
+def test_backups_go_on_while_all_monitors_are_replaced(tmp_path: Path) -> None:
+    with running_ceph() as ceph, Site(tmp_path, 3) as site:
+        minimal = quoted("ceph config generate-minimal-conf > ceph.conf", {})
+        ceph.conf.write_text(ceph.admin(*minimal.split()[1:3]))
+        store, mirror = ceph.url(ceph.new_location()), ceph.url(ceph.new_location())
+        site.flags = dict.fromkeys(site.names, site.flags_for(store, mirror, "--drill-interval", "20s"))
+        site.start_all()
+        site.wait_ready()
+        wait_until(lambda: site.status("n1").get("scrub"))
+        with under_writes(site):
+            for size in (1 << 20, 5 << 20):  # Each needs a connection with a longer timeout.
+                ceph.replace_monitor()
+                site.put(f"large/{size}", size)
+                site.raftkv("backup", "create")
+            with site.client() as client:
+                client.transfer_leadership()
+
+        def drills() -> int:
+            return sum(site.status(name)["drill"]["successes"] for name in site.names)
+
+        before = drills()
+        site.raftkv("backup", "create")
+        wait_until(lambda: drills() > before)
+        site.is_well()
+        assert any("ceph_conf_outdated" in site.log_path(name).read_text() for name in site.names)
+        ceph.conf.write_text(ceph.endpoints)
+        site.wait_mirrored(mirror)
+        for url in (store, mirror):
+            assert "sound" in site.raftkv("backup", "verify", "--from", url)
 
 
 def url_for(ceph: Ceph, user: str, namespace: str, caps: str = "allow rwx pool=raftkv namespace=twin") -> str:
@@ -92,7 +126,7 @@ def url_for(ceph: Ceph, user: str, namespace: str, caps: str = "allow rwx pool=r
 
 @follows("ceph.md: A second Ceph")
 def test_a_cluster_moves_between_two_cephs_and_survives_the_loss_of_one(tmp_path: Path, ceph: Ceph) -> None:
-    """Both have the same pool and namespace, and the users have only the capabilities of the manual."""
+    """Both have the same pool and namespace, and the users have capabilities only for that namespace."""
     with running_ceph() as doomed, Site(tmp_path, 3) as site:
         lasting, lost = url_for(ceph, "twin", "twin"), url_for(doomed, "twin", "twin")
 

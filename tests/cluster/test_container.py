@@ -313,9 +313,9 @@ class Compose:
     def run(self, *args: str) -> str:
         return self.docker.shell(*self.args, *args, extra_env=self.environment)
 
-    def build(self, image: str, *args: str) -> None:
-        if not self.docker.has_image("debian:bookworm-slim"):
-            self.docker.shell("scripts/image_build/base-image")
+    def build(self, image: str, *args: str, suite: str = "bookworm") -> None:
+        if not self.docker.has_image(f"debian:{suite}-slim"):
+            self.docker.shell("scripts/image_build/base-image", suite)
         self.docker.run("build", "--network=host", "--tag", image, *args)
 
     def raftkv(self, *args: str) -> str:
@@ -508,7 +508,7 @@ def test_the_failover_demo_loses_nothing(compose: Compose) -> None:
 @pytest.mark.soak
 def test_snapshot_is_published_to_the_ceph_profile(compose: Compose) -> None:
     """The nodes start long before Ceph and must find it. Ceph keeps its data across a restart."""
-    compose.build("raftkv-ceph:dev", "--file", "cluster/images/ceph/Dockerfile", ".")
+    compose.build("raftkv-ceph:dev", "--file", "cluster/images/ceph/Dockerfile", ".", suite="trixie")
     began = time.monotonic()
     compose.run("up", "--detach", "ceph")
     compose.wait_healthy("ceph")

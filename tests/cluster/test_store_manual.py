@@ -5,18 +5,22 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
-from tests.cluster.manual import COMMANDS, SECTIONS
+from tests.cluster.manual import COMMANDS, SECTIONS, commands_in
 
 TESTS = ("test_store_procedures.py", "test_backup_procedures.py", "test_ceph_procedures.py")
 WITHOUT_PROCEDURE = {
     "values-in-store.md: Values in the store",
     "backup-and-restore.md: How much you can lose",
     "ceph.md: Snapshots in Ceph",
+    "ceph.md: With Rook",  # `tests/chart/test_pods.py` has what can run without Rook.
 }
 FENCED = {"ceph.md: Try it"}  # `test_readme.py` runs it.
 NEEDS_OTHER_MACHINES = {
     "kubectl logs -l app.kubernetes.io/instance=kv,app.kubernetes.io/component=drill --tail=50",
     "sudo apt-get install --no-install-recommends ceph-mon ceph-osd python3-rados",
+    "ceph orch host label add HOST raftkv",
+    "ceph orch client-keyring set client.raftkv label:raftkv --owner UID:GID --mode 600",
+    *commands_in(SECTIONS["ceph.md: With Rook"]),
 }
 
 

@@ -1,6 +1,7 @@
 # A Ceph with one monitor and one OSD in one container, for docker-compose.cluster.yml. It is for development
-# only. scripts/ceph-dev.sh does the setup.
-FROM debian:bookworm-slim
+# only. scripts/ceph-dev.sh does the setup. Debian 13 has Ceph 18, which upgrades a volume of Ceph 16 when it
+# starts. Ceph can't skip more than one release, so a newer image would need an intermediate step for those.
+FROM debian:trixie-slim
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ceph-mon ceph-osd tini \
  && rm -rf /var/lib/apt/lists/* /var/log/*
