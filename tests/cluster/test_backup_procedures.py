@@ -37,6 +37,7 @@ def own_store(site: Site) -> tuple[str, str]:
 
 @follows(
     "backup-and-restore.md: Backup and restore",
+    "backup-and-restore.md: Back up continuously",
     "backup-and-restore.md: Test your backup",
     "backup-and-restore.md: What a snapshot costs",
     "ceph.md: When snapshots are published",
@@ -56,11 +57,11 @@ def test_backups_are_taken_tested_and_downloaded(tmp_path: Path, stores: str) ->
             assert "sound" in site.manual("raftkv backup verify --from URL")
             drilled = site.manual("raftkv backup drill --from rados://raftkv/prod", "--nodes", 1)
             assert "the backup is good" in drilled
-            site.manual("raftkv backup create DIRECTORY", "--from", store, names={"DIRECTORY": copy})
+            site.manual("raftkv backup create DIRECTORY", names={"DIRECTORY": copy})
             site.manual("raftkv backup download latest DIR", "--from", store, names={"DIR": download})
             # A download that fails must not hide the one before it.
-            assert "--from URL" in site.manual(
-                "raftkv backup create DIRECTORY", names={"DIRECTORY": copy}, code=2
+            site.manual(
+                "raftkv backup create DIRECTORY", "--from", tmp_path, names={"DIRECTORY": copy}, code=3
             )
         site.is_well()
     site.lose("store", "mirror")

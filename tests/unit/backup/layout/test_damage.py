@@ -89,7 +89,7 @@ def test_the_record_includes_what_an_older_release_has_found_and_forgets_what_is
         ([(8, 15)], [(1, 6), (26, 31)]),
         ([(14, NO_END)], [(1, 12)]),
         ([(3, 5), (19, 20)], [(1, 1), (8, 18), (26, 31)]),
-        ([(1, 27)], []),
+        ([(1, 27)], [(31, 31)]),
         ([(32, NO_END)], [(1, 31)]),
     ],
 )

@@ -1,0 +1,161 @@
+"""The tools for backups agree on what is sound, find the store by themselves, and say how old a copy is."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from cluster.backups.freshness import choose_node, describe_staleness
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.restore.recovery import Target, recover
+from raftkv.client import SyncClient
+from raftkv.errors import SnapshotDamaged, StoreUnavailable
+from raftkv.replicas.check import Check
+from raftkv.snapshot.directory import DirectoryStore
+from tests.campaigns.backup_checks import run_seed
+from tests.seeds import seeds
+from tests.unit.backup_samples import Source, open_snapshots
+from tests.unit.cluster.backups.test_lost_values import copy_of_store
+from tests.unit.cluster.commands.test_cli import node, run, run_against
+from tests.unit.cluster.commands.test_snapshot_cli import serving
+from tests.unit.fake_node import Reply, problem
+from tests.unit.leader import MIRROR, OLD, Leader
+from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(20))
+def test_the_tools_and_the_status_agree_about_a_random_store(seed: int) -> None:
+    assert run_seed(seed)["moment"] > 0
+
+
+def test_a_prune_keeps_the_last_sound_backup_before_any_scrub(tmp_path: Path) -> None:
+    leader = Leader(tmp_path)
+    history = [(leader.upload(b"a"), leader.take_snapshot()) for _ in range(3)]
+    leader.objects(OLD).remove(history[-1][0], 5)
+
+    result = run("snapshot", "prune", "--keep", "1", "--from", copy_of_store(leader, tmp_path).url)
+
+    assert result.stdout.split() == [history[0][1]]
+
+
+def test_a_failed_drill_is_recorded_and_names_the_last_sound_state(tmp_path: Path) -> None:
+    leader = Leader(tmp_path)
+    leader.objects(OLD).remove(leader.upload(b"a"), 5)
+    name, source = leader.take_snapshot(), ("--from", copy_of_store(leader, tmp_path).url)
+
+    result = run("backup", "drill", *source)
+
+    assert result.exit_code == 1
+    assert f"Restorable: --to-index {leader.machine.applied_index - 1}" in result.stderr
+    assert list(json.loads(run("backup", "status", *source, "-o", "json").stdout)["damaged"]) == [name]
+
+
+@pytest.mark.parametrize("repairer", ["the leader", "an operator"])
+async def test_what_a_check_has_found_ends_with_its_repair(tmp_path: Path, repairer: str) -> None:
+    leader = Leader(tmp_path, mirror=MIRROR, scrub_interval_s=0)
+    number, name, check = leader.upload(b"a"), leader.take_snapshot(), Check(leader.store(OLD))
+    for job in ("mirror", "scrub"):
+        await leader.run(job)
+    leader.objects(OLD).remove(number, 5)
+    with pytest.raises(SnapshotDamaged):
+        check.snapshot(CLUSTER, name)
+    assert check.store.catalogue(CLUSTER).losses
+
+    if repairer == "the leader":
+        await leader.run("scrub")
+    else:
+        leader.objects(OLD).write(number, b"value")
+
+    assert (check.snapshot(CLUSTER, name).id, check.store.catalogue(CLUSTER).losses) == (name, ())
+
+
+def test_a_user_who_may_only_read_gets_the_same_verdict(tmp_path: Path) -> None:
+    leader = Leader(tmp_path)
+    leader.objects(OLD).remove(leader.upload(b"a"), 5)
+    name = leader.take_snapshot()
+    leader.buckets[OLD].swap = Mock(side_effect=StoreUnavailable("read-only", reason="refused"))
+
+    with pytest.raises(SnapshotDamaged, match="Affected keys: 'a'"):
+        Check(leader.store(OLD)).snapshot(CLUSTER, name)
+
+
+@pytest.mark.parametrize(
+    "command", ["status", "export", "changes", "diff --from index:3", "pin ID", "unpin ID"]
+)
+def test_a_store_is_named_by_its_path_or_by_the_cluster(tmp_path: Path, monkeypatch, command: str) -> None:
+    source = Source(tmp_path, count=8, bucket=DirectoryBucket(tmp_path / "50% of #1"))
+    source.archive(8)
+    words = ["backup", *command.replace("ID", source.publish(6).id).split()]
+    monkeypatch.chdir(tmp_path)
+
+    assert run(*words, "--store", "50% of #1").exit_code == 0
+    assert "there is no directory 'absent'" in run(*words, "--store", "absent").stderr
+    source.store.change("e" * 32, lambda catalogue: catalogue)
+    with node(member(archive={"store": source.store.url})) as fake:
+        assert run_against(fake, *words).exit_code == 0
+
+
+def status_of(*silences_ms: int | None, **fields: object) -> dict:
+    peers = [
+        {"name": f"n{number}", "role": "follower", "last_contact_ms": silence_ms}
+        for number, silence_ms in enumerate((None, *silences_ms), 1)
+    ]
+    return {"name": "n1", "cluster_id": CLUSTER, "applied_index": 1, "ready": False, "peers": peers, **fields}
+
+
+def member(otherwise=None, **fields: object):
+    status = status_of(**fields)
+
+    def respond(request):
+        if request.target.startswith("/readyz"):
+            return Reply(200) if status["ready"] else problem(503, "not_ready")
+        return (
+            Reply(200, json.dumps(status).encode()) if request.target == "/v1/status" else otherwise(request)
+        )
+
+    return respond
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "chosen", "warns"),
+    [
+        ({"ready": True}, {"ready": True}, 0, False),
+        ({}, {"ready": True}, 1, False),
+        ({}, {"ready": True, "cluster_id": "another"}, 0, True),
+        ({}, {"applied_index": 2}, 1, True),
+    ],
+)
+def test_a_copy_comes_from_a_current_node_or_the_most_advanced_one(first, second, chosen, warns) -> None:
+    with (
+        node(member(**first)) as one,
+        node(member(**second)) as two,
+        SyncClient([one.url, two.url]) as client,
+    ):
+        url, warning = choose_node(client, client.status(one.url))
+
+    assert (url, bool(warning)) == ((one, two)[chosen].url, warns)
+
+
+@pytest.mark.parametrize(
+    ("silences_ms", "age"),
+    [((12_000, None), "the 12 s"), ((5, 30_000, 40_000, None), "the 30 s"), ((None, None), "any age")],
+)
+def test_a_copy_may_be_as_old_as_the_last_contact_with_a_majority(silences_ms, age: str) -> None:
+    assert age in describe_staleness(status_of(*silences_ms))
+
+
+def test_a_copy_stays_marked_as_stale_until_a_current_one_replaces_it(tmp_path: Path) -> None:
+    snapshot, copy = publish(DirectoryStore.open(tmp_path / "local"), random_machine(1, 3)), tmp_path / "copy"
+    for ready in (False, True):
+        with node(
+            member(serving(tmp_path / "local", snapshot), ready=ready, applied_index=snapshot.index)
+        ) as fake:
+            outputs = [run_against(fake, "backup", "download", "latest", str(copy)).stderr]
+        outputs.append(run("backup", "status", "--from", str(copy)).stdout)
+        recover(open_snapshots(DirectoryBucket(copy)).store, Target(), outputs.append)
+
+        assert sum("may be stale" in each for each in outputs) == (0 if ready else 3)
