@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
+from raftkv.backup.layout.catalogue import LOST_VALUES
 from raftkv.backup.layout.snapshots import Listed, PublishedSnapshots
 from raftkv.backup.restore.replay import Progress
 from raftkv.backup.shipping.backup import Backup
@@ -176,8 +177,12 @@ class Snapshots:
 def _verify(
     reader: PublishedSnapshots | DirectoryStore, name: str, progress: Progress = lambda *_: None
 ) -> Manifest:
+    def fail_without_naming(key: bytes) -> None:
+        raise SnapshotDamaged(LOST_VALUES)  # An operator's token need not have the right to see keys.
+
     if isinstance(reader, PublishedSnapshots):
-        return Check(reader.store, progress=progress, threads=1).snapshot(reader.cluster, name)
+        in_store = Check(reader.store, progress=progress, on_lost_key=fail_without_naming, threads=1)
+        return in_store.snapshot(reader.cluster, name)
     manifest = reader.manifest(name)
     check(reader, manifest)
     return manifest

@@ -21,7 +21,7 @@ import click
 from cluster.backups.comparison import PAGE_ITEMS, RevertPlan, Write, batch_line, from_client_item, items_of
 from cluster.backups.values import with_value
 from cluster.commands.backups.past import Keys, keys_options, past_state
-from cluster.commands.backups.store_options import is_newest, store_option, target_options
+from cluster.commands.backups.store_options import cluster_store_option, is_newest, target_options
 from cluster.commands.confirmation import confirm, is_unattended, yes_option
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.exit_codes import EXIT_PRECONDITION, EXIT_USAGE
@@ -60,7 +60,7 @@ Exit code 4 if some keys were skipped because they were written concurrently."""
     help="Restore only keys that don't exist now. Don't change or delete others.",
 )
 @click.option("--dry-run", is_flag=True, help="Show the changes, check that they fit, and write nothing.")
-@store_option
+@partial(cluster_store_option, connects=True)
 @target_options
 @yes_option
 @output_option
