@@ -17,6 +17,7 @@ from raftkv.errors import ConfigError
 from raftkv.net.addresses import both_families
 from raftkv.net.tls.credentials import Credentials
 from raftkv.net.tls.port import SecurePort, listening_socket
+from raftkv.net.tls.slices import SlicedWrites
 
 log = logging.getLogger("raftkv.http")
 
@@ -58,7 +59,7 @@ class Listeners:
         secure_port = SecurePort(
             listening,
             credentials,
-            connect,
+            lambda: SlicedWrites(connect()),
             handshake_seconds_max=limits.tls_handshake_seconds_max,
             shutdown_seconds_max=limits.write_stall_seconds_max,
             handshakes_max=limits.connections_max,

@@ -7,5 +7,6 @@
     credentials.py  reloads them when they change
     members.py      decides which certificate is a member's
     port.py         accepts connections, and does their handshakes
+    slices.py       keeps the buffers of a client's connection small
     transports.py   inspects an established connection
 """

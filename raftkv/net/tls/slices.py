@@ -1,0 +1,113 @@
+"""Passes long writes to TLS in slices, so that an idle connection holds little memory.
+
+The event loop encrypts each write as a whole, into a buffer of OpenSSL's that never shrinks. Every open
+connection would thus keep more memory than its largest response, and no budget could count or free it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Iterable
+from typing import Any, Final, cast
+
+SLICE_BYTES: Final = 64 << 10
+QUEUED_BYTES_MAX: Final = 512 << 10  # asyncio's own limit for TLS
+
+
+class SlicedWrites(asyncio.Transport, asyncio.Protocol):
+    """Stands between a TLS transport and `protocol`, and plays each of them for the other.
+
+    Flow control is that of asyncio's TLS: the write that fills the socket is taken whole, and only those that
+    queue behind it count as buffered, and can pause the protocol.
+    """
+
+    _transport: asyncio.Transport  # from `connection_made` on
+
+    def __init__(self, protocol: asyncio.Protocol) -> None:
+        self._is_full = False  # The transport has paused this object. Otherwise `_unsent` is empty.
+        self._unsent: deque[memoryview] = deque()
+        self._queued_bytes = 0  # written since the transport became full
+        self.set_protocol(protocol)
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = cast(asyncio.Protocol, protocol)
+        self.data_received = self._protocol.data_received  # type: ignore[method-assign]  # saves a call
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._transport.set_write_buffer_limits(SLICE_BYTES // 2)
+        self._protocol.connection_made(self)
+
+    def write(self, data: Any) -> None:
+        if self._is_full:
+            self._unsent.append(memoryview(data))
+            self._queued_bytes += len(data)
+            if self._queued_bytes - len(data) < QUEUED_BYTES_MAX <= self._queued_bytes:
+                self._protocol.pause_writing()
+        elif len(data) <= SLICE_BYTES:
+            self._transport.write(data)
+        else:
+            self._unsent.append(memoryview(data))
+            self._write_slices()
+
+    def writelines(self, list_of_data: Iterable[Any]) -> None:
+        for data in list_of_data:
+            self.write(data)
+
+    def _write_slices(self) -> None:
+        while self._unsent and not self._is_full:
+            data = self._unsent.popleft()
+            if len(data) > SLICE_BYTES:
+                self._unsent.appendleft(data[SLICE_BYTES:])
+            self._transport.write(data[:SLICE_BYTES])
+
+    def pause_writing(self) -> None:
+        self._is_full = True
+
+    def resume_writing(self) -> None:
+        self._is_full = False
+        self._write_slices()
+        if not self._is_full:
+            queued_bytes, self._queued_bytes = self._queued_bytes, 0
+            if queued_bytes >= QUEUED_BYTES_MAX:
+                self._protocol.resume_writing()
+
+    def get_write_buffer_size(self) -> int:
+        """It shrinks as the client reads, which is how a slow client is told from a stalled one."""
+        return min(self._queued_bytes, sum(map(len, self._unsent)))
+
+    def close(self) -> None:
+        self._write_rest()
+        self._transport.close()
+
+    def eof_received(self) -> bool | None:
+        stays_open = self._protocol.eof_received()
+        self._write_rest()
+        return stays_open
+
+    def _write_rest(self) -> None:
+        """The connection is about to end, and its buffer with it."""
+        while self._unsent:
+            self._transport.write(self._unsent.popleft())
+
+    def abort(self) -> None:
+        self._unsent.clear()
+        self._transport.abort()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._unsent.clear()
+        self._protocol.connection_lost(error)
+        self.set_protocol(asyncio.Protocol())  # The old one refers to this object.
+
+    def is_closing(self) -> bool:
+        return self._transport.is_closing()
+
+    def pause_reading(self) -> None:
+        self._transport.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._transport.resume_reading()
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._transport.get_extra_info(name, default)
