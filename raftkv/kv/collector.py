@@ -6,7 +6,7 @@ bytes and integers. What remains is the program itself (about 100,000 functions,
 for each walk) and the connections. So the program's objects are frozen once it has started, and full
 collections walk only through the connections.
 
-Why not turn the collector off? Exceptions with tracebacks and closed connections form cycles, and a node runs
+Why not turn the collector off? Exceptions with tracebacks can form cycles, also in libraries, and a node runs
 for months. Why not freeze repeatedly? Frozen objects that later die in a cycle are never freed.
 """
 

@@ -6,6 +6,7 @@ All of this affects the whole process, so `raftkv serve` uses it and an embedded
 from __future__ import annotations
 
 import ctypes
+import gc
 import threading
 import time
 from collections.abc import Callable
@@ -18,6 +19,7 @@ HEAP_BYTES_MAX = 16 << 20  # larger buffers get their own pages, which are retur
 # low, it waits until this much has been freed.
 TRIM_AFTER_BYTES = 64 << 20
 TRIM_POLL_S = 0.5
+POLLS_PER_COLLECTION = 20  # A full collection blocks the event loop, so a lasting shortage causes few.
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # from malloc.h
 _libc = ctypes.CDLL(None)
@@ -41,21 +43,30 @@ def configure() -> None:
 class Trimmer:
     """Returns the free pages in the middle of the heap, which glibc would otherwise keep forever.
 
+    When memory is low, it first collects reference cycles. Python does that only after many allocations, so
+    garbage could otherwise keep an idle node rejecting writes.
+
     After `start`, only its own thread uses it. That thread also calls `memory_is_low`.
     """
 
     def __init__(self, memory_is_low: Callable[[], bool]) -> None:
         self._memory_is_low = memory_is_low
         self._least_free_bytes = _free_heap_bytes()  # since the last trim
+        self._polls_until_collection = 0
 
     def start(self) -> None:
         if hasattr(_libc, "malloc_trim"):
             threading.Thread(target=self._run, name="raftkv-trim", daemon=True).start()
 
     def trim_if_due(self) -> None:
+        is_low = self._memory_is_low()
+        self._polls_until_collection -= 1
+        if is_low and self._polls_until_collection <= 0:
+            self._polls_until_collection = POLLS_PER_COLLECTION
+            gc.collect()
         free_bytes = _free_heap_bytes()
         self._least_free_bytes = min(self._least_free_bytes, free_bytes)
-        if free_bytes - self._least_free_bytes >= TRIM_AFTER_BYTES or self._memory_is_low():
+        if free_bytes - self._least_free_bytes >= TRIM_AFTER_BYTES or is_low:
             _libc.malloc_trim(0)
             self._least_free_bytes = _free_heap_bytes()
 

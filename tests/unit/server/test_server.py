@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local import find_base_port, ports_of
+from raftkv.server import allocator
 from raftkv.server.main import listening_urls
 
 
@@ -118,3 +119,16 @@ asyncio.run(main())
     with open("/dev/full", "w") as full:
         result = subprocess.run([sys.executable, "-c", program], stdout=full, stderr=full, timeout=60)
     assert result.returncode == 1
+
+
+@pytest.mark.needs("glibc")
+@pytest.mark.parametrize(("memory_is_low", "expected"), [(True, 2), (False, 0)])
+def test_garbage_is_collected_as_soon_as_memory_is_low_and_then_seldom(
+    monkeypatch, memory_is_low, expected
+) -> None:
+    collections = []
+    monkeypatch.setattr(allocator.gc, "collect", lambda: collections.append(None))
+    trimmer = allocator.Trimmer(lambda: memory_is_low)
+    for _ in range(allocator.POLLS_PER_COLLECTION + 1):
+        trimmer.trim_if_due()
+    assert len(collections) == expected
