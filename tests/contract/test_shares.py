@@ -18,7 +18,6 @@ from raftkv.kv.operations import Put
 from raftkv.kv.tokens import TOKENS_MAX
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.engine_setup import EngineSettings
-from raftkv.raft.requests.read_index import READS_MAX
 from raftkv.service import locks
 from raftkv.service.shares import BYTES_DIVISOR, Shares
 from raftkv.system.clock import deadline_in
@@ -149,4 +148,3 @@ def test_the_limits_of_the_engine_which_knows_no_tokens_are_not_reached_first() 
     limits, engine, owners = Limits(), EngineSettings(), TOKENS_MAX + 1
     assert ceiling(limits.writes_in_flight_max, 1, owners) < engine.waiting_commands_max
     assert ceiling(limits.write_bytes_in_flight_max, BYTES_DIVISOR, owners) < engine.waiting_bytes_max
-    assert ceiling(limits.reads_in_flight_max, 1, owners) < READS_MAX

@@ -27,12 +27,11 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raftkv.errors import NoLeader, NotReady, Overloaded, RaftkvError
+from raftkv.errors import NoLeader, NotReady, RaftkvError
 from raftkv.raft.core.core import Core
 from raftkv.raft.messages import AT_ONCE, NO_READ_INDEX, ReadIndexReply, ReadIndexRequest
 
 # Each pending read takes about 200 bytes, so this limits their memory to 20 MB.
-READS_MAX = 200_000  # above what the service admits by default, for any number of tokens
 
 EXPIRE_S = 0.05  # how late a caller may learn that its deadline has passed
 FIRST_REQUEST_ID_BITS = 48  # This leaves ample room to count up within the 63 bits of a message.
@@ -101,8 +100,6 @@ class ReadIndex:
         """
         if not self._core.expects_leader:
             raise NoLeader(self._core.liveness.why_no_leader())
-        if self._read_count >= READS_MAX:
-            raise Overloaded(f"{READS_MAX} reads are already waiting for confirmation")
         self._read_count += 1
         self._new.append(_Read(self._clock() + timeout_s, timeout_s, done))
 

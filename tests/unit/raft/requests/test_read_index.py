@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from raftkv.errors import NoLeader, NotReady, Overloaded
+from raftkv.errors import NoLeader, NotReady
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.messages import (
     NO_OP,
@@ -19,7 +19,6 @@ from raftkv.raft.messages import (
     ReadIndexRequest,
     VoteReply,
 )
-from raftkv.raft.requests import read_index
 from raftkv.raft.requests.read_index import ReadIndex
 from tests.unit.core_bench import Bench, instance_of
 
@@ -172,15 +171,13 @@ def test_a_read_ends_once_at_its_deadline_in_every_stage(follower: Member) -> No
 
 
 @pytest.mark.parametrize("end", [type(None), NotReady, NoLeader])
-def test_reads_are_bounded_and_each_frees_its_place(follower: Member, monkeypatch, end: type) -> None:
-    monkeypatch.setattr(read_index, "READS_MAX", 2)
+def test_a_read_is_forgotten_however_it_ends(follower: Member, end: type) -> None:
     for _ in range(3):
         follower.hear(Heartbeat(1, 1), "n2")
         outcomes = []
         for _ in range(2):
             follower.reads.add(outcomes.append, 1)
-        with pytest.raises(Overloaded, match="2 reads"):
-            follower.read()
+        assert follower.reads.has_reads
         if end is NoLeader:
             follower.wait(3.5)
         elif end is NotReady:
@@ -190,6 +187,7 @@ def test_reads_are_bounded_and_each_frees_its_place(follower: Member, monkeypatc
             follower.reply(follower.messages(ReadIndexRequest)[-1])
         follower.reads.tick()
         assert list(map(type, outcomes)) == [end, end]
+        assert not follower.reads.has_reads
 
 
 def test_a_request_from_another_term_confirms_no_leader() -> None:
