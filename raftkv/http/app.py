@@ -358,8 +358,18 @@ class ApiServer:
         """Runs `work` in a task. It is cancelled if it still runs when the server closes."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(self._forget_task)
         return task
+
+    def _forget_task(self, task: asyncio.Task[None]) -> None:
+        """A cancelled task keeps its error, whose frames refer back to both through any `asyncio.timeout` or
+        task group. That cycle would keep the request and its connection in memory."""
+        self._tasks.discard(task)
+        if task.cancelled():
+            try:
+                task.result()
+            except asyncio.CancelledError as error:
+                error.__traceback__ = None
 
     async def _end_tasks(self) -> None:
         tasks = list(self._tasks)

@@ -156,6 +156,7 @@ async def send_streamed(
     except ConnectionError:
         raise
     except RaftkvError as error:
+        error.bare()  # Whoever has stored it is in its traceback, and that cycle would keep the connection.
         log.warning("stream_cut request_id=%s code=%s detail=%s", request.request_id, error.code, error)
         raise ConnectionResetError("the stream was cut") from error
     except Exception as error:

@@ -897,6 +897,7 @@ class Http1Connection:
         self._pending.clear()
         if self._body is not None:
             self._body.fail(ConnectionResetError("the client is gone"))
+            self._body = None  # It refers back to this connection.
         self._unparsed = b""
         wake(self._drained)
 

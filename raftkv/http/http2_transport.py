@@ -31,13 +31,16 @@ class StreamTransport(asyncio.Transport):
             self._protocol.resume_writing()
 
     def _lost(self) -> None:
-        self._protocol.connection_lost(None)
+        protocol, self._protocol = self._protocol, asyncio.Protocol()  # A cycle would keep both in memory.
+        protocol.connection_lost(None)
 
     def is_closing(self) -> bool:
         return self._stream.ended
 
     def close(self) -> None:
+        """The stream sends the rest by itself, within its own timeout."""
         self._stream.end()
+        asyncio.get_running_loop().call_soon(self._lost)
 
     def abort(self) -> None:
         self._stream.reset_and_notify(INTERNAL_ERROR)

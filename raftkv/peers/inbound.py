@@ -229,12 +229,8 @@ class InboundConnection(asyncio.Protocol):
         self._peer_name: str | None = None  # None until the peer has proven the secret
         self._accepted_at = asyncio.get_running_loop().time()  # before the TLS handshake, if there is one
         self._deadline: asyncio.TimerHandle | None = None  # for the handshake, from `connection_made` on
-        self._consumer: Acceptor | FrameReceiver | None = Acceptor(
-            secrets=context.secrets,
-            nonce=os.urandom(NONCE_BYTES),
-            introduce=context.hello,
-            check_admission=self._on_hello,
-        )
+        # The acceptor refers back to this object, which never learns if TLS fails. So it is made only later.
+        self._consumer: Acceptor | FrameReceiver | None = None
 
     def _on_hello(self, hello: Hello) -> Refusal | None:
         """Notes who has proven the secret, and decides whether to admit that peer."""
@@ -262,6 +258,12 @@ class InboundConnection(asyncio.Protocol):
             self._accepted_at + self._context.limits.handshake_seconds_max,
             self.reject,
             "no handshake within its deadline",
+        )
+        self._consumer = Acceptor(
+            secrets=self._context.secrets,
+            nonce=os.urandom(NONCE_BYTES),
+            introduce=self._context.hello,
+            check_admission=self._on_hello,
         )
         self._listener.add(self)
 

@@ -100,7 +100,7 @@ class Connector:
         self._secret_index = 0  # of the secret to dial with
         self._renewal: asyncio.Task[None] | None = None  # runs `_renew_link`
         self._renewed: OutboundConnection | None = None  # authenticated, and about to replace `link`
-        self._task = tasks.create_task(self._run(), name=f"raft dialer of {name}")
+        self._task: asyncio.Task[None] | None = tasks.create_task(self._run(), name=f"raft dialer of {name}")
 
     async def _run(self) -> None:
         while True:
@@ -163,6 +163,7 @@ class Connector:
             return established
         finally:
             keep_only(established)
+            attempts.clear()  # A link refers to this through its callback, and must not keep itself alive.
 
     async def _dial(self, link: OutboundConnection, address: str) -> Established | Refused | Unreachable:
         """Makes one attempt: name resolution, TCP, TLS and the handshake."""
@@ -191,15 +192,16 @@ class Connector:
         """Connects to the first of the host's addresses that responds. Raises OSError."""
         loop = asyncio.get_running_loop()
         host, port = split_address(address)
-        problem = OSError(f"{host} has no address")
-        for resolved in await self._resolver.resolve(host):
+        candidates = await self._resolver.resolve(host)
+        for number, resolved in enumerate(candidates, 1):
             try:
                 async with asyncio.timeout(self._context.limits.connect_seconds_max):
                     transport, _ = await loop.create_connection(lambda: protocol, resolved["host"], port)
                 return transport
-            except OSError as error:
-                problem = error
-        raise problem
+            except OSError:
+                if number == len(candidates):
+                    raise
+        raise OSError(f"{host} has no address")
 
     async def _start_tls(
         self, transport: asyncio.Transport, link: OutboundConnection, credentials: Credentials
@@ -337,6 +339,7 @@ class Connector:
         for task in (self._task, self._renewal):
             if task is not None:
                 task.cancel()
+        self._task = self._renewal = None  # A cancelled task keeps its frames, and with them the connection.
         if self._renewed is not None:
             self._renewed.end("closed")
 

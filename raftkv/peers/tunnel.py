@@ -30,7 +30,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from raftkv.raft.core.flow_control import LinkWindow
-from raftkv.system.futures import callback_for
+from raftkv.system.futures import wake
 
 WINDOW_BYTES: Final = 64 << 10  # at first, and the most credit that one segment can carry
 WINDOW_BYTES_MAX: Final = 2 << 20  # A reader that stops holds this much, and there may be many.
@@ -61,8 +61,8 @@ def decode_segment(data: bytes) -> Segment:
 
 # Returns the protocol for a stream that a peer opens, or None to refuse the stream.
 Accept = Callable[[], asyncio.Protocol | None]
-# Is called once: with None if a stream has opened, or with the reason why it never will.
-OnOpened = Callable[[ConnectionError | None], None]
+# Is called once: when a stream has opened, or when it is clear that it never will.
+OnOpened = Callable[[], None]
 
 
 class Tunnel:
@@ -82,16 +82,18 @@ class Tunnel:
 
     async def open(self, peer: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Connects `protocol` to the peer. Raises ConnectionError. The caller sets a timeout."""
-        accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         stream = self._add_stream(
-            peer, secrets.randbits(STREAM_ID_BITS), protocol, on_opened=callback_for(accepted)
+            peer, secrets.randbits(STREAM_ID_BITS), protocol, on_opened=partial(wake, settled)
         )
         stream.send(credit=WINDOW_BYTES, opens=True)
         try:
-            await accepted
+            await settled
         except asyncio.CancelledError:
             stream.abort()
             raise
+        if stream.is_closing():
+            raise ConnectionRefusedError(f"{peer} is not connected, or is not serving")
         return stream
 
     def receive(self, peer: str, segment: Segment) -> None:
@@ -107,7 +109,7 @@ class Tunnel:
         protocol = self._accept()
         if protocol is None:
             return None
-        stream = self._add_stream(peer, stream_id, protocol, on_opened=lambda error: None)
+        stream = self._add_stream(peer, stream_id, protocol, on_opened=lambda: None)
         stream.send(credit=WINDOW_BYTES)
         return stream
 
@@ -214,7 +216,7 @@ class Stream(asyncio.Transport):
         if self._phase is _OPENING:
             self._phase = _OPEN
             self._protocol.connection_made(self)
-            self._on_opened(None)
+            self._on_opened()
         self._loop.call_soon(self._deliver)
 
     def _deliver(self) -> None:
@@ -293,4 +295,5 @@ class Stream(asyncio.Transport):
         if was_open:
             self._loop.call_soon(self._protocol.connection_lost, None)
         else:
-            self._on_opened(ConnectionRefusedError(f"{self.peer} is not connected, or is not serving"))
+            self._on_opened()
+        self._protocol = asyncio.Protocol()  # The old one refers to this stream, and a cycle would keep both.

@@ -159,6 +159,7 @@ class Watches:
         finally:
             waiter.changed.cancel()
             self.leave(waiter.feed, waiter)
+            del waiter  # Its error refers to this frame, and that cycle would keep the request in memory.
 
     def close(self) -> None:
         """Gives each watcher a last turn. It ends once it has caught up."""

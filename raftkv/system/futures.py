@@ -103,9 +103,10 @@ async def while_wanted(wait: Awaitable[T], check: Callable[[], None], every_s: f
     except TimeoutError:
         if not checks.failures:
             raise
-        raise checks.failures.pop() from None  # If it stayed there, its traceback would form a cycle.
+        raise checks.failures[0] from None
     finally:
         checks.timer.cancel()
+        checks.failures.clear()  # If one stayed there, its traceback would form a cycle.
 
 
 class _Checks:

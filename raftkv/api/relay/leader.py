@@ -21,6 +21,7 @@ from raftkv.errors import NoLeader
 from raftkv.levels import WITH_TUNNEL
 from raftkv.net.tls.credentials import Credentials
 from raftkv.service.kv_service import KVService
+from raftkv.system.futures import while_wanted
 from raftkv.wire.body import Chunks
 from raftkv.wire.parsing import origin_form
 
@@ -125,25 +126,15 @@ class Leader:
 
 async def wait_unless(give_up: GiveUp, work: Awaitable[T]) -> T:
     """Awaits `work`. Raises NoResponse if it fails with an OSError, or once `give_up` names a reason."""
-    loop = asyncio.get_running_loop()
-    reason: str | None = None
-    timer: asyncio.TimerHandle
 
     def check() -> None:
-        nonlocal reason, timer
         if reason := give_up():
-            scope.reschedule(0)  # A deadline in the past cancels `work`.
-        else:
-            timer = loop.call_later(CHECK_S, check)
+            raise NoResponse(reason)
 
-    timer = loop.call_later(CHECK_S, check)
     try:
-        async with asyncio.timeout(None) as scope:
-            return await work
+        return await while_wanted(work, check, CHECK_S)
     except OSError as error:  # TimeoutError is one.
-        raise NoResponse(reason or str(error) or "no connection in time") from error
-    finally:
-        timer.cancel()
+        raise NoResponse(str(error) or "no connection in time") from error
 
 
 def identity_of(request: Request) -> dict[str, str]:

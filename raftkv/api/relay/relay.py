@@ -346,6 +346,7 @@ class _RelayedBatch:
         except NoResponse as lost:
             raise self._error_after(lost) from lost
         finally:
+            self._client_error = None  # Its traceback refers to this object.
             slot.release()
 
     async def _body(self) -> AsyncIterator[bytes]:

@@ -76,7 +76,7 @@ class StreamingCalls:
         except _Rejected as rejected:
             status = rejected.status
         except RaftkvError as error:
-            status = grpc_status(error.code, str(error))
+            status = grpc_status(error.code, str(error.bare()))  # A watch stream has stored it.
         except ConnectionError:  # the client is gone
             return
         finally:
@@ -177,7 +177,7 @@ async def _read_requests(watching: WatchStream, stream: Stream, arrived_at: int 
                 await watching.queue.wait_for_room()
             arrived_at = None
     except RaftkvError as error:
-        watching.end(error)
+        watching.end(error.bare())
     except StreamEnded:
         return  # the responding task is cancelled
 

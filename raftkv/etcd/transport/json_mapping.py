@@ -90,7 +90,7 @@ async def lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> As
             async for response in responses:
                 yield await encode(kind, serialized(response), wrapped=True) + b"\n"
     except RaftkvError as error:
-        code, text = grpc_status(error.code, str(error))
+        code, text = grpc_status(error.code, str(error.bare()))  # A watch stream has stored it.
         details = {
             "grpc_code": int(code),
             "http_code": HTTP_STATUS[code],

@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from itertools import repeat
+from traceback import clear_frames
 from typing import Any, cast
 
 from msgspec.structs import replace
@@ -92,7 +93,8 @@ class BatchRunner:
                 reading = group.create_task(self._read())
                 while responses := await self._window.take():
                     yield responses
-        except* GeneratorExit:  # closed at a yield: the client is gone, and the group has ended its task
+        except* GeneratorExit as closed:  # at a yield: the client is gone, and the group has ended its task
+            clear_frames(closed.__traceback__)  # It forms a cycle with the task group's frame.
             disconnected = True
         finally:
             self._window.end_output()

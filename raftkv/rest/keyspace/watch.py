@@ -30,6 +30,7 @@ from raftkv.api.authorization import RouteRights
 from raftkv.api.reads import read_barrier
 from raftkv.api.request import Request, Streamed, no_body
 from raftkv.budget import Budget, Part
+from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Compacted, RaftkvError
 from raftkv.kv import record
 from raftkv.kv.glob import Glob
@@ -66,6 +67,7 @@ class Server(Protocol):
     """What a `WatchStream` needs from its server."""
 
     service: KVService
+    limits: Limits
     slots: Budget
     memory: Budget
     bytes_sent: int
@@ -232,6 +234,7 @@ class WatchStream(asyncio.Protocol):
     __slots__ = (
         "_charge",
         "_check_access",
+        "_close_timeout",
         "_ended",
         "_feed",
         "_glob",
@@ -270,6 +273,7 @@ class WatchStream(asyncio.Protocol):
         self._share_bytes = 0  # its part of the last message, which all watchers of the feed share
         self._paused = False  # The transport's buffer is full. This may still change after the end.
         self._ended = False  # Set once, when the watch leaves its feed and releases its slot.
+        self._close_timeout: asyncio.TimerHandle | None = None  # set by `_finish`
         # `connection_made` sets these two.
         self._transport: asyncio.Transport
         self._feed: Feed
@@ -286,6 +290,8 @@ class WatchStream(asyncio.Protocol):
             self.fail(error)
 
     def connection_lost(self, error: Exception | None) -> None:
+        if self._close_timeout is not None:
+            self._close_timeout.cancel()
         self._end()
 
     def data_received(self, data: bytes) -> None:
@@ -380,7 +386,11 @@ class WatchStream(asyncio.Protocol):
         self._transport.write(data)
 
     def _finish(self, last_message: bytes = b"") -> None:
-        """Ends the response and closes the connection, after what has been written is delivered."""
+        """Ends the response and closes the connection, after what has been written is delivered. No budget
+        counts the connection any more, so a client that does not read must not keep it for ever."""
+        if not self._ended:
+            timeout_s = self._server.limits.write_stall_seconds_max
+            self._close_timeout = asyncio.get_running_loop().call_later(timeout_s, self.abort)
         self._write(last_message + (_LAST_CHUNK if self.form.chunked else b""))
         self._transport.close()
         self._end()
