@@ -60,7 +60,9 @@ def run_program(cluster: DeployedCluster, shop: Team, program: Example, home: Pa
     assert output_matches(program.printed, output), output
 
 
-@pytest.mark.parametrize("title", RECIPES)
+@pytest.mark.parametrize(
+    "title", [pytest.param(each, marks=() if "lock" in each else pytest.mark.soak) for each in RECIPES]
+)
 def test_a_recipe_survives_a_kill_of_the_leader(
     cluster: DeployedCluster, shop: Team, title: str, tmp_path: Path
 ) -> None:
