@@ -58,3 +58,5 @@ WITH_ISOLATION: Final = 9  # traces of dropped changes, and a reserve of leases 
 WITH_LONG_LIVED_KEYS: Final = 9  # idempotency keys with a lifetime of their own (`kv.long_lived`)
 WITH_EXPIRING_COUNTERS: Final = 9  # `incr` and `append` give a time to live to the key that they create
 WITH_TOKEN_HANDOVER: Final = 9  # tokens can pass from their creator to another administrator
+WITH_PLACEMENT: Final = 9  # members share their zones, priorities and distances (`raft.health.preference`)
+WITH_DEMOTION: Final = 9  # a voter can become a learner (`raft.membership`)

@@ -134,6 +134,17 @@ class Member:
         return not self.client_url
 
 
+LEADER_PRIORITY = 50  # The default leaves room to prefer one node, or to avoid one, by a single setting.
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Where a node runs, and how much it is wanted as the leader. Unlike a `Member`, it is not in the log."""
+
+    zone: str = ""
+    leader_priority: int = LEADER_PRIORITY
+
+
 @dataclass(frozen=True, slots=True)
 class Identity:
     """A node's identity. `instance` is generated once, when the disk is empty."""

@@ -48,6 +48,32 @@ def repeated(kind: Kind, collect: Callable[[Sequence[Any]], Any] = tuple) -> Kin
     return replace(kind, schema={"type": "array", "items": kind.schema}, collect=collect)
 
 
+def per_node(kind: Kind) -> Kind:
+    """A value, or a list of NAME=VALUE for nodes that share their settings, as the pods of a StatefulSet do.
+    The result has pairs of a name and a value; see `value_for`."""
+
+    def parse(text: str) -> tuple[tuple[str, Any], ...]:
+        values: dict[str, Any] = {}
+        for entry in text.split(","):
+            name, equals, value = map(str.strip, entry.rpartition("="))
+            _require(name not in values, f"it has two values for {name or 'this node'}")
+            values[addresses.parse_name(name) if equals else ""] = kind.parse(value)
+        return tuple(values.items())
+
+    def format(values: Sequence[tuple[str, Any]]) -> str:
+        return ",".join(f"{name}={kind.format(value)}".removeprefix("=") for name, value in values)
+
+    expected = f"{kind.expected}, or a list of NAME={kind.metavar} with commas"
+    schema = {key: value for key, value in kind.schema.items() if key != "pattern"}
+    return replace(kind, expected=expected, parse=parse, format=format, schema=schema)
+
+
+def value_for(name: str, values: Sequence[tuple[str, Any]] | None, default: Any) -> Any:
+    """Picks a node's value from a `per_node` setting. A value without a name holds for all other nodes."""
+    by_name = dict(values or ())
+    return by_name.get(name, by_name.get("", default))
+
+
 def matching(metavar: str, expected: str, example: str, pattern: str | re.Pattern[str]) -> Kind:
     def parse(text: str) -> str:
         _require(re.fullmatch(pattern, text))
@@ -197,6 +223,7 @@ NAME: Final = matching(
     example="n1",
     pattern=addresses.NAME,
 )
+ZONE: Final = replace(NAME, metavar="ZONE", example="eu-west-1a")
 AUDIENCE: Final = matching(
     "NAME",
     expected="1 to 255 letters, digits or _.:/- that start with a letter or digit",

@@ -17,7 +17,7 @@ from raftkv.config import kinds
 from raftkv.config.kinds import FILE, PEM_FILE, SWITCH, Kind, choice, duration, integer, size, whole_duration
 from raftkv.config.limits import LIMITS, Limit
 from raftkv.config.setting import Setting
-from raftkv.model import Member
+from raftkv.model import LEADER_PRIORITY, Member
 from raftkv.net.addresses import Address
 
 _DAY: Final = 86_400
@@ -61,8 +61,20 @@ class _Cluster:
         SWITCH,
         False,
         "If the data directory is empty but the cluster knows this node, replace the lost member and exit. "
-        "The next start joins as a learner. Use it only where an empty disk means that the old one is gone "
+        "The next start joins in its role. Use it only where an empty disk means that the old one is gone "
         "for good. With --auth tokens, the bootstrap token must be an administrator's.",
+    )
+    zone: tuple[tuple[str, str], ...] | None = _setting(
+        kinds.per_node(kinds.ZONE),
+        None,
+        "A label for the nodes that can fail together, such as a rack or a site. `raftkv doctor` warns if "
+        "the quorum depends on one zone. Nodes that share their settings can use a list: n1=east,n2=west.",
+    )
+    leader_priority: tuple[tuple[str, int], ...] = _setting(
+        kinds.per_node(integer(0, 100)),
+        (("", LEADER_PRIORITY),),
+        "Of the fit voters, the one with the highest priority leads. Even one with 0 leads if no other can. "
+        "Nodes that share their settings can use a list: n1=100,n3=0.",
     )
 
 

@@ -255,6 +255,7 @@ class RaftNode:
                 compaction=settings.compaction,
                 history=settings.history,
                 lasting_history=settings.lasting_history,
+                placement=settings.placement,
             ),
             ports=LoopPorts(links, self._executors, self._on_fatal),
             clock=now_s,
@@ -601,11 +602,11 @@ class RaftNode:
             engine.changes.plan(change)  # Leadership may have moved, or a record may show the cause by now.
 
     async def transfer_leadership(self, to: str | None) -> None:
-        await self._transfer(self._running_engine(), to)
+        await self._transfer(self._running_engine(), to, by_hand=True)
 
-    async def _transfer(self, engine: Engine, to: str | None) -> None:
+    async def _transfer(self, engine: Engine, to: str | None, *, by_hand: bool = False) -> None:
         """Returns once this node has stepped down. Raises TransferFailed."""
-        if not engine.transfer_leadership(to):
+        if not engine.transfer_leadership(to, by_hand=by_hand):
             raise TransferFailed(
                 f"{to or 'every other voter'} is not connected, or not a voter: leadership was not "
                 "transferred"

@@ -8,7 +8,7 @@ from pathlib import Path
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.kv.history.bounds import Window
-from raftkv.model import Member
+from raftkv.model import Member, Placement
 from raftkv.node.drill_schedule import DrillSettings
 from raftkv.peers.transport import Limits
 from raftkv.raft.core.election_timer import Timing
@@ -40,3 +40,4 @@ class NodeSettings:
     values_in_store: bool = False
     maintenance: MaintenanceSettings = MaintenanceSettings()  # noqa: RUF009 (frozen)
     value_cache_bytes_max: int = 256 << 20
+    placement: Placement = Placement()  # noqa: RUF009 (frozen)

@@ -158,7 +158,7 @@ class Engine:
         self.deadlines = Deadlines(self.applier, self._propose_for_leases, clock)
         self._first_commands = FirstCommands(core, self.applier, self.proposals, settings, hooks)
 
-        self.fitness = FitnessMonitor(core, self.syncs, hooks)
+        self.fitness = FitnessMonitor(core, self.syncs, hooks, settings.placement)
         self.changes = MembershipChanges(
             core, self.applier, self.proposals, self.fitness, hooks, self._check_accepts_writes
         )
@@ -314,9 +314,9 @@ class Engine:
         """Returns whether this node leads with a lease, so that it can read without a round trip."""
         return not self._stopped and self.reads.confirmed_now() and not self._first_commands.awaits_adoption
 
-    def transfer_leadership(self, to: str | None = None) -> bool:
+    def transfer_leadership(self, to: str | None = None, *, by_hand: bool = False) -> bool:
         """Starts a handover to `to`, or else to the best voter. Returns False if none can take over."""
-        started = self.transfer.begin(to)
+        started = self.transfer.begin(to, by_hand=by_hand)
         if started:
             self._advance_soon()
         return started
@@ -530,6 +530,7 @@ class Engine:
         self.changes.departures.tick()
         self.fitness.tick()
         self.transfer.hand_over_if_unfit()
+        self.transfer.hand_over_if_outranked()
         if self.syncs.timer.needs_probe(is_urgent=self.fitness.expects_handover):
             self.wal.repeat_term()  # a harmless write, whose sync shows whether a slow disk has recovered
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from raftkv.journal.wal import Wal
 from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
-from raftkv.model import Membership
+from raftkv.model import Membership, Placement
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.snapshot.codec import Manifest
@@ -28,6 +28,7 @@ class EngineSettings:
     # shares its limits by token and these are not.
     waiting_commands_max: int = 100_000
     waiting_bytes_max: int = 192 << 20
+    placement: Placement = field(default_factory=Placement)
 
 
 @dataclass(frozen=True, slots=True)

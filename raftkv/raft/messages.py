@@ -186,6 +186,7 @@ class TimeoutNow(_Message, frozen=True, tag="tn"):
     """Tells the successor in a leadership transfer to campaign at once (thesis §3.10)."""
 
     term: Number
+    by_hand: bool = False  # An operator has asked for it. Level 9; see `health/preference.py`.
 
 
 class StateHash(_Message, frozen=True, tag="sh"):
@@ -217,6 +218,13 @@ class FitnessReport(_Message, frozen=True, tag="ft"):
     alarms: tuple[tuple[str, str], ...] = ()  # (name, detail)
     settings: dict[str, str] = {}
     behind_ms: dict[str, Number] = {}  # from a leader: the members that have not caught up
+    # These stay empty until level 9.
+    zone: str = ""
+    leader_priority: Number | None = None
+    round_trips_ms: dict[str, float] = {}
+    majority_ms: float | None = None  # see `preference.Distance`
+    is_distant: bool = False
+    lags: dict[str, Number] = {}  # from a leader: how many entries each member lacks
 
 
 class Marks(_Message, frozen=True, tag="mk"):

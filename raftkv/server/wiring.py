@@ -22,12 +22,14 @@ from raftkv.backup.expiry.retention import Newest, Window
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.client.compat import Compat
+from raftkv.config.kinds import value_for
 from raftkv.config.limits import Limits, with_lasting_history, within_memory
 from raftkv.config.load import Config
 from raftkv.config.secrets import read_secrets
 from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError
 from raftkv.kv.history import bounds
+from raftkv.model import LEADER_PRIORITY, Placement
 from raftkv.net.addresses import parse_address
 from raftkv.net.tls.credentials import Credentials, Security
 from raftkv.net.tls.files import ApiFiles, PeerFiles
@@ -56,6 +58,10 @@ def node_settings(config: Config) -> NodeSettings:
         data_dir=config.data_dir,
         members=config.members,
         joining=config.join,
+        placement=Placement(
+            zone=value_for(config.name, config.zone, ""),
+            leader_priority=value_for(config.name, config.leader_priority, LEADER_PRIORITY),
+        ),
         disk_keys=disk_keys(config),
         secrets=config.secrets,
         legacy_secret=config.legacy_secret,

@@ -160,7 +160,7 @@ class Core(MemberState):
                 self.replication.on_snapshot_installed(peer, message)
             case TimeoutNow():
                 if message.term == self.term and self.leader == peer:
-                    self.election.campaign(handed_over=True)
+                    self.election.take_over(by_hand=message.by_hand)
             case _:
                 raise AssertionError(f"not a message of the core: {message!r}")
 

@@ -8,9 +8,11 @@ waits for no disk.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from raftkv.raft.core import guards
+from raftkv.raft.core.election_timer import ANY_TIME, EARLY, LATE, TimerState
 from raftkv.raft.core.quorum import is_majority
 from raftkv.raft.core.state import MemberState
 from raftkv.raft.messages import AT_ONCE, PreVote, PreVoteReply, RequestVote, VoteReply
@@ -34,6 +36,25 @@ class Election:
         # pre-votes for the next term while late votes can still win it the current one.
         self._pre_votes: set[str] | None = None  # Who would vote for it in the next term, including itself.
         self._candidacy: _Candidacy | None = None  # It ends when the term, role or membership changes.
+        self._merits: Mapping[str, tuple[int, ...]] = {}  # see `set_merits`
+        self._chosen: tuple[int, float] | None = None  # For which term an operator chose it, and when.
+
+    def set_merits(self, merits: Mapping[str, tuple[int, ...]], contenders: Collection[str]) -> None:
+        """Lets the voters with the highest merit campaign first. `contenders` are those that could succeed
+        the leader. No vote depends on this, so members that disagree lose only time."""
+        self._merits = merits
+        name, timer = self._raft.name, self._raft.timer
+        if any(self._outranks(other, name) for other in contenders):
+            timer.window = LATE
+        else:
+            timer.window = EARLY if any(self._outranks(name, other) for other in contenders) else ANY_TIME
+
+    def _outranks(self, one: str, other: str) -> bool:
+        return self._merits.get(one, ()) > self._merits.get(other, ())
+
+    def _precedes(self, one: str, other: str) -> bool:
+        """Orders the voters by merit, and then by name."""
+        return self._outranks(one, other) or (one < other and not self._outranks(other, one))
 
     def tick(self, now: float) -> None:
         if self._raft.timer.is_due(now):
@@ -61,8 +82,8 @@ class Election:
             return
         raft.step_down(raft.term)
         now = raft.clock()
-        # The remaining voters take turns in the order of their names.
-        turn = len([voter for voter in raft.members.voters if voter != peer and voter < raft.name])
+        # The remaining voters take turns.
+        turn = sum(voter != peer and self._precedes(voter, raft.name) for voter in raft.members.voters)
         raft.timer.leader_gone(now, turn)
         self.tick(now)
 
@@ -98,11 +119,13 @@ class Election:
         is_up_to_date = (message.last_log_term, message.last_log_index) >= (raft.last_term, raft.last_index)
         is_free = not raft.is_leader and not raft.timer.supports_someone(raft.clock())
         granted = message.term > raft.term and is_free and is_up_to_date
-        # If two pre-votes cross, both could succeed and split the vote. So only the first name goes ahead.
-        peer_goes_first = self._pre_votes is None or peer < raft.name
+        # If two pre-votes cross, both could succeed and split the vote. So only one goes ahead.
+        peer_goes_first = self._pre_votes is None or self._precedes(peer, raft.name)
         if granted and peer_goes_first and peer in raft.connected:
             self._pre_votes = None
             raft.timer.give_way(raft.clock())
+        elif granted and raft.timer.state is TimerState.LEADER_GONE and self._outranks(raft.name, peer):
+            self._request_pre_vote(peer)  # It may have refused, because it had not yet missed the leader.
         raft.send(peer, PreVoteReply(message.term, granted, raft.term), AT_ONCE)
 
     def on_pre_vote_reply(self, peer: str, message: PreVoteReply) -> None:
@@ -113,6 +136,17 @@ class Election:
             self._pre_votes.add(peer)
             if is_majority(self._pre_votes, raft.members.voters):
                 self.campaign()
+
+    def take_over(self, *, by_hand: bool) -> None:
+        """Campaigns at the leader's request."""
+        self.campaign(handed_over=True)
+        self._chosen = (self._raft.term, self._raft.clock()) if by_hand else None
+
+    @property
+    def chosen_s_ago(self) -> float | None:
+        """The time since an operator chose this member to lead the current term, or None if none did."""
+        term, at = self._chosen or (None, 0.0)
+        return self._raft.clock() - at if term == self._raft.term else None
 
     def campaign(self, *, handed_over: bool = False) -> None:
         """Starts an election, after a pre-vote or because the leader hands over (thesis §3.10)."""

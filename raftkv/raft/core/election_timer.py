@@ -28,6 +28,11 @@ TURN_HEARTBEATS = 0.2
 # Each failed election adds another longest timeout to the range of the next, up to this many in all.
 BACKOFF_MAX = 3
 
+# The part of the range of timeouts from which a follower draws. A preferred voter goes early, rather than the
+# others later than the range allows, so a preference makes no failover slower. It avoids the very start, when
+# the others may still support the leader. Later attempts use the whole range, in case it can't win.
+ANY_TIME, EARLY, LATE = (0.0, 1.0), (0.1, 0.3), (0.6, 1.0)
+
 
 @dataclass(frozen=True, slots=True)
 class Timing:
@@ -67,6 +72,7 @@ class ElectionTimer:
         # The verdict of the fitness monitor, which overwrites it at each assessment. Another reason to let
         # others campaign first needs its own condition in `is_due`.
         self.others_are_fitter = False
+        self.window = ANY_TIME  # `Election.set_merits` chooses it.
         self.awake_since = now  # The process has run without a pause since then.
         self._timing = timing
         self._rng = rng
@@ -151,5 +157,8 @@ class ElectionTimer:
     def _enter(self, state: TimerState, now: float, backoff: int = 1) -> None:
         """The timeout is random, so that two members seldom campaign at the same time."""
         timing = self._timing
-        timeout_s = self._rng.uniform(timing.election_timeout_s_min, backoff * timing.election_timeout_s_max)
+        start, end = self.window if state is TimerState.FOLLOWING else ANY_TIME
+        shortest_s = timing.election_timeout_s_min
+        range_s = backoff * timing.election_timeout_s_max - shortest_s
+        timeout_s = self._rng.uniform(shortest_s + start * range_s, shortest_s + end * range_s)
         self.state, self._since, self.deadline = state, now, now + timeout_s

@@ -4,7 +4,7 @@ Each message carries a sequence number, which followers echo without waiting for
 reads, and drive flow control (`flow_control.py`). Acknowledgements follow after a sync, and commit entries.
 
 A leader commits only entries that its own disk holds. It is always a voter, because it hands over before it
-is removed.
+is removed or demoted.
 """
 
 from __future__ import annotations
@@ -151,10 +151,10 @@ class Replication:
         if raft.is_leader and term is not None:
             self._send_to_connected(Commit(raft.term, raft.commit_index, term))
 
-    def send_timeout_now(self, successor: str) -> None:
+    def send_timeout_now(self, successor: str, *, by_hand: bool = False) -> None:
         """Tells `successor` to campaign at once (thesis §3.10)."""
         self.timeout_now_sent = True
-        self._raft.send(successor, TimeoutNow(self._raft.term), AT_ONCE)
+        self._raft.send(successor, TimeoutNow(self._raft.term, by_hand), AT_ONCE)
 
     def _send_to_connected(self, message: Message) -> None:
         raft = self._raft

@@ -11,6 +11,8 @@ A fault that comes and goes, such as a flaky store, strikes the members at diffe
 reports its recent *symptoms*, the early signs of a defect. If the leader has that defect, a member with the
 symptom counts as having it too.
 
+Among members that are equally fit, `preference.py` decides.
+
 Fitness never affects safety: it only chooses the successor in a transfer, and delays a campaign.
 """
 
@@ -24,11 +26,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.levels import WITH_FITNESS
-from raftkv.model import Membership
+from raftkv.levels import WITH_FITNESS, WITH_PLACEMENT
+from raftkv.model import Membership, Placement
 from raftkv.raft.core.core import Core
 from raftkv.raft.core.quorum import is_majority
 from raftkv.raft.health.fitness import Condition, Defect, assess, severity, symptoms
+from raftkv.raft.health.preference import Distance, Favourites, could_serve_all, displaces, rank_of
 from raftkv.raft.health.records import Alarm, MemberRecord
 from raftkv.raft.journal_syncs import JournalSyncs
 from raftkv.raft.messages import AT_ONCE, FitnessReport
@@ -63,10 +66,13 @@ class FitnessMonitor:
     The node reports its condition through `hooks`, and the monitor adds how slow the journal's syncs are.
     """
 
-    def __init__(self, core: Core, syncs: JournalSyncs, hooks: Hooks) -> None:
+    def __init__(self, core: Core, syncs: JournalSyncs, hooks: Hooks, placement: Placement) -> None:
         self.defects: tuple[Defect, ...] = ()  # of this node, as last assessed
         self.records: list[MemberRecord] = []  # as of the last assessment or report, for the path of a write
+        self.favourites = Favourites()
         self._core = core
+        self._placement = placement
+        self._distance = Distance()
         self._syncs = syncs
         self._hooks = hooks
         self._clock = core.clock
@@ -90,6 +96,22 @@ class FitnessMonitor:
             self._report()
         self._compare_with_voters(now)
         self._update_records()
+        self.favourites.observe(self._able_favourites(), now)
+
+    def _able_favourites(self) -> list[str]:
+        """Returns the voters that outrank this leader, and that would do its job at least as well."""
+        core = self._core
+        if not core.is_leader or not self.shares_placement:
+            return []
+        own = rank_of(self._record(core.name, is_voter=True))
+        return [
+            each.name
+            for each in self.records
+            if displaces(rank_of(each), own, core.election.chosen_s_ago)
+            and could_serve_all(each, self.records)
+            and self._reasons.issuperset((*each.unfit, *self._suspected(each.name)))
+            and self._has_prompt_majority()
+        ]
 
     def _compare_with_voters(self, now: float) -> None:
         """A follower lets fitter voters campaign first. A leader notes since when each has been fitter."""
@@ -109,6 +131,26 @@ class FitnessMonitor:
         if self._reasons != before:
             self._log_defects(before)
         self._own = self._own_report()
+        if self.shares_placement:
+            self._own = self._with_placement(self._own)
+
+    def _with_placement(self, report: FitnessReport) -> FitnessReport:
+        """Each member says itself whether it is distant, so that all agree on the order of the voters."""
+        core = self._core
+        peers, voters = core.members.peers, core.members.voters - {core.name}
+        trips_ms = {peer: round(trip_s * 1000, 3) for peer in peers if (trip_s := core.round_trip_s(peer))}
+        self._distance.measure(trips_ms, voters, leads=core.is_leader)
+        others_ms = (each.message.majority_ms for peer, each in self._reports.items() if peer in voters)
+        matches = {**core.match_index, core.name: core.last_index} if core.is_leader else {}
+        return replace(
+            report,
+            zone=self._placement.zone,
+            leader_priority=self._placement.leader_priority,
+            round_trips_ms=trips_ms,
+            majority_ms=self._distance.majority_ms,
+            is_distant=core.members.is_voter and self._distance.exceeds(others_ms),
+            lags={name: core.last_index - index for name, index in matches.items()},
+        )
 
     def _own_report(self) -> FitnessReport:
         core, condition = self._core, self._condition
@@ -153,6 +195,11 @@ class FitnessMonitor:
         """Whether the members report their fitness, which older releases do not."""
         return self._core.committed_membership.level >= WITH_FITNESS
 
+    @property
+    def shares_placement(self) -> bool:
+        """Until all members do, they could not agree on the order of their campaigns."""
+        return self._core.committed_membership.level >= WITH_PLACEMENT
+
     def report_soon(self) -> None:
         """Call it for each new connection. A leader must know the room of its followers before it writes."""
         self._assess_at = self._report_at = _OVERDUE
@@ -174,7 +221,16 @@ class FitnessMonitor:
 
     def _update_records(self) -> None:
         self.records = self.records_for(self._core.membership)
+        if self.shares_placement:
+            self._order_campaigns()
         self._hooks.on_records()
+
+    def _order_campaigns(self) -> None:
+        core, voters = self._core, [each for each in self.records if each.is_voter]
+        core.election.set_merits(
+            {each.name: (-severity(each.unfit), *rank_of(each)) for each in voters},
+            contenders=[each.name for each in voters if each.is_dependable and each.name != core.leader],
+        )
 
     def records_for(self, membership: Membership) -> list[MemberRecord]:
         """Returns the current records of these members."""
@@ -188,13 +244,27 @@ class FitnessMonitor:
         return [
             self._record(name, is_voter=name not in voteless)
             if name in responding
-            else MemberRecord(name, is_voter=name not in voteless, responds=False)
+            else self._silent_record(name, is_voter=name not in voteless)
             for name in names
         ]
 
+    def _silent_record(self, name: str, *, is_voter: bool) -> MemberRecord:
+        zone, priority, is_distant = self._last_placement(name)
+        return MemberRecord(
+            name, is_voter, responds=False, zone=zone, leader_priority=priority, is_distant=is_distant
+        )
+
+    def _last_placement(self, name: str) -> tuple[str, int | None, bool]:
+        """Returns a member's zone, its priority and whether it is distant, which outlast its connection."""
+        if name == self._core.name:
+            return self._placement.zone, self._placement.leader_priority, self._own.is_distant
+        report = self._reports[name].message if name in self._reports else _NO_REPORT
+        return report.zone, report.leader_priority, report.is_distant
+
     def _record(self, name: str, *, is_voter: bool) -> MemberRecord:
         """A member's last report holds for as long as it responds. The next may be queued on a slow link."""
-        report = self._own if name == self._core.name else self._last_report(name)
+        report, leader = self._last_report(name), self._core.leader
+        zone, priority, is_distant = self._last_placement(name)
         return MemberRecord(
             name,
             is_voter=is_voter,
@@ -208,10 +278,17 @@ class FitnessMonitor:
             unreached=report.unreached,
             alarms=tuple(Alarm(*alarm) for alarm in report.alarms),
             settings=report.settings,
+            zone=zone,
+            leader_priority=priority,
+            is_distant=is_distant,
+            round_trips_ms=report.round_trips_ms,
+            lag=None if leader is None else self._last_report(leader).lags.get(name),
         )
 
     def _last_report(self, peer: str) -> FitnessReport:
         """Returns an empty report if the peer has sent none, or if its connection has closed since."""
+        if peer == self._core.name:
+            return self._own
         report = self._reports.get(peer)
         return _NO_REPORT if report is None or peer not in self._core.connected else report.message
 
@@ -258,13 +335,18 @@ class FitnessMonitor:
         reasons = self.reasons_of(peer)
         if reasons is None or peer not in self._core.members.voters:
             return False
+        suspected = self._suspected(peer)
+        return severity(reasons | (suspected & self._reasons)) < severity(self._reasons)
+
+    def _suspected(self, peer: str) -> set[str]:
+        """Returns the defects that a peer, which must have reported, might get as the leader."""
         suspected = set(self._reports[peer].message.symptoms)
         if self._clock() - self._job_failed_at.get(peer, -math.inf) < JOB_MEMORY_S:
             suspected.add("job_failing")
         room, needed = self._reports[peer].message.room_bytes, self._condition.successor_room_bytes_min
         if room is not None and needed is not None and room < needed:
             suspected.add("no_room")
-        return severity(reasons | (suspected & self._reasons)) < severity(self._reasons)
+        return suspected
 
     def successors(self) -> list[str]:
         """Returns the voters that this leader should hand over to."""
@@ -297,7 +379,7 @@ def _is_news(report: FitnessReport, sent: FitnessReport) -> bool:
 
     def gist(report: FitnessReport) -> tuple[object, ...]:
         problems = (bool(report.stalled), bool(report.not_ready), [name for name, _ in report.alarms])
-        links = (report.unreached, list(report.behind_ms))
+        links = (report.unreached, list(report.behind_ms), report.leader_priority, report.is_distant)
         return report.reasons, report.symptoms, report.low_room_bytes, report.settings, problems, links
 
     def has_moved(now: int | None, before: int | None) -> bool:

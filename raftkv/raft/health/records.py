@@ -5,6 +5,7 @@ log, and while its memory runs out. So whatever depends on another member reads 
 
     question                                  answered by
     How many more voters may fail?            `quorum_of`
+    May any one zone fail?                    `vital_zones`
     Is this change of membership safe?        `check_quorum` in `raft/membership.py`
     Who may take over, or become a voter?     `MemberRecord.is_dependable`
     May the data grow?                        `tightest_voter`, and for disks `disk/peer_rooms.py`
@@ -35,7 +36,7 @@ class Alarm:
 
 @dataclass(frozen=True, slots=True)
 class MemberRecord:
-    """What a member can do for the cluster. If it doesn't respond, nothing else is known."""
+    """What a member can do for the cluster. If it doesn't respond, only its last placement is known."""
 
     name: str
     """The member's name."""
@@ -63,6 +64,16 @@ class MemberRecord:
     """The alarms that it raises."""
     settings: dict[str, str] = field(default_factory=dict)
     """The flags that must be the same on all members. An empty value means that the flag is not set."""
+    zone: str = ""
+    """Its `--zone`, or empty if it has none or that is unknown."""
+    leader_priority: int | None = None
+    """Its `--leader-priority`, or None if unknown. Members share their placement once all run 0.6.0."""
+    is_distant: bool = False
+    """It is clearly farther from a majority than another voter, so among equals it is the last to lead."""
+    round_trips_ms: dict[str, float] = field(default_factory=dict)
+    """Its round trip to each member that it is connected to."""
+    lag: int | None = None
+    """The number of entries that it lacked at the leader's last report, or None if unknown."""
 
     @property
     def has_reported(self) -> bool:
@@ -123,6 +134,17 @@ def quorum_of(records: Sequence[MemberRecord]) -> Quorum:
         reachable=sum(voter.responds for voter in voters),
         tolerance=tolerance,
     )
+
+
+def vital_zones(records: Sequence[MemberRecord]) -> list[str]:
+    """Returns the zones without which the other voters are no majority, even if all of them work."""
+    zones = [record.zone for record in records if record.is_voter]
+    return sorted({zone for zone in zones if zone and len(zones) - zones.count(zone) < majority(len(zones))})
+
+
+def are_linked(one: MemberRecord, other: MemberRecord) -> bool:
+    """Whether neither reports that it can't reach the other."""
+    return other.name not in (one.unreached or ()) and one.name not in (other.unreached or ())
 
 
 def accepts_data(record: MemberRecord) -> bool:

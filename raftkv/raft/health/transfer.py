@@ -14,6 +14,7 @@ from typing import NamedTuple
 from raftkv.raft.core.core import Core
 from raftkv.raft.health.fitness import severity
 from raftkv.raft.health.fitness_monitor import FitnessMonitor
+from raftkv.raft.health.preference import Rank, rank_of
 from raftkv.raft.health.records import MemberRecord
 from raftkv.raft.journal_syncs import SyncTimer
 
@@ -26,11 +27,12 @@ class _Merit(NamedTuple):
     stores: bool
     is_dependable: bool
     fitness: int  # the negated `severity` of its defects, so that 0 is best
+    rank: Rank
     match_index: int
 
 
 class Transfer:
-    """Hands over on request, or because another voter is fitter. A transfer ends when it expires, or when
+    """Hands over on request, or to a fitter or preferred voter. A transfer ends when it expires, or when
     the engine resets `to` because this member has stepped down or the successor is no longer a voter."""
 
     def __init__(self, core: Core, fitness: FitnessMonitor, sync_timer: SyncTimer) -> None:
@@ -39,17 +41,19 @@ class Transfer:
         self._fitness = fitness
         self._sync_timer = sync_timer
         self.to: str | None = None  # the successor, or None if no transfer is in progress
+        self._by_hand = False  # whether an operator has asked for the latest transfer
         self._began_at = 0.0  # when the latest transfer began
         self._sent_in_term: int | None = None  # the term of this transfer's TimeoutNow, once that is sent
 
-    def begin(self, to: str | None) -> bool:
+    def begin(self, to: str | None, *, by_hand: bool = False) -> bool:
         """Starts a transfer to `to`, or else to the best voter. Returns False if none can take over."""
         successor = self._best_of(self._core.members.peers if to is None else (to,))
         if successor is not None:
-            self._begin(successor)
+            self._begin(successor, by_hand=by_hand and self._fitness.shares_placement)
         return successor is not None
 
-    def _begin(self, successor: str) -> None:
+    def _begin(self, successor: str, *, by_hand: bool = False) -> None:
+        self._by_hand = by_hand
         self.to = successor
         self._began_at = self._clock()
         self._sent_in_term = None
@@ -66,7 +70,11 @@ class Transfer:
     def _merit(self, peer: str) -> _Merit:
         record = self._record_of(peer)
         return _Merit(
-            record.stores, record.is_dependable, -severity(record.unfit), self._core.match_index[peer]
+            record.stores,
+            record.is_dependable,
+            -severity(record.unfit),
+            rank_of(record),
+            self._core.match_index[peer],
         )
 
     def _record_of(self, peer: str) -> MemberRecord:
@@ -90,6 +98,19 @@ class Transfer:
             log.warning("stepping_aside node=%s reasons=%s next_leader=%s", core.name, reasons, successor)
         elif not fitness.is_shared:
             self._hand_over_if_disk_hangs()
+
+    def hand_over_if_outranked(self) -> None:
+        """Starts a transfer if a preferred voter has proved itself. Call it on every tick."""
+        core, favourites = self._core, self._fitness.favourites
+        due = favourites.due(self._clock())
+        # A new leader would cut off a removed member, which is still finishing its requests.
+        if not due or self.to is not None or core.members.departing:
+            return
+        successor = self._best_of(due)
+        if successor is not None:
+            self._begin(successor)
+            favourites.attempted(successor, self._clock())
+            log.info("giving_way node=%s next_leader=%s", core.name, successor)
 
     def _hand_over_if_disk_hangs(self) -> None:
         """While older members report no fitness, only a hung disk is a reason, since nothing commits then."""
@@ -128,4 +149,4 @@ class Transfer:
         caught_up = core.match_index[self.to] == core.last_index
         if caught_up and self._sent_in_term != core.term:
             self._sent_in_term = core.term
-            core.replication.send_timeout_now(self.to)
+            core.replication.send_timeout_now(self.to, by_hand=self._by_hand)

@@ -96,7 +96,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "flaky-store-moves-leader",
         "a leader hands over to a member whose latest probes of a flaky store were lucky",
-        (Edit(fitness_monitor.FitnessMonitor, "_is_fitter", "self._reports[peer].message.symptoms", ""),),
+        (Edit(fitness_monitor.FitnessMonitor, "_suspected", "self._reports[peer].message.symptoms", ""),),
         exposed_by=lambda given: given.episode == "flaky_store",
         seed=8,
     ),
