@@ -15,7 +15,7 @@ from __future__ import annotations
 import secrets
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -123,6 +123,11 @@ class ClusterDirectory:
         for name, folder in self.folders(plan).items():
             _edit_settings(folder, partial(host_files.with_members, plan=plan, moved=moved))
             _write_scripts(plan, name, folder)
+
+    def set_settings(self, settings: Mapping[str, Mapping[str, object]]) -> None:
+        """Changes these settings of these members."""
+        for name, own in settings.items():
+            _edit_settings(self.path / name, partial(host_files.with_settings, settings=own))
 
     def remove_tokens(self, plan: DeploymentPlan) -> None:
         """Removes the administrator's token from the folders that release 0.2.0 put it into.

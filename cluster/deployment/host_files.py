@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from importlib.resources import files
 from pathlib import PurePosixPath
 from urllib.parse import unquote, urlsplit
@@ -22,6 +22,7 @@ TOKEN_HASH_FILE = "bootstrap-token-hash"
 TOKEN_FILE = "bootstrap-token"  # in its place, release 0.2.0 gave each founding host the token itself
 
 SCRIPTS = ("on-host.sh", "install.sh")
+PLACEMENT = ("zone", "leader_priority")  # the settings that describe one host
 
 
 def for_founder(plan: DeploymentPlan, name: str) -> str:
@@ -55,6 +56,15 @@ def for_joiner(model: str, plan: DeploymentPlan, name: str) -> str:
     document["name"] = name
     document["api"], document["raft"] = _listeners(plan, name)
     document["join"] = True
+    for key in PLACEMENT:
+        if "=" not in str(document.get(key, "")):  # A list names the members that it is meant for.
+            document.pop(key, None)
+    return document.as_string()
+
+
+def with_settings(text: str, settings: Mapping[str, object]) -> str:
+    document = tomlkit.parse(text)
+    document.update(settings)
     return document.as_string()
 
 

@@ -25,6 +25,7 @@ class Admission(Enum):
     ADDED = auto()  # it was not a member
     REPLACED = auto()  # it was a member, but its node did not respond
     RUNNING = auto()  # it is a member, and its node responds
+    LEARNER = auto()  # it was added or replaced, and will not vote
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,11 +33,13 @@ class Hosts:
     """Changes the hosts of one cluster. Methods raise ClientError, and the errors of `ClusterDirectory`.
 
     `confirm` is called with a question before a member is removed, and raises an exception to decline.
+    With `as_learner`, a new member gets no vote. Nor does one that replaces a learner.
     """
 
     directory: ClusterDirectory
     client: SyncClient
     confirm: Callable[[str], None]
+    as_learner: bool = False
 
     def members(self) -> dict[str, dict[str, Any]]:
         """Returns the members by name. Any node knows which of them respond to the leader."""
@@ -46,7 +49,7 @@ class Hosts:
         """Makes sure that the node of `name` can join, whether its disk is empty or the one that it had.
 
         A member that doesn't respond is removed and added again, since the cluster accepts only the disk that
-        it knows. That costs no vote, since it wasn't voting. It is a voter again once it has caught up.
+        it knows. That costs no vote, since it wasn't voting. It has its role again once it has caught up.
         """
         new, known = plan.member(name), self.members().get(name)
         if known is not None and known["peer"] == new.peer:
@@ -54,10 +57,11 @@ class Hosts:
                 self._add_to_directory(plan, name)
                 return Admission.RUNNING
             self._remove_member(name, f"{name} does not respond. Let it join again, with any disk?")
-        self._add(plan, name)
+        if not self._add(plan, name, replaced=known):
+            return Admission.LEARNER
         return Admission.ADDED if known is None else Admission.REPLACED
 
-    def move(self, plan: DeploymentPlan, old: str, name: str) -> None:
+    def move(self, plan: DeploymentPlan, old: str, name: str) -> Admission:
         """Replaces `old` with `name` on another host. `plan` has only the latter."""
         members = self.members()
         # The leader would reject a conflict too, but only after `old` is gone.
@@ -71,7 +75,7 @@ class Hosts:
         if old != name:
             self.directory.retire(old)
         self.directory.save_plan(plan)
-        self._add(plan, name)
+        return Admission.ADDED if self._add(plan, name, replaced=members.get(old)) else Admission.LEARNER
 
     def remove(self, plan: DeploymentPlan, name: str) -> None:
         if name in self.members():
@@ -88,12 +92,17 @@ class Hosts:
             self.confirm(question)
             self.client.remove_member(name)
 
-    def _add(self, plan: DeploymentPlan, name: str) -> None:
-        """Begins with a dry run, so that a member that the leader rejects gets no folder."""
+    def _add(self, plan: DeploymentPlan, name: str, *, replaced: dict[str, Any] | None) -> bool:
+        """Returns whether the member will vote. Begins with a dry run, so that one that the leader rejects
+        gets no folder."""
+        # Before 0.6.0, nodes don't say which learners await their promotion, but all of `init`'s did.
+        was_learner = replaced and not replaced.get("promoting", True) and replaced["role"] == "learner"
+        votes = not (self.as_learner or was_learner)
         new = plan.member(name)
         self.client.add_member(name, peer=new.peer, client_url=new.client_url, dry_run=True)
         self._add_to_directory(plan, name)
-        self.client.add_member(name, peer=new.peer, client_url=new.client_url, auto_promote=True)
+        self.client.add_member(name, peer=new.peer, client_url=new.client_url, auto_promote=votes)
+        return votes
 
     def _add_to_directory(self, plan: DeploymentPlan, name: str) -> None:
         if name not in self.directory.folders(plan):

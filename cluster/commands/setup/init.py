@@ -16,10 +16,12 @@ import shlex
 import subprocess
 import sys
 import zipfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -29,12 +31,12 @@ from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.failures import exit_on_error
 from cluster.deployment.directory import PLAN_FILE, WHEELS, ClusterDirectory
-from cluster.deployment.host_files import check_store
+from cluster.deployment.host_files import PLACEMENT, check_store
 from cluster.deployment.hosts import Admission, Hosts
 from cluster.deployment.plan import DeploymentPlan, parse_host
 from cluster.deployment.rotation import Rotation, RotationStopped
 from raftkv.client import SyncClient, tls_context
-from raftkv.config.kinds import MEMBERS_MAX
+from raftkv.config.kinds import MEMBERS_MAX, value_for
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 
@@ -55,8 +57,39 @@ _CHANGES = {
 _ADMISSIONS = {
     Admission.ADDED: "was added, and will vote once it has caught up. Install it:",
     Admission.REPLACED: "can join with an empty disk now, and will vote once it has caught up. Install it:",
+    Admission.LEARNER: "can join as a learner now, and will not vote. Install it:",
     Admission.RUNNING: "is already a member, and its node runs. To install its folder again:",
 }
+
+
+@dataclass(frozen=True, slots=True)
+class _NewHosts:
+    """What the options say about the hosts that this run adds."""
+
+    placement: dict[str, Sequence[tuple[str, Any]]]  # the given settings, as `kinds.per_node` parses them
+    are_learners: bool
+
+    def settings(self, names: Collection[str]) -> dict[str, dict[str, object]]:
+        """Returns the settings of each member that gets any. Raises UsageError for a name of no new host."""
+        settings: dict[str, dict[str, object]] = {}
+        for key, values in self.placement.items():
+            if unknown := [name for name, _ in values if name and name not in names]:
+                flag = SETTING_BY_NAME[key].flag
+                raise click.UsageError(f"{flag} names {unknown[0]}, but this run sets up {', '.join(names)}")
+            for name in names:
+                if (value := value_for(name, values, None)) is not None:
+                    settings.setdefault(name, {})[key] = value
+        return settings
+
+
+def _parse_placement(ctx: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> Any:
+    try:
+        return SETTING_BY_NAME[str(option.name)].parse(",".join(texts)) if texts else ()
+    except ConfigError as error:
+        raise click.UsageError(str(error)) from None
+
+
+_placement_option = partial(click.option, multiple=True, callback=_parse_placement)
 
 
 def _check_wheel(ctx: click.Context, option: click.Parameter, path: Path | None) -> Path | None:
@@ -80,7 +113,9 @@ _wheel_option = partial(
 Examples:
   raftkv init kv1.example.com kv2.example.com kv3.example.com
   raftkv init --dir prod --snapshots s3://backups/prod 10.0.0.1 10.0.0.2 10.0.0.3
+  raftkv init --zone n1=a,n2=b,n3=c --leader-priority n3=0 10.0.0.1 10.0.0.2 10.0.0.3
   raftkv init --dir prod --add n4=10.0.0.4
+  raftkv init --dir prod --add --learner --zone west n6=10.1.0.6
   raftkv init --dir prod --remove n1
   raftkv init --dir prod --replace n2
   raftkv init --dir prod --replace n2 n5=10.0.0.5
@@ -116,6 +151,13 @@ Each of these can be repeated after an interruption."""
     help="Another name for every certificate, such as a load balancer's. Can be repeated.",
 )
 @_wheel_option("--package", help="Let install.sh install this wheel of raftkv, instead of using the host's.")
+@_placement_option("--zone", metavar="[NAME=]ZONE,…", help="The zone of each new host, or of all.")
+@_placement_option(
+    "--leader-priority",
+    metavar="[NAME=]N,…",
+    help="How much each new host is wanted as the leader, 0 to 100.",
+)
+@click.option("--learner", is_flag=True, help="With --add or --replace: the host gets no vote, as a standby.")
 @click.option("--add", is_flag=True, help="Add one HOST to the running cluster, and write its folder.")
 @click.option("--remove", metavar="NAME", help="Retire this member and its folder.")
 @click.option(
@@ -139,6 +181,9 @@ def init(
     port: int,
     aliases: tuple[str, ...],
     package: Path | None,
+    zone: Sequence[tuple[str, str]],
+    leader_priority: Sequence[tuple[str, int]],
+    learner: bool,
     add: bool,
     remove: str | None,
     replace: str | None,
@@ -157,15 +202,24 @@ def init(
     changes = _given_options(_CHANGES)
     if no_install and changes != ["rotate_secret"]:
         raise click.UsageError("--no-install applies only to --rotate-secret")
+    admits = add or replace is not None
+    if learner and not admits:
+        raise click.UsageError("--learner applies only to --add and --replace")
+    if _given_options(PLACEMENT) and not (admits or hosts):
+        raise click.UsageError(
+            "--zone and --leader-priority apply only to new hosts. For another, edit its raftkv.toml, and "
+            "run its install.sh"
+        )
+    new = _NewHosts({"zone": zone, "leader_priority": leader_priority}, learner)
     try:
         if changes:
             _check_change(directory, changes, len(hosts))
         if add:
-            add_host(directory, hosts[0], yes=yes)
+            add_host(directory, hosts[0], new, yes=yes)
         elif remove is not None:
             remove_host(directory, remove, yes=yes)
         elif replace is not None:
-            replace_host(directory, replace, hosts[0] if hosts else None, yes=yes)
+            replace_host(directory, replace, hosts[0] if hosts else None, new, yes=yes)
         elif upgrade is not None:
             _upgrade(directory, upgrade)
         elif renew:
@@ -173,7 +227,7 @@ def init(
         elif rotate_secret:
             _rotate_secret(directory, _exit_with_instructions if no_install else _run_installers)
         else:
-            _create(directory, _new_plan(hosts, port, snapshots, aliases), package)
+            _create(directory, _new_plan(hosts, port, snapshots, aliases), package, new)
     except (OSError, ValueError, ConfigError) as error:
         raise click.ClickException(f"{path}: {error}") from None
 
@@ -224,7 +278,8 @@ def _check_change(directory: ClusterDirectory, chosen: Sequence[str], host_count
         raise click.UsageError(f"{directory.path} was not written by `raftkv init`; give that one as --dir")
 
 
-def _create(directory: ClusterDirectory, plan: DeploymentPlan, wheel: Path | None) -> None:
+def _create(directory: ClusterDirectory, plan: DeploymentPlan, wheel: Path | None, new: _NewHosts) -> None:
+    settings = new.settings(plan.hosts)
     if directory.path.exists() and any(directory.path.iterdir()):
         raise click.UsageError(
             f"{directory.path} is not empty; choose another --dir, or see --help for changes to a cluster"
@@ -237,6 +292,7 @@ def _create(directory: ClusterDirectory, plan: DeploymentPlan, wheel: Path | Non
             f"there is already a context {context.name}; choose another --dir, or remove it"
         )
     directory.create(plan, wheel)
+    directory.set_settings(settings)
     in_use = context.save(plan)
     warn_about_size(plan)
     title = f"Wrote {directory.path}. Keep it private: it has the CA's key and your token. Install each node:"
@@ -286,7 +342,7 @@ def _exit_with_instructions(path: Path, names: list[str]) -> None:
     sys.exit(0)
 
 
-def add_host(directory: ClusterDirectory, host: str, *, yes: bool) -> None:
+def add_host(directory: ClusterDirectory, host: str, new: _NewHosts, *, yes: bool) -> None:
     before = directory.plan()
     plan, name = with_host(before, host)
     label = plan.hosts[name].partition(".")[0]
@@ -298,12 +354,16 @@ def add_host(directory: ClusterDirectory, host: str, *, yes: bool) -> None:
             f"If that host was mistyped, use --remove {name}, and then --replace {label} {host}",
             err=True,
         )
-    _admit(directory, plan, name, yes=yes)
+    _admit(directory, plan, name, new, yes=yes)
 
 
-def _admit(directory: ClusterDirectory, plan: DeploymentPlan, name: str, *, yes: bool) -> None:
-    with _changing_hosts(directory, plan.without(name), yes=yes) as hosts:
+def _admit(
+    directory: ClusterDirectory, plan: DeploymentPlan, name: str, new: _NewHosts, *, yes: bool
+) -> None:
+    settings = new.settings([name])
+    with _changing_hosts(directory, plan.without(name), yes=yes, as_learner=new.are_learners) as hosts:
         admission = hosts.admit(plan, name)
+    directory.set_settings(settings)
     print_install_commands(f"{name} {_ADMISSIONS[admission]}", directory.path, [name])
 
 
@@ -319,27 +379,31 @@ def remove_host(directory: ClusterDirectory, name: str, *, yes: bool) -> None:
     _print_retirement(plan, name)
 
 
-def replace_host(directory: ClusterDirectory, old: str, host: str | None, *, yes: bool) -> None:
+def replace_host(
+    directory: ClusterDirectory, old: str, host: str | None, new: _NewHosts, *, yes: bool
+) -> None:
     """Replaces the member `old` with one on `host`. Without a host, lets it return with an empty disk."""
     plan = directory.plan()
     if host is None:
         _exit_if_unknown(plan, old)
-        _admit(directory, plan, old, yes=yes)
+        _admit(directory, plan, old, new, yes=yes)
         return
     if not directory.is_retired(old):
         _exit_if_unknown(plan, old)
     if old not in plan.hosts or _is_host_of(plan, old, host):
         # The member stays on its host, or an earlier run has already moved it in the directory.
         after, name = with_host(plan, host)
-        _admit(directory, after, name, yes=yes)
+        _admit(directory, after, name, new, yes=yes)
         return
     after, name = with_host(plan.without(old), host)
     if name != old and name in plan.hosts:
         raise click.UsageError(f"{name} is a member already; retire {old} with --remove")
-    with _changing_hosts(directory, plan.without(old), yes=yes) as hosts:
-        hosts.move(after, old, name)
+    settings = new.settings([name])
+    with _changing_hosts(directory, plan.without(old), yes=yes, as_learner=new.are_learners) as hosts:
+        admission = hosts.move(after, old, name)
+    directory.set_settings(settings)
     _print_retirement(plan, old)
-    print_install_commands(f"{name} {_ADMISSIONS[Admission.ADDED]}", directory.path, [name])
+    print_install_commands(f"{name} {_ADMISSIONS[admission]}", directory.path, [name])
 
 
 def _is_host_of(plan: DeploymentPlan, name: str, host: str) -> bool:
@@ -365,7 +429,9 @@ def with_host(plan: DeploymentPlan, host: str) -> tuple[DeploymentPlan, str]:
 
 
 @contextmanager
-def _changing_hosts(directory: ClusterDirectory, others: DeploymentPlan, *, yes: bool) -> Iterator[Hosts]:
+def _changing_hosts(
+    directory: ClusterDirectory, others: DeploymentPlan, *, yes: bool, as_learner: bool = False
+) -> Iterator[Hosts]:
     """Connects to `others`, the hosts that the change leaves alone, or to the only host if there are none.
 
     Afterwards the context gets the directory's endpoints. That happens after a failure too, since the
@@ -373,7 +439,7 @@ def _changing_hosts(directory: ClusterDirectory, others: DeploymentPlan, *, yes:
     """
     try:
         with exit_on_error(), connect(directory, others if others.hosts else directory.plan()) as client:
-            hosts = Hosts(directory, client, partial(confirm, yes=yes))
+            hosts = Hosts(directory, client, partial(confirm, yes=yes), as_learner)
             for name in sorted(others.hosts.keys() - hosts.members().keys()):
                 advice = "Retire it with --remove, or use --add"
                 click.echo(f"raftkv: warning: {name} has a folder, but is not a member. {advice}", err=True)
