@@ -11,7 +11,10 @@ from typing import Any, NamedTuple
 from cluster.diagnosis.check import SYNC_S_P99_MAX, Check, gib
 from cluster.diagnosis.health import assess_health, records_of, store_of, unreached_by
 from cluster.diagnosis.readings import Delta, Readings, quantile
-from cluster.diagnosis.survey import Node
+from cluster.diagnosis.survey import Node, without_strangers
+from raftkv.levels import WITH_PLACEMENT
+from raftkv.model import LEADER_PRIORITY
+from raftkv.raft.health.records import vital_zones
 from raftkv.raft.health.verdict import mismatched_settings
 
 CLOCK_S_MAX = 1.0  # between the clocks of two nodes
@@ -30,11 +33,13 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
     """
     for node in nodes:
         yield link_check(node)
-    reachable = [node for node in nodes if node.responded]
+    reachable = [node for node in without_strangers(nodes) if node.responded]
     if not reachable:
         return
     yield from health_checks(nodes)
     yield members_check(nodes)
+    yield from zone_checks(reachable)
+    yield from leader_checks(reachable)
     yield versions_check(reachable)
     yield clocks_check(reachable)
     yield secret_check(reachable)
@@ -79,6 +84,11 @@ def link_check(node: Node) -> Check:
     if not node.responded:
         return Check("node", "fail", f"{node.name or node.url}: {node.error}")
     label = f"{node.name} at {node.url}"
+    if node.is_stranger:
+        advice = (
+            "Correct --endpoints. If it should be a member, stop it and see `raftkv member replace --help`"
+        )
+        return Check("node", "fail", f"{label} belongs to another cluster, {node.cluster}. {advice}")
     unreachable = unreached_by(node)
     if not node.serves:
         return Check("node", "fail", f"{label}: {node.why_not_ready}")
@@ -107,6 +117,35 @@ def members_check(nodes: Sequence[Node]) -> Check:
         )
         return Check("members", "warn", detail)
     return Check("members", "ok" if health.failures_tolerated else "warn", health.summary)
+
+
+def zone_checks(nodes: Sequence[Node]) -> Iterator[Check]:
+    """Yields nothing for a cluster without zones."""
+    records = records_of(nodes)
+    if not any(record.zone for record in records):
+        return
+    unknown = [record.name for record in records if record.is_voter and not record.zone]
+    if vital := vital_zones(records):
+        advice = "Spread the voters over three zones, or keep a standby learner and rehearse its recovery"
+        yield Check("zones", "warn", f"the loss of {' or '.join(vital)} would lose the quorum. {advice}")
+    elif unknown:
+        advice = "Start every voter with --zone, which needs raftkv 0.6.0"
+        yield Check("zones", "warn", f"the zone of {', '.join(unknown)} is unknown. {advice}")
+    else:
+        yield Check("zones", "ok", "the voters outside of any one zone are a majority")
+
+
+def leader_checks(nodes: Sequence[Node]) -> Iterator[Check]:
+    """Yields why the leader is not where it should be. A low priority alone is no problem."""
+    records = records_of(nodes)
+    has_priorities = any(record.leader_priority not in (None, LEADER_PRIORITY) for record in records)
+    if has_priorities and max(node.status.get("protocol_level", 0) for node in nodes) < WITH_PLACEMENT:
+        detail = "--leader-priority has no effect until every member runs raftkv 0.6.0: finish the upgrade"
+        yield Check("leader", "warn", detail)
+    leader = assess_health(nodes).leader
+    if not has_priorities and any(record.is_distant and record.name == leader for record in records):
+        detail = f"{leader} is far from a majority, which slows every request"
+        yield Check("leader", "warn", f"{detail}. If it stays, run `raftkv member transfer-leader`")
 
 
 def versions_check(nodes: Sequence[Node]) -> Check:

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from cluster.diagnosis.survey import Node
+from cluster.diagnosis.survey import Node, without_strangers
 from raftkv.raft.health.records import Alarm, MemberRecord, shared_settings
 from raftkv.raft.health.verdict import ClusterHealth, State, judge
 
@@ -31,6 +31,7 @@ EXIT_CODES: dict[State, int] = {"healthy": 0, "degraded": 1, "down": 2}
 def assess_health(nodes: Sequence[Node]) -> ClusterHealth:
     """If no node responded, the fields after `problems` keep their defaults."""
     found = tuple(_survey_problems(nodes))
+    nodes = without_strangers(nodes)
     best = best_informed(nodes)
     if best is None:
         return ClusterHealth("down", _why_nothing_is_known(nodes), found)
@@ -51,7 +52,7 @@ def records_of(nodes: Sequence[Node]) -> list[MemberRecord]:
     """Returns the members' records, and one without a vote for any other node that responded."""
     best = best_informed(nodes)
     records = {} if best is None else _records_at(best)
-    for node in nodes:
+    for node in without_strangers(nodes):
         if node.responded:
             record = records.get(node.name) or MemberRecord(node.name, is_voter=False)
             records[node.name] = _with_own_words(record, node)
@@ -125,19 +126,21 @@ def _why_nothing_is_known(nodes: Sequence[Node]) -> str:
 
 def best_informed(nodes: Sequence[Node]) -> Node | None:
     """Returns a node with the highest term, preferably its leader, or None if no node responded."""
-    reachable = (node for node in nodes if node.responded)
+    reachable = (node for node in without_strangers(nodes) if node.responded)
     return max(
         reachable, key=lambda node: (int(node.status["term"]), node.status["role"] == "leader"), default=None
     )
 
 
 def _survey_problems(nodes: Sequence[Node]) -> Iterator[str]:
-    clusters = {node.status["cluster_id"] for node in nodes if node.status.get("cluster_id")}
+    clusters = {node.cluster for node in nodes if node.cluster}
     if len(clusters) > 1:
         yield f"the nodes belong to {len(clusters)} different clusters: {', '.join(sorted(clusters))}"
     for node in nodes:
         if not node.responded:
             yield f"{node.name or node.url} can't be reached: {node.error}"
+        elif node.is_stranger:
+            yield f"{node.name} at {node.url} belongs to another cluster, {node.cluster}"
         elif "members" not in node.status:
             behind = (peer for peer in node.status["peers"] if (peer["lag"] or 0) > LAG_ENTRIES_MAX)
             yield from (f"{peer['name']} is {peer['lag']} entries behind its leader" for peer in behind)
@@ -153,7 +156,7 @@ def document(health: ClusterHealth, nodes: Sequence[Node]) -> dict[str, Any]:
     voters = {record.name for record in records_of(nodes) if record.is_voter}
     return {
         **asdict(health),
-        "ready": len({node.name for node in nodes if node.serves and node.name in voters}),
+        "ready": len({node.name for node in without_strangers(nodes) if node.serves and node.name in voters}),
         "nodes": [
             {
                 "name": node.name,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -34,6 +35,12 @@ class Node:
     access_denied: bool = False  # `error` is a rejection of our token, so the node is in fact up
     readings: Readings | None = None  # its metrics, if they were requested
     earlier: Readings | None = None  # its metrics from a survey a few seconds before, if there was one
+    is_stranger: bool = False  # It belongs to another cluster than the one that the survey is about.
+
+    @property
+    def cluster(self) -> str:
+        """Its cluster's id, or "" if it has none yet or did not respond."""
+        return str(self.status.get("cluster_id", ""))
 
     @property
     def responded(self) -> bool:
@@ -62,9 +69,26 @@ async def survey(
         return await query_node(client, Node(url, name), timeout_s=timeout_s, ready=ready, metrics=metrics)
 
     nodes = list(await asyncio.gather(*(query(url) for url in client.endpoints)))
-    missing = unqueried(nodes)
+    cluster = asked_cluster(nodes)
+    missing = unqueried(without_strangers(with_strangers_marked(nodes, cluster)))
     nodes += await asyncio.gather(*(query(url, name) for name, url in missing.items()))
-    return in_order(nodes)
+    return in_order(with_strangers_marked(nodes, cluster or asked_cluster(nodes)))
+
+
+def asked_cluster(endpoints: Sequence[Node]) -> str:
+    """Returns the cluster of most endpoints, or of the first among equals. Terms can't decide this, because
+    those of two clusters have nothing to do with each other."""
+    counts = Counter(node.cluster for node in endpoints if node.cluster)
+    return max(counts, key=counts.__getitem__, default="")
+
+
+def with_strangers_marked(nodes: Sequence[Node], cluster: str) -> list[Node]:
+    return [replace(node, is_stranger=node.cluster not in ("", cluster)) for node in nodes]
+
+
+def without_strangers(nodes: Sequence[Node]) -> list[Node]:
+    """A name means something only within one cluster, so whatever compares nodes by name begins here."""
+    return [node for node in nodes if not node.is_stranger]
 
 
 def unqueried(nodes: Sequence[Node]) -> dict[str, str]:
@@ -82,11 +106,12 @@ def unqueried(nodes: Sequence[Node]) -> dict[str, str]:
 
 def in_order(nodes: Sequence[Node]) -> list[Node]:
     """Deduplicates and sorts by name. An unresponsive node gets the name that a peer has for its URL."""
-    names = {peer["client_url"]: peer["name"] for node in nodes for peer in node.status.get("peers", ())}
+    peers = (peer for node in without_strangers(nodes) for peer in node.status.get("peers", ()))
+    names = {peer["client_url"]: peer["name"] for peer in peers}
     by_name: dict[str, Node] = {}
     for node in nodes:
         node = replace(node, name=node.name or names.get(node.url, ""))
-        key = node.name or node.url
+        key = f"{node.name} of {node.cluster}" if node.is_stranger else node.name or node.url
         if key not in by_name or (node.responded and not by_name[key].responded):
             by_name[key] = node
     return sorted(by_name.values(), key=lambda node: (node.name == "", node.name, node.url))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import shutil
 import sys
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import click
@@ -17,8 +17,9 @@ import click
 from cluster.commands.connection import connection_options
 from cluster.commands.diagnosis.health import report_health, survey_cluster
 from cluster.commands.output import output_option, print_json, print_table, size
-from cluster.diagnosis.health import assess_health
-from cluster.diagnosis.survey import Node
+from cluster.diagnosis.health import assess_health, records_of
+from cluster.diagnosis.survey import Node, without_strangers
+from raftkv.model import LEADER_PRIORITY
 
 _FIELDS = ("name", "role", "leader", "term", "commit_index", "applied_index", "revision", "keys", "bytes")
 _COLUMNS = ("endpoint", "name", "role", "leader", "term", "commit", "applied", "revision", "keys", "bytes")
@@ -48,7 +49,8 @@ To look further:
 def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     """Show each node's role, term, revision and progress. One node's address is enough.
 
-    The state of the cluster, its problems, its alarms, the nodes' builds and their round trips go to stderr.
+    The state of the cluster, its problems and alarms, and the nodes' zones, priorities, builds and round
+    trips go to stderr.
     """
     nodes = survey_cluster(endpoints, timeout_s)
     if output == "json":
@@ -60,6 +62,9 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
         _print_nodes(_COLUMNS, [_row(node) for node in nodes])
     health = assess_health(nodes)
     report_health(health)
+    nodes = without_strangers(nodes)
+    for line in _placement(nodes):
+        click.echo(line, err=True)
     if builds := _builds(nodes):
         click.echo(f"build: {builds}", err=True)
     if round_trips := _round_trips(nodes):
@@ -92,6 +97,16 @@ def _print_nodes(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> No
     for table in tables:
         print_table(table, zip(*(cells[column] for column in table), strict=True))
         click.echo()
+
+
+def _placement(nodes: Sequence[Node]) -> Iterator[str]:
+    """Yields a line for the zones and one for the priorities, if any are set."""
+    records = records_of(nodes)
+    if any(each.zone for each in records):
+        yield "zone: " + ", ".join(f"{each.name} {each.zone or '-'}" for each in records)
+    known = [each for each in records if each.leader_priority is not None]
+    if any(each.leader_priority != LEADER_PRIORITY for each in known):
+        yield "leader priority: " + ", ".join(f"{each.name} {each.leader_priority}" for each in known)
 
 
 def _round_trips(nodes: Sequence[Node]) -> str:

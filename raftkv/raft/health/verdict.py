@@ -107,7 +107,13 @@ def _mismatch(flag: str, names: Mapping[str, list[str]]) -> str:
 def _broken_links(
     members: Sequence[MemberRecord], addresses: Mapping[str, str], known_down: Collection[str]
 ) -> Iterator[str]:
-    """Blames a member if nobody reaches it, and otherwise the links that fail."""
+    """Blames a member if nobody reaches it, and otherwise the links that fail. A split has one cause, so
+    the links between its groups are not listed. A lone member's are, since its address may be wrong."""
+    groups = _groups(members)
+    if len(groups) > 1:
+        listed = " and ".join(f"({', '.join(each.name for each in group)})" for group in groups)
+        yield f"the members are split into {len(groups)} groups that can't reach each other: {listed}"
+    group_of = {each.name: number for number, group in enumerate(groups) if len(group) > 1 for each in group}
     for target in members:
         if target.name in known_down:
             continue
@@ -116,9 +122,27 @@ def _broken_links(
         is_alive = target.responds or target.has_reported or len(failing) < len(others)
         if failing and is_alive:
             address = addresses.get(target.name, "")
+            if (own := group_of.get(target.name)) is not None:
+                failing = [name for name in failing if group_of.get(name, own) == own]
             yield from (f"{name} can't reach {target.name} at its raft address {address}" for name in failing)
         elif not target.responds:
             yield target.why_undependable
+
+
+def _groups(members: Sequence[MemberRecord]) -> list[list[MemberRecord]]:
+    """Groups the members that have reported, so that no link between two groups works in either direction."""
+    if any(member.responds and not member.has_reported for member in members):
+        return []  # It may be linked to all.
+    groups: list[list[MemberRecord]] = []
+    for member in (each for each in members if each.has_reported):
+        joined = [group for group in groups if not all(_are_apart(member, other) for other in group)]
+        groups = [group for group in groups if group not in joined]
+        groups.append([*(other for group in joined for other in group), member])
+    return groups
+
+
+def _are_apart(one: MemberRecord, other: MemberRecord) -> bool:
+    return other.name in (one.unreached or ()) and one.name in (other.unreached or ())
 
 
 def _problems_of(member: MemberRecord) -> Iterator[str]:
