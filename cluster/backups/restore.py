@@ -39,6 +39,7 @@ from raftkv.backup.restore.recovery import Recovered, Target, recover
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, ConfigError, Fatal, StoreUnavailable
 from raftkv.model import Member
+from raftkv.node.copies import Original
 from raftkv.node.restore import (
     Restored,
     Revisions,
@@ -83,6 +84,7 @@ class NewCluster:
     keys: DiskKeys = NOT_ENCRYPTED  # for both stores, and for the directories
     revisions: Revisions = "auto"
     is_drill: bool = False  # A drill records what it finds in the source, which a real restore only reads.
+    is_copy: bool = False  # The old cluster goes on; see `raftkv/node/copies.py`.
 
 
 def restore_from(
@@ -155,13 +157,15 @@ class _Restore:
     ) -> Recovered:
         """Reads the state that all members must start from. The first machine to store a plan chooses it."""
         membership = membership_of(cluster, self.new.members)
-        plan = restore_plan.read_plan(records, membership, self.target)
+        plan = restore_plan.read_plan(records, membership, self.target, is_copy=self.new.is_copy)
         if plan is None:
             _refuse_used_id(source, cluster)
             with suppress(StoreUnavailable):  # The new store need not exist yet.
                 _refuse_used_id(BackupStore(new_store), cluster)
             recovered = _read(source, self.target, self.bar)
-            plan = restore_plan.make_plan(records, membership, self.target, recovered)
+            plan = restore_plan.make_plan(
+                records, membership, self.target, recovered, is_copy=self.new.is_copy
+            )
             if plan.target == recovered.target:  # Otherwise another machine has stored its plan meanwhile.
                 return recovered
         self.bar.report("another machine is also restoring this cluster: reading the state that it found")
@@ -202,6 +206,7 @@ class _Restore:
             new.directories,
             new.members,
             cluster=cluster,
+            copy_of=Original(recovered.cluster, recovered.source_members) if new.is_copy else None,
             disk_keys=new.keys,
             claim=claim,
             progress=self.bar.show,

@@ -3,6 +3,7 @@
 A survey does the requests, and pure functions judge its result, so that tests need no running nodes.
 
     survey.py           queries every node
+    old_members.py      asks a cluster whether it is really lost, before `cluster recover` replaces it
     readings.py         rates and quantiles from a node's metrics
     health.py           the nodes' verdict on the cluster, with what only a survey knows
     activity.py         the samples of `raftkv top`

@@ -12,6 +12,7 @@ its result to the loop as a callback. No code here needs a lock.
     data_directory.py      opens its disk; `startup.py` reconciles the journal and the snapshot
     rollback_detection.py  notices that a member runs on an older copy of its disk
     succession.py          stops a member whose cluster was replaced by a recovered or restored one
+    copies.py              keeps a copy of a cluster off its original's addresses
     staleness.py           how old this member's data may be
     threads.py             executor threads for blocking work
     snapshots.py           the operations on snapshots that the API offers

@@ -36,7 +36,17 @@ from raftkv.peers.transport import Callbacks, Limits, Transport
 from raftkv.peers.tunnel import Accept, Tunnel
 from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
-from raftkv.raft.messages import AppendEntries, Commit, Forward, Marks, Message, Removed
+from raftkv.raft.messages import (
+    AppendEntries,
+    Commit,
+    Forward,
+    Marks,
+    Message,
+    PreVote,
+    PreVoteReply,
+    Removed,
+    RequestVote,
+)
 from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.node")
@@ -45,6 +55,8 @@ log = logging.getLogger("raftkv.node")
 RELAY_S_MAX = 5.0  # the default timeout of a request
 HOLD_S: Final = 0.002  # how long a `Commit` may wait for an append to carry it
 FORWARDING_S: Final = 1.0  # how long after a forwarded write its follower is expected to send more
+
+_ELECTION: Final = frozenset((PreVote, PreVoteReply, RequestVote))
 
 # The errors with which a node without data stops, by the code of the refusal.
 EMPTY_DISK_REFUSED: dict[str, type[IdentityRefused]] = {"empty_disk": DiskLost, "unknown_name": NotAMember}
@@ -238,7 +250,7 @@ class Links:
         elif type(message) is Removed:
             if peer.name == engine.core.leader:  # Only a leader speaks for a majority.
                 self._on_removed(_exclusion_error(self._name, message.membership, "unknown_name"))
-        else:
+        elif type(message) not in _ELECTION or not self.succession.abstains:
             engine.receive(peer.name, peer.instance, message)
 
     def _on_part(self, peer: Hello) -> None:
@@ -254,8 +266,16 @@ class Links:
     def _on_refused(self, peer: str, refused: Refused) -> None:
         if self._running is not None:
             core = self._running.engine.core
-            self.succession.on_dialed(core.membership, peer, refused.peer, has_leader=core.leader is not None)
-        if not self.succession.is_replaced:  # That error is on its way, and explains more.
+            self.succession.on_dialed(
+                core.membership,
+                peer,
+                refused.peer,
+                has_leader=core.leader is not None,
+                reached=(self._name, *self.known.reached),
+            )
+        if self.succession.abstains:  # Its verdict will explain more than the refusal.
+            self.known.refused(peer, refused)
+        elif not self.succession.is_replaced:
             self._refusals.on_refused(peer, refused)
 
     def _on_rejected(self, peer: Hello) -> None:

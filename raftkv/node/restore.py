@@ -6,7 +6,7 @@
                                                            identity.json
 
 The cluster id and every member's instance id are new, so a returning member of the old cluster is rejected,
-and stops (`succession.py`).
+and stops (`succession.py`), unless the new cluster is a copy (`copies.py`).
 The members are already formed: their directories look like those of a cluster that has compacted its log at
 the snapshot's index. Instance ids derive from the cluster id and the member's name, so each machine can write
 its own directory. `backup/restore/restore_plan.py` coordinates such restores.
@@ -51,6 +51,7 @@ from raftkv.levels import (
 )
 from raftkv.model import ETCD_CLUSTER, Member, Membership, Predecessor
 from raftkv.node import startup
+from raftkv.node.copies import Original, mark_as_copy
 from raftkv.peers.identity import UNFINISHED, adopt, begin_restore, draw_id, end_restore
 from raftkv.raft.messages import NO_OP
 from raftkv.snapshot.codec import Manifest
@@ -77,6 +78,7 @@ def restore(
     *,
     cluster: str = "",
     abandons: bool = False,
+    copy_of: Original | None = None,
     disk_keys: DiskKeys = NOT_ENCRYPTED,
     claim: Callable[[str, str], None] = lambda name, claimant: None,
     progress: Progress = lambda *_: None,
@@ -84,14 +86,14 @@ def restore(
     """Creates `directories`, which maps the names of some or all members to paths.
 
     `cluster` is the new cluster id, 32 hex digits, and is generated if empty. With `abandons`, the operator
-    has declared the old cluster lost. `claim(name, claimant)` is called for each directory after all are
-    complete and before any can be started.
+    has declared the old cluster lost, and with `copy_of`, that it goes on. `claim(name, claimant)` is called
+    for each directory after all are complete and before any can be started.
 
     Raises BadRequest if a directory is not empty, Fatal on a disk error, and whatever `claim` raises.
     """
     membership = membership_of(cluster or draw_id(), members, level_of(recovered.machine))
     # Members of earlier releases could not act on it, and a file of etcd's format names no cluster.
-    if recovered.source_level >= WITH_PREDECESSORS and recovered.cluster != ETCD_CLUSTER:
+    if copy_of is None and recovered.source_level >= WITH_PREDECESSORS and recovered.cluster != ETCD_CLUSTER:
         earlier = () if recovered.snapshot is None else recovered.snapshot.membership.predecessors
         predecessors = (Predecessor(recovered.cluster, abandons), *earlier)
         level = max(membership.level, WITH_PREDECESSORS)
@@ -108,6 +110,8 @@ def restore(
         for name, directory in directories.items():
             _write_journal(directory / "journal", manifest, disk_keys)
             adopt(directory, name, membership)
+            if copy_of is not None:
+                mark_as_copy(directory, copy_of)
         for name, claimant in claimants.items():
             claim(name, claimant)
         for directory in directories.values():

@@ -96,6 +96,7 @@ def _final_state(
         time_ms=0,
         target=Target(),
         source_level=membership.level,
+        source_members=membership.members,
     )
     store_url = "" if membership.store is None else membership.store.url
     return Salvaged(

@@ -3,15 +3,20 @@
 A recovered or restored cluster has a new id, and its membership names its *predecessors*. If machines of a
 predecessor come back, they may still be a majority of their own, and would serve data that was given up.
 
-A restored cluster may also be a mere copy, for a drill or for staging, and must never stop the original. So
+A cluster that is known to be a copy names no predecessor (`copies.py`). But a restored cluster may be a copy
+that nobody has declared, for a drill or for staging, and that must not stop the original either. So
 only one thing counts as evidence: this node dials one of its own members, and the new cluster responds at
 that address. A call from the new cluster proves nothing, since a copy may have the original's configuration.
 
     the new cluster was made by   this node                              verdict
-    `cluster recover`                                                    replaced: the operator has said so
-    a restore                     has had no leader since it started     replaced
+    `cluster recover`                                                    replaced: the command found no leader
+    a restore                     has just started                       none yet
+    a restore                     has listened for a leader in vain      replaced
     a restore                     has a leader                           a copy, at the wrong address
     a restore                     has lost its leader                    none yet
+
+While it listens, a node takes no part in elections. Otherwise old machines that return together would elect a
+leader, and take that for proof that they are the original.
 
 The verdict is kept in the data directory. Otherwise a replaced node would serve whenever its successor
 restarts, and an original would take the copy for its successor at its own next start.
@@ -21,7 +26,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -31,6 +37,7 @@ from raftkv.errors import ClusterReplaced, Fatal
 from raftkv.model import Membership, Predecessor
 from raftkv.node.threads import Executors
 from raftkv.peers.admission import Hello
+from raftkv.raft.core.quorum import majority
 from raftkv.system.clock import now_s
 from raftkv.system.sync import replace_file
 
@@ -38,6 +45,8 @@ log = logging.getLogger("raftkv.node")
 
 FILE: Final = "successor.json"
 CALL_REMEMBERED_S: Final = 10.0  # A member that runs dials again every second.
+LISTEN_S: Final = 8.0  # A leader needs this long to dial a new process, if its name server is slow.
+COPIES_MAX: Final = 16  # more than can be at the members' addresses at once
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -46,6 +55,16 @@ class Verdict(msgspec.Struct, frozen=True):
     cluster: str
     address: str
     is_replaced: bool
+    earlier_copies: tuple[str, ...] = ()  # the other clusters that it has found to be copies
+
+
+@dataclass(slots=True)
+class _Doubt:
+    """A node that has had no leader keeps meeting a restored cluster."""
+
+    since: float  # From then on, it would have heard a leader.
+    renewed_at: float
+    accounted_for: set[str]  # the members that it has reached, or at whose addresses the new cluster runs
 
 
 class Succession:
@@ -61,6 +80,7 @@ class Succession:
         self.has_had_leader = False
         self._directory = directory
         self._verdict = verdict
+        self._doubt: _Doubt | None = None
         self._executors = executors
         self._on_fatal = on_fatal
         self._predecessor_call = ""
@@ -70,17 +90,42 @@ class Succession:
     def is_replaced(self) -> bool:
         return self._verdict is not None and self._verdict.is_replaced
 
-    def on_dialed(self, own: Membership, name: str, found: Hello, *, has_leader: bool) -> None:
-        """Call this if the node that responds at the address of the member `name` rejects this one."""
+    @property
+    def abstains(self) -> bool:
+        """Whether this node must stay out of elections, because its cluster may have been replaced."""
+        return self._doubt is not None and now_s() - self._doubt.renewed_at < CALL_REMEMBERED_S
+
+    def on_dialed(
+        self, own: Membership, name: str, found: Hello, *, has_leader: bool, reached: Iterable[str] = ()
+    ) -> None:
+        """Call this whenever the node that responds at the address of the member `name` rejects this one.
+        `reached` are the members that this node is connected to, and itself."""
         predecessor, member = _predecessor(found.membership, own.cluster), own.member(name)
         # A member without a recorded disk has never run, so nobody can have taken its place.
         if predecessor is None or member is None or not own.instance(name):
             return
-        if self.is_replaced or (self._verdict is not None and self._verdict.cluster == found.cluster):
+        copies = () if self._verdict is None else (self._verdict.cluster, *self._verdict.earlier_copies)
+        if self.is_replaced or found.cluster in copies:
             return
-        is_replaced = predecessor.abandoned or not (has_leader or self.has_had_leader)
+        is_new = not (has_leader or self.has_had_leader)
+        is_replaced = predecessor.abandoned or (is_new and self._rules_out_leader(own, {name, *reached}))
         if is_replaced or has_leader:
-            self._record(Verdict(found.cluster, member.peer, is_replaced))
+            self._record(Verdict(found.cluster, member.peer, is_replaced, copies[:COPIES_MAX]))
+        if not is_new:
+            self._doubt = None
+
+    def _rules_out_leader(self, own: Membership, accounted_for: set[str]) -> bool:
+        """Whether a leader would have been heard by now. One may yet exist while the voters that this node
+        knows nothing of are a majority."""
+        now, doubt = now_s(), self._doubt
+        if doubt is None or not self.abstains:
+            doubt = self._doubt = _Doubt(now, now, set())
+        doubt.renewed_at = now
+        unknown = set(own.voters) - doubt.accounted_for
+        if len(unknown) >= majority(len(own.voters)):
+            doubt.since = now
+        doubt.accounted_for |= accounted_for
+        return now - doubt.since >= LISTEN_S
 
     def _record(self, verdict: Verdict) -> None:
         def saved(result: object) -> None:

@@ -37,6 +37,7 @@ from raftkv.etcd.api import etcd_api
 from raftkv.http.app import ApiServer
 from raftkv.http.listeners import connections_within
 from raftkv.net.tls.credentials import Security
+from raftkv.node.copies import refuse_originals_address
 from raftkv.node.raft_node import RaftNode
 from raftkv.raft.health.fitness import Condition
 from raftkv.server.capacity_check import CapacityCheck
@@ -88,6 +89,7 @@ class NodeServer:
         on_fatal: Callable[[Fatal], None] = lambda error: None,
     ) -> None:
         """Reads the certificates and keys. Raises ConfigError."""
+        refuse_originals_address(config.data_dir, config.member, (config.api, config.raft, *config.extra_api))
         self.config = config
         self.security = security_of(config)
         self._issuers = issuers_of(config)

@@ -22,6 +22,7 @@ from raftkv.model import Member
 from raftkv.net.addresses import Address, both_families, parse_address
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Security
+from raftkv.node.copies import refuse_originals_address
 from raftkv.peers.identity import refuse_foreign_directory
 from raftkv.server.client_url import TIMEOUT_S, Failure, ProbeFailed, connect, describe, probe
 from raftkv.server.wiring import issuers_of, security_of
@@ -46,6 +47,7 @@ def check(config: Config, *, storage: bool = False) -> Findings:
     security = security_of(config)
     with suppress(OSError):  # `_data_directory_errors` reports that
         refuse_foreign_directory(config.data_dir)
+    refuse_originals_address(config.data_dir, config.member, (config.api, config.raft, *config.extra_api))
     findings = Findings(list(_certificate_errors(security)), list(config.warnings))
     if storage or tries_this_machine(config):
         findings.errors += _data_directory_errors(config)

@@ -37,6 +37,13 @@ from raftkv.node.restore import Revisions
 
 CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
 
+copy_option = click.option(
+    "--copy",
+    is_flag=True,
+    help="The old cluster goes on, as in a rehearsal or for staging. A copy stops no member and attracts no "
+    "client, and it doesn't start at a member's address.",
+)
+
 
 def _use_config(ctx: click.Context, option: click.Parameter, path: Path | None) -> None:
     """Makes a node's settings the defaults of the other options, and exports those for its store."""
@@ -113,6 +120,7 @@ store can't be reached, 1 this state can't be restored, or anything else."""
     help="The new cluster's store. It gets the values in the store, and the records of a restore with "
     "--only if --from is read-only or full. [default: that of --from; for `raftkv up`, DATA_DIR/store]",
 )
+@copy_option
 @skip_lost_option
 @short_revisions_option
 @click.option(
@@ -131,6 +139,7 @@ def restore(
     only: str | None,
     new_cluster_id: str,
     snapshots: str | None,
+    copy: bool,
     skip_lost: bool,
     short_revisions: bool,
     long_revisions: bool,
@@ -167,6 +176,7 @@ def restore(
             shared_id=new_cluster_id or None,
             keys=disk_keys(),
             revisions=revisions,
+            is_copy=copy,
         )
         recovered, _ = restore_from(url, target, new, click.echo)
         return recovered.machine

@@ -3,10 +3,14 @@
 It takes the most up-to-date of the surviving logs, and restores that state like a backup. This is unsafe
 because the survivors are no majority: they may lack committed entries, and they can't tell whether their last
 entries were committed.
+
+The new cluster stops the old one, so the claim that the majority is lost is checked first. If the old cluster
+still serves, the result is only a copy (`raftkv/node/copies.py`).
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -16,7 +20,7 @@ from cluster.backups.progress import ProgressBar
 from cluster.backups.restore import open_store
 from cluster.backups.survivors import count_survivors
 from cluster.backups.values import Destination, copy_to_cluster, has_values
-from cluster.commands.backups.restore import print_serve_commands
+from cluster.commands.backups.restore import copy_option, print_serve_commands
 from cluster.commands.backups.store_options import (
     backup_key_option,
     disk_keys,
@@ -25,9 +29,12 @@ from cluster.commands.backups.store_options import (
     short_revisions_option,
     skip_lost_option,
 )
+from cluster.commands.connection import client_settings, security_options
 from cluster.commands.members.member_option import member_option
+from cluster.diagnosis.old_members import Answers, ask_old_members
 from raftkv.errors import BadRequest
 from raftkv.model import Member
+from raftkv.node.copies import Original, addresses_of
 from raftkv.node.restore import choose_revisions, refuse_unless_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
 from raftkv.peers.identity import draw_id
@@ -47,13 +54,17 @@ Example, after two of three machines are lost. On the third, with its node stopp
     --member n1=10.0.0.1:8401,http://10.0.0.1:8400
   raftkv serve --name n1 --data-dir /var/lib/raftkv-new …
 Then add two new machines, and start their nodes with --join:
-  raftkv member add n2 --peer 10.0.0.4:8401 --client-url http://10.0.0.4:8400 --auto-promote"""
+  raftkv member add n2 --peer 10.0.0.4:8401 --client-url http://10.0.0.4:8400 --auto-promote
+A rehearsal, on a stopped learner's machine and on other ports:
+  raftkv cluster recover --copy --from /var/lib/raftkv --data-dir /var/lib/raftkv-drill \\
+    --member n4=127.0.0.1:8501,http://127.0.0.1:8500"""
 )
 @click.option(
     "--unsafe",
     is_flag=True,
     help="Confirm that a majority is permanently lost, and that the newest writes may be lost too.",
 )
+@copy_option
 @click.option(
     "--from",
     "sources",
@@ -85,8 +96,10 @@ Then add two new machines, and start their nodes with --join:
 @short_revisions_option
 @backup_key_option
 @encrypt_option
+@security_options
 def recover(
     unsafe: bool,
+    copy: bool,
     sources: tuple[Path, ...],
     data_dir: Path,
     members: tuple[Member, ...],
@@ -97,28 +110,42 @@ def recover(
     """Build a new cluster from the surviving disks after a majority is lost. The old directories are kept.
 
     The new cluster has a new id, so it rejects lost members that come back. They stop once they find it at
-    the address of one of their members.
+    the address of one of their members, if it has their secret.
+
+    The old members are asked first, at their client URLs. If they still have a leader, the result is a copy.
+    That needs no token, but --cert-file if they require client certificates.
     """
     directories = {member.name: data_dir / member.name for member in members}
     if len(members) == 1:
         directories = {members[0].name: data_dir}
-    if not unsafe:
-        raise click.UsageError(f"{_WARNING}\nIf there is no other way, add --unsafe.")
+    if not (unsafe or copy):
+        raise click.UsageError(
+            f"{_WARNING}\nIf there is no other way, add --unsafe. To rehearse, add --copy."
+        )
     with exit_on_refusal():
         for directory in directories.values():
             refuse_unless_empty(directory)
         keys = disk_keys()
         best = _choose_disk([read_salvaged(source, keys) for source in sources])
         machine = best.recovered.machine
+        old = Original(best.recovered.cluster, best.recovered.source_members)
+        copy = copy or _still_serves(old)
         values = Destination(snapshots, skip_lost)
         cluster = draw_id()
         if has_values(machine):
             _copy_values(best, cluster, values, keys.keys)
         choose_revisions(best.recovered, click.echo, "short" if short_revisions else "auto")
         restored = restore(
-            best.recovered, directories, members, cluster=cluster, abandons=True, disk_keys=keys
+            best.recovered,
+            directories,
+            members,
+            cluster=cluster,
+            abandons=True,
+            copy_of=old if copy else None,
+            disk_keys=keys,
         )
-    click.echo(_WARNING)
+    if not copy:
+        click.echo(_WARNING)
     survivors = count_survivors(machine, click.echo)
     click.echo(
         f"taken: {best.directory}, index {best.last.log_index} of term {best.last.term}, "
@@ -127,7 +154,51 @@ def recover(
     )
     click.echo(f"made: cluster {restored.membership.cluster} of {', '.join(directories)}")
     print_serve_commands(directories, machine, values)
-    click.echo("Keep the old data directories until you have checked the new cluster.")
+    if copy:
+        _explain_copy(old, members)
+    else:
+        click.echo("Start it with the old secret, or it can't stop old members that come back.")
+        click.echo("Keep the old data directories until you have checked the new cluster.")
+
+
+def _still_serves(old: Original) -> bool:
+    """Asks the old members, and prints what follows from their answers."""
+    answers = _ask(old)
+    if answers.serving:
+        click.echo(
+            f"raftkv: warning: the majority is not lost: {', '.join(answers.serving)} still have a leader. "
+            "So this makes only a copy. To replace that cluster, stop its nodes and recover again",
+            err=True,
+        )
+        return True
+    for name, failure in answers.failures.items():
+        click.echo(f"asked {name}: {failure}", err=True)
+    click.echo(
+        "raftkv: warning: no old member was found to serve, so the new cluster will stop those that reach "
+        "it. If this is a rehearsal, don't start it: recover again with --copy",
+        err=True,
+    )
+    return False
+
+
+def _ask(old: Original) -> Answers:
+    try:
+        tls = client_settings().get("tls")
+    except click.UsageError as error:  # A context's files may have been lost with the cluster.
+        click.echo(f"raftkv: warning: asking without a client certificate: {error.message}", err=True)
+        tls = None
+    return asyncio.run(ask_old_members(old, tls))
+
+
+def _explain_copy(old: Original, members: Sequence[Member]) -> None:
+    click.echo(f"It is a copy of cluster {old.cluster}, and stops none of its members.")
+    for member in members:
+        if old.occupant(addresses_of(member)) is not None:
+            click.echo(
+                f"raftkv: warning: {member.name} has an address that the original's clients or members use, "
+                "so it won't start there. Start it with other ports in --api, --raft and --member",
+                err=True,
+            )
 
 
 def _copy_values(disk: Salvaged, cluster: str, values: Destination, keys: Sequence[bytes]) -> None:

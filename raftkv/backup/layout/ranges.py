@@ -139,12 +139,12 @@ class Range:
         _, payload = self.entries[index - self.head.first]
         return payload
 
-    def levels(self) -> Iterator[int]:
-        """Yields the protocol level of each readable membership among the entries."""
+    def memberships(self) -> Iterator[Membership]:
+        """Yields each readable membership among the entries."""
         for _, payload in self.entries:
             if payload[:1] == MEMBERSHIP:
                 with suppress(msgspec.MsgspecError, UnicodeDecodeError):
-                    yield msgspec.json.decode(payload[1:], type=Membership).level
+                    yield msgspec.json.decode(payload[1:], type=Membership)
 
     def times(self) -> Iterator[TimeBounds]:
         """Yields, for each entry, bounds on the wall time in ms at which its leader received it."""

@@ -28,6 +28,7 @@ from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
 from raftkv.kv.machine import Machine
 from raftkv.kv.tokens import TokenTable
 from raftkv.levels import FIRST_LEVEL
+from raftkv.model import Member
 from raftkv.snapshot.codec import Manifest, time_of
 
 LATEST: Final = "latest"
@@ -64,6 +65,7 @@ class Recovered:
     # state.
     source_level: int = FIRST_LEVEL
     source_revision: int = 0
+    source_members: tuple[Member, ...] = ()  # its latest members, if they are known
     damage: tuple[str, ...] = ()  # what is wrong with each snapshot that was passed over
 
 
@@ -179,10 +181,12 @@ class History(Timeline):
         revoked = machine.tokens.replace(tokens)
         if revoked:
             self._report(f"tokens: {revoked} that were revoked since stay revoked")
+        last = self.last_membership()
         return replace(
             recovered,
             target=replace(recovered.target, tokens_index=tokens_index),
-            source_level=self.last_level(),
+            source_level=FIRST_LEVEL if last is None else last.level,
+            source_members=() if last is None else last.members,
             source_revision=self.last_revision,
             damage=tuple(self.damage),
         )

@@ -31,7 +31,7 @@ T = TypeVar("T")
 _REFUSALS: Final = ("full", "no_caps", "refused", "io")  # A read-only file system gives "io".
 
 
-class RestorePlan(msgspec.Struct, frozen=True):
+class RestorePlan(msgspec.Struct, frozen=True, omit_defaults=True):
     """`asked` is the requested target. `target` is the exact state that it resolved to, and never changes its
     meaning. `state_hash` is that state's hash in hex, or "" if unknown.
     """
@@ -40,6 +40,7 @@ class RestorePlan(msgspec.Struct, frozen=True):
     asked: Target
     target: Target
     state_hash: str
+    is_copy: bool = False
 
 
 class Claim(msgspec.Struct, frozen=True):
@@ -100,7 +101,9 @@ class Records:
         return self._fallback
 
 
-def read_plan(records: Records, membership: Membership, target: Target) -> RestorePlan | None:
+def read_plan(
+    records: Records, membership: Membership, target: Target, *, is_copy: bool = False
+) -> RestorePlan | None:
     """Returns the new cluster's plan, or None. Raises BadRequest if it was made for a different request."""
     plans = records.read(f"{membership.cluster}.restore", RestorePlan)
     if not plans:
@@ -110,6 +113,10 @@ def read_plan(records: Records, membership: Membership, target: Target) -> Resto
         raise BadRequest(
             f"two machines have begun to restore cluster {membership.cluster} differently: restore all "
             "members anew, with another --new-cluster-id"
+        )
+    if plan.is_copy != is_copy:
+        raise BadRequest(
+            f"give --copy on every machine that restores cluster {membership.cluster}, or on none"
         )
     for label, planned, requested in (
         ("members", plan.membership, membership),
@@ -123,11 +130,13 @@ def read_plan(records: Records, membership: Membership, target: Target) -> Resto
     return plan
 
 
-def make_plan(records: Records, membership: Membership, target: Target, recovered: Recovered) -> RestorePlan:
+def make_plan(
+    records: Records, membership: Membership, target: Target, recovered: Recovered, *, is_copy: bool = False
+) -> RestorePlan:
     """Stores and returns a plan for `recovered`, or returns the plan that another machine stored first."""
-    plan = RestorePlan(membership, target, recovered.target, recovered.machine.state_hash.hex())
+    plan = RestorePlan(membership, target, recovered.target, recovered.machine.state_hash.hex(), is_copy)
     records.create(f"{membership.cluster}.restore", plan)
-    return read_plan(records, membership, target) or plan
+    return read_plan(records, membership, target, is_copy=is_copy) or plan
 
 
 def check_matches_plan(plan: RestorePlan, recovered: Recovered) -> None:

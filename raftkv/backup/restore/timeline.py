@@ -1,6 +1,6 @@
 """Which moments of a cluster's past a store has, and which log index belongs to a time.
 
-Most answers come from the catalogue and the heads of the ranges. `index_at` and `last_level` also read
+Most answers come from the catalogue and the heads of the ranges. `index_at` and `last_membership` also read
 entries. No snapshot is loaded and no entry is applied, so a moment that is offered here can still turn out to
 be damaged. `recovery.py` restores it.
 
@@ -34,8 +34,7 @@ from raftkv.backup.restore.moments import (
     without,
 )
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
-from raftkv.levels import FIRST_LEVEL
-from raftkv.model import FOUNDED_INDEX
+from raftkv.model import FOUNDED_INDEX, Membership
 from raftkv.snapshot.codec import time_of
 
 
@@ -78,16 +77,16 @@ class Timeline:
         log_expected = bool(self.catalogue.log) or self.catalogue.rebuilt
         return log_expected and (self.newest is None or not self.newest.stated)
 
-    def last_level(self) -> int:
-        """Returns the highest protocol level in the readable part of the store."""
-        level, index = FIRST_LEVEL, FOUNDED_INDEX
+    def last_membership(self) -> Membership | None:
+        """Returns the newest membership in the readable part of the store."""
+        membership, index = None, FOUNDED_INDEX
         for upload in reversed(self.catalogue.snapshots):
             with suppress(SnapshotDamaged, SnapshotMissing):
-                level, index = self.snapshots.manifest(upload.snapshot).membership.level, upload.index
+                membership, index = self.snapshots.manifest(upload.snapshot).membership, upload.index
                 break
         for log_range in self.log.ranges_after(self.catalogue, index, self.newest):
-            level = max([level, *log_range.levels()])
-        return level
+            membership = [membership, *log_range.memberships()][-1]
+        return membership
 
     def is_current(self) -> bool:
         """Whether the store still lists everything that it had when this object was created."""

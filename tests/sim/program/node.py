@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from cluster.backups import restore as restoring
+from cluster.diagnosis.old_members import Answers
 from raftkv.budget import Budget
 from raftkv.config.load import Config
 from raftkv.encryption import DiskKeys
@@ -330,6 +331,8 @@ def observed(world: World) -> Iterator[None]:
         mock.patch("raftkv.node.raft_node.LoopPorts", partial(ObservedPorts, world)),
         mock.patch.object(wiring, "open_bucket", lambda *_: world.store),
         mock.patch.object(restoring, "open_bucket", lambda *_: world.store),
+        # A command runs in an instant, so it can't use the simulated network, and must not use the real one.
+        mock.patch("cluster.commands.members.recover._ask", lambda _: Answers()),
         mock.patch.object(server, "print_line", lambda *_: None),
         mock.patch.object(startup.open_state, "__defaults__", (open_wal,)),
         mock.patch.object(

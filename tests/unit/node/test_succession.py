@@ -22,6 +22,20 @@ def hello(cluster, *predecessors):
     return Hello(8, "", cluster, "n1", "1" * 32, "n2", membership=membership, me=MEMBERS[0])
 
 
+@pytest.fixture
+def keep_meeting(monkeypatch):
+    """Lets a node without a leader dial n1's address once a second."""
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(succession, "now_s", lambda: clock.now)
+
+    def meet(node, found, seconds=succession.LISTEN_S + 1, own=OWN, reached=("n2",)):
+        for _ in range(int(seconds)):
+            node.on_dialed(own, "n1", found, has_leader=False, reached=reached)
+            clock.now += 1
+
+    return meet
+
+
 def start(directory):
     """Returns the `Succession` of a new process, and the errors that stop it."""
     fatals = []
@@ -41,7 +55,7 @@ def start(directory):
     [
         (True, False, False, True),
         (True, True, True, True),
-        (False, False, False, True),
+        (False, False, False, False),
         (False, False, True, False),
         (False, True, False, False),
         (False, True, True, False),
@@ -72,24 +86,51 @@ def test_a_replaced_node_stops_even_if_it_cannot_record_that(tmp_path):
     assert len(fatals) == 1
 
 
-def test_an_original_remembers_a_copy_but_still_stops_for_a_successor(tmp_path):
+def test_an_original_remembers_a_copy_but_still_stops_for_a_successor(tmp_path, keep_meeting):
     copy = hello(NEW, Predecessor(OLD, False))
     start(tmp_path)[0].on_dialed(OWN, "n1", copy, has_leader=True)
+    start(tmp_path)[0].on_dialed(OWN, "n3", hello("d" * 32, Predecessor(OLD, False)), has_leader=True)
     restarted, fatals = start(tmp_path)
-    restarted.on_dialed(OWN, "n1", copy, has_leader=False)
+    keep_meeting(restarted, copy)
     assert not fatals
-    restarted.on_dialed(OWN, "n1", hello(OTHER, Predecessor(OLD, False)), has_leader=False)
+    keep_meeting(restarted, hello(OTHER, Predecessor(OLD, False)))
     assert fatals
 
 
-def test_a_node_that_has_lost_its_leader_decides_at_its_next_start(tmp_path):
+def test_a_node_that_has_lost_its_leader_decides_at_its_next_start(tmp_path, keep_meeting):
     restored = hello(NEW, Predecessor(OLD, False))
     node, _ = start(tmp_path)
     node.has_had_leader = True
     node.on_dialed(OWN, "n1", restored, has_leader=False)
     restarted, fatals = start(tmp_path)
-    restarted.on_dialed(OWN, "n1", restored, has_leader=False)
+    keep_meeting(restarted, restored)
     assert fatals
+
+
+def test_a_node_that_has_just_started_listens_for_its_leader_before_it_judges(tmp_path, keep_meeting):
+    (node, fatals), restored = start(tmp_path), hello(NEW, Predecessor(OLD, False))
+    keep_meeting(node, restored, seconds=succession.LISTEN_S)
+    assert node.abstains
+    node.on_dialed(OWN, "n1", restored, has_leader=True)
+    keep_meeting(node, restored)
+    assert (fatals, node.abstains) == ([], False)
+
+
+def test_a_node_that_is_cut_off_from_a_majority_does_not_judge(tmp_path, keep_meeting):
+    (node, fatals), restored = start(tmp_path), hello(NEW, Predecessor(OLD, False))
+    own = replace(OWN, learners=("n1", "n2"))
+    keep_meeting(node, restored, seconds=100, own=own)
+    keep_meeting(node, restored, seconds=2, own=own, reached=("n2", "n3"))
+    assert not fatals
+    keep_meeting(node, restored, own=own, reached=("n2", "n3"))
+    assert fatals
+
+
+def test_a_node_votes_again_once_the_restored_cluster_has_gone(tmp_path, keep_meeting):
+    node, fatals = start(tmp_path)
+    keep_meeting(node, hello(NEW, Predecessor(OLD, False)), seconds=1)
+    keep_meeting(node, hello(OTHER), seconds=succession.CALL_REMEMBERED_S)
+    assert (fatals, node.abstains) == ([], False)
 
 
 @pytest.mark.parametrize(

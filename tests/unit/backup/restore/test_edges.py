@@ -254,7 +254,7 @@ def test_the_protocol_level_is_that_of_the_newest_snapshot(source: Source) -> No
         manifest = publish(source.local, source.machine(index), TERM, level=level)
         source.snapshots.publish(source.local, manifest.id, term=TERM, publisher="n1")
 
-    assert Timeline(source.store, CLUSTER).last_level() == PROTOCOL
+    assert Timeline(source.store, CLUSTER).last_membership().level == PROTOCOL
 
 
 def test_an_entry_without_commands_is_a_state_too(source: Source) -> None:
