@@ -111,7 +111,7 @@ class Administration(Mixin):
 
         Returns the quorum size before and after the change. `dry_run=True` returns it without changing
         anything. Raises OutcomeUnknown if the change may have been applied; check `cluster()` in that case.
-        The same holds for `remove_member` and `promote_member`.
+        The same holds for the other changes of a member.
         """
         member = {"name": name, "peer": peer, "client_url": client_url, "auto_promote": auto_promote}
         return await self._write_once(
@@ -137,6 +137,29 @@ class Administration(Mixin):
         """
         path = f"{_MEMBERS}/{quote(name, safe='')}/promote"
         return await self._write_once(Request("POST", path, _dry_run_query(dry_run)), timeout_s)
+
+    async def demote_member(
+        self, name: str, *, dry_run: bool = False, timeout_s: Duration | None = None
+    ) -> Json:
+        """Makes a voter a learner, which keeps its data and goes on serving. A leader transfers leadership
+        first. Raises NotFound.
+
+        >>> await client.demote_member("n4")
+        """
+        path = f"{_MEMBERS}/{quote(name, safe='')}/demote"
+        return await self._write_once(Request("POST", path, _dry_run_query(dry_run)), timeout_s)
+
+    async def replace_member(
+        self, name: str, *, by: str, dry_run: bool = False, timeout_s: Duration | None = None
+    ) -> Json:
+        """Removes a voter, and then promotes the learner `by`. Nothing changes unless both are safe. Once
+        the voter is removed, the cluster completes the change by itself. Raises NotFound.
+
+        >>> await client.replace_member("n2", by="n4")
+        """
+        path = f"{_MEMBERS}/{quote(name, safe='')}/replace"
+        request = json_request("POST", path, {"by": by}, _dry_run_query(dry_run))
+        return await self._write_once(request, timeout_s)
 
     async def _write_once(self, request: Request, timeout_s: Duration | None) -> Json:
         return (await self._requests.write_once(request, self._requests.deadline(timeout_s))).json()

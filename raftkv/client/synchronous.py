@@ -159,6 +159,8 @@ class SyncClient(Synchronous):
     add_member = writing(Client.add_member)
     remove_member = writing(Client.remove_member)
     promote_member = writing(Client.promote_member)
+    demote_member = writing(Client.demote_member)
+    replace_member = writing(Client.replace_member)
     transfer_leadership = writing(Client.transfer_leadership)
     create_token = writing(Client.create_token)
     tokens = reading(Client.tokens)

@@ -33,7 +33,16 @@ from msgspec import structs
 
 from raftkv.backup.layout.store import BackupStore
 from raftkv.disk.space import DiskSpace
-from raftkv.errors import Draining, Fatal, NotReady, Overloaded, QuorumAtRisk, RaftkvError, TransferFailed
+from raftkv.errors import (
+    CommitTimeout,
+    Draining,
+    Fatal,
+    NotReady,
+    Overloaded,
+    QuorumAtRisk,
+    RaftkvError,
+    TransferFailed,
+)
 from raftkv.journal.kernel_sync import KernelSync
 from raftkv.kv.command import encode
 from raftkv.kv.machine import Machine
@@ -58,7 +67,7 @@ from raftkv.raft.engine import Engine
 from raftkv.raft.engine_setup import EngineSettings
 from raftkv.raft.health.fitness import Condition
 from raftkv.raft.health.records import quorum_of
-from raftkv.raft.membership import Change, MembershipPlan, Remove
+from raftkv.raft.membership import Change, MembershipPlan, Substitute, completed
 from raftkv.raft.messages import Message
 from raftkv.raft.ports import NO_ARCHIVE, Hooks
 from raftkv.raft.requests.forwarding import ForwardedWrites
@@ -570,20 +579,33 @@ class RaftNode:
     def plan_membership(self, change: Change) -> MembershipPlan:
         engine = self._running_engine()
         records_for = engine.fitness.records_for
-        after = engine.changes.plan(change)
+        after = completed(engine.changes.plan(change), change)
         return MembershipPlan(quorum_of(records_for(engine.membership)), quorum_of(records_for(after)))
 
     async def change_membership(self, change: Change, *, deadline: Deadline) -> Membership:
-        """A leader can't remove itself, so it hands over first. The engine then rejects the change as any
-        follower's does, and the caller repeats it at the new leader."""
+        """A leader can't give up its vote, so it hands over first. The engine then rejects the change as
+        any follower's does, and the caller repeats it at the new leader."""
         engine = self._running_engine()
         await self._prove_quorum(engine, change, deadline)  # A refused change must not move leadership.
-        if change == Remove(engine.name) and engine.core.is_leader:
+        if engine.name not in engine.changes.plan(change).voters:
             await self._transfer(engine, to=None)
         applied: asyncio.Future[Sequence[Applied]] = self._loop.create_future()
         after = engine.change_membership(change, callback_for(applied), _time_to_write_s(deadline))
         await applied
-        return after
+        if isinstance(change, Substitute):
+            await self._await_promotion(engine, change, deadline)
+        return completed(after, change)
+
+    async def _await_promotion(self, engine: Engine, change: Substitute, deadline: Deadline) -> None:
+        def votes() -> bool:
+            return change.by in engine.core.committed_membership.voters
+
+        await self._waiting.until(votes, self._loop.time() + seconds_until(deadline))
+        if not votes():
+            raise CommitTimeout(
+                f"{change.name} is removed, but {change.by} does not vote yet. It will as soon as it has "
+                "caught up: see `raftkv member list`"
+            )
 
     async def _prove_quorum(self, engine: Engine, change: Change, deadline: Deadline) -> None:
         """Returns once a majority of the new voters has shown that it stores entries. Raises like

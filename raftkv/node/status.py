@@ -157,6 +157,7 @@ def _own_status(member: Member, leadership: Leadership, client_url_error: str) -
         reachable=True,
         last_contact_ms=0,
         client_url_error=client_url_error,
+        promoting=member.name in leadership.promoting,
     )
 
 
@@ -173,6 +174,7 @@ def _peer_status(member: Member, leadership: Leadership, links: Links) -> PeerSt
         last_contact_ms=None,
         round_trip_ms=None if round_trip_s is None else round(round_trip_s * 1000, 3),
         old_secret=links.transport.uses_old_secret(member.name),
+        promoting=member.name in leadership.promoting,
     )
 
 

@@ -25,10 +25,10 @@ import msgspec
 from msgspec.structs import replace
 
 from raftkv.errors import BadRequest, MemberExists, NoSuchMember, NotCaughtUp, QuorumAtRisk
-from raftkv.levels import WITH_PLACEHOLDERS
+from raftkv.levels import WITH_DEMOTION, WITH_PLACEHOLDERS
 from raftkv.model import Member, Membership, StoreList
 from raftkv.raft.core.quorum import Quorum, majority
-from raftkv.raft.health.records import MemberRecord, accepts_data
+from raftkv.raft.health.records import MemberRecord, accepts_data, are_linked
 from raftkv.raft.messages import MEMBERSHIP
 
 MEMBERS_MAX = 9  # more than five voters only add latency; nine leaves room for learners
@@ -75,8 +75,27 @@ class Promote:
 
 
 @dataclass(frozen=True, slots=True)
+class Demote:
+    """Makes a voter a learner, which keeps its disk. For a learner, it cancels the automatic promotion."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
 class Remove:
     name: str
+
+
+@dataclass(frozen=True, slots=True)
+class Substitute:
+    """Removes a voter, and marks the learner `by` for promotion, so that any leader completes the change.
+
+    The old vote goes first. In the other order, three voters of which one is dead would become four of which
+    three are needed, and a failure of the new one would end all writes.
+    """
+
+    name: str
+    by: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +128,20 @@ class Remember:
     stores: StoreList
 
 
-Change = Add | Reserve | Introduce | Bind | Promote | Remove | Move | Redirect | Raise | Remember
+Change = (
+    Add
+    | Reserve
+    | Introduce
+    | Bind
+    | Promote
+    | Demote
+    | Remove
+    | Substitute
+    | Move
+    | Redirect
+    | Raise
+    | Remember
+)
 
 
 class MembershipPlan(NamedTuple):
@@ -123,7 +155,7 @@ def changed(before: Membership, change: Change, *, term: int, index: int) -> Mem
     """Returns the membership that the entry at `term` and `index` is to hold.
 
     Raises MemberExists, NoSuchMember or BadRequest if the change does not fit this membership, QuorumAtRisk
-    if it removes the only voter, and NotCaughtUp if it promotes a learner whose disk is not known yet.
+    if it takes the only vote, and NotCaughtUp if it promotes a learner whose disk is not known yet.
     """
     match change:
         case Add():
@@ -148,6 +180,10 @@ def changed(before: Membership, change: Change, *, term: int, index: int) -> Mem
             after = _without_learner_status(before, change.name)
         case Remove():
             after = _removed(before, change.name)
+        case Demote():
+            after = _demoted(before, change.name)
+        case Substitute():
+            after = _substituted(before, change)
         case Move():
             after = _moved(before, change.member, *change.others)
         case Redirect():
@@ -160,6 +196,11 @@ def changed(before: Membership, change: Change, *, term: int, index: int) -> Mem
             stores = change.stores
             after = replace(before, store=stores.primary, copies=stores.copies, leaving=stores.leaving)
     return replace(after, term=term, index=index)
+
+
+def completed(after: Membership, change: Change) -> Membership:
+    """Returns the membership at the end of a change, given that after its first entry."""
+    return _without_learner_status(after, change.by) if isinstance(change, Substitute) else after
 
 
 def _added(before: Membership, change: Add) -> Membership:
@@ -199,6 +240,25 @@ def _removed(before: Membership, name: str) -> Membership:
         instances=tuple((member, disk) for member, disk in before.instances if member != name),
         placeholders=tuple((member, former) for member, former in before.placeholders if member != name),
     )
+
+
+def _demoted(before: Membership, name: str) -> Membership:
+    _check_known(before, name)
+    if name in before.learners and name not in before.promoting:
+        raise BadRequest(f"{name} is a learner already; only a voter can be demoted")
+    if before.voters == (name,):
+        raise QuorumAtRisk(f"{name} is the only voter: it cannot be demoted")
+    if before.level < WITH_DEMOTION:
+        raise BadRequest("a demotion needs raftkv 0.6.0 on every member: upgrade all members first")
+    return replace(_without_learner_status(before, name), learners=tuple(sorted({*before.learners, name})))
+
+
+def _substituted(before: Membership, change: Substitute) -> Membership:
+    after = _removed(before, change.name)
+    if change.name in before.learners:
+        raise BadRequest(f"{change.name} is a learner, so it has no vote to pass on: remove it instead")
+    _check_learner(before, change.by)
+    return replace(after, promoting=tuple(sorted({*after.promoting, change.by})))
 
 
 def _without_learner_status(before: Membership, name: str) -> Membership:
@@ -263,8 +323,7 @@ def check_successor(after: Sequence[MemberRecord]) -> None:
 
 def _could_lead(candidate: MemberRecord, voters: Sequence[MemberRecord]) -> bool:
     def follows(voter: MemberRecord) -> bool:
-        is_cut = voter.name in (candidate.unreached or ()) or candidate.name in (voter.unreached or ())
-        return voter.is_dependable and not is_cut
+        return voter.is_dependable and are_linked(voter, candidate)
 
     return candidate.is_dependable and not _lack_majority(voters, follows)
 

@@ -26,9 +26,11 @@ from raftkv.raft.membership import (
     Raise,
     Redirect,
     Remember,
+    Substitute,
     changed,
     check_quorum,
     check_successor,
+    completed,
     encode_membership,
 )
 from raftkv.raft.messages import AT_ONCE, Removed
@@ -63,7 +65,7 @@ class MembershipChanges:
 
     def plan(self, change: Change) -> Membership:
         """Returns the membership after `change`, without proposing it. Raises the same errors as `begin`,
-        except that it accepts the leader's own removal."""
+        except that it accepts the leader's own removal or demotion."""
         self._check_leads()
         core = self._core
         if self._must_wait():
@@ -74,6 +76,9 @@ class MembershipChanges:
         self._check_quorum(change, after)
         if isinstance(change, Promote):
             self._check_can_vote(change.name)
+        elif isinstance(change, Substitute):  # The removal can't be undone, so the promotion is checked now.
+            self._check_can_vote(change.by)
+            self._check_quorum(change, completed(after, change))
         return after
 
     def lacking_for_quorum(self, after: Membership, index: int) -> list[str]:
@@ -91,7 +96,7 @@ class MembershipChanges:
     def begin(self, change: Change, done: Done, timeout_s: float = math.inf) -> Membership:
         """Appends the change, which takes effect at once. `done` is called as in `Engine.propose`.
 
-        A leader does not remove itself; it must hand over first.
+        A leader does not remove or demote itself; it must hand over first.
 
         Raises NotLeader, NoLeader, Draining, ChangeInFlight, QuorumAtRisk, NotCaughtUp, NoSuchMember,
         MemberExists or BadRequest, in which case nothing has changed.
@@ -100,7 +105,7 @@ class MembershipChanges:
         name = self._core.name
         if name not in after.voters:
             raise NoLeader(
-                f"{name} is the leader, and transfers leadership before it is removed; try again at once"
+                f"{name} is the leader, and transfers leadership before it loses its vote; try again at once"
             )
         self.departures.before_change(after)
         self._proposals.append_alone(encode_membership(after), done, timeout_s)

@@ -70,6 +70,8 @@ class PeerStatus:
     """The reasons why it should not lead, as it reports them. Empty if it is fit or silent."""
     round_trip_ms: float | None = None
     """The shortest of the latest round trips to it, or None if this node has no connection to it."""
+    promoting: bool = False
+    """It is a learner that becomes a voter once it has caught up."""
 
 
 @dataclass(frozen=True, slots=True)

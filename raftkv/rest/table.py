@@ -46,6 +46,8 @@ def handlers(
         "add_member": members.add_member,
         "remove_member": members.remove_member,
         "promote_member": members.promote_member,
+        "demote_member": members.demote_member,
+        "replace_member": members.replace_member,
         "transfer_leadership": members.transfer_leadership,
         "get_values": values.get_values,
         "set_values": values.set_values,

@@ -9,11 +9,12 @@ from raftkv.client import ClientError, NotFound
 from raftkv.config.load import Config
 from raftkv.errors import DiskLost, NotAMember
 from raftkv.server.wiring import security_of
-from raftkv.system.sync import sync_directory
+from raftkv.system.sync import replace_file
 
 log = logging.getLogger("raftkv.server")
 
 REPLACING = "replacing"  # a marker in the empty data directory of a node that replaces its lost member
+LEARNER = b"learner\n"  # the marker's content if that member is to stay a learner; otherwise it is empty
 
 
 def should_replace(config: Config, error: BaseException) -> bool:
@@ -33,6 +34,7 @@ def replace_lost_member(config: Config) -> None:
     It first asks the leader whether the member exists, because the peer that rejected this node may itself
     have been removed and have a stale membership. Between the removal and the addition the member does not
     exist, just as after a deliberate removal. The REPLACING marker lets the next start tell the two apart.
+    It also keeps the member's role, which the cluster forgets with the removal.
     """
     from raftkv.client import SyncClient  # Importing aiohttp would slow down every start.
 
@@ -43,16 +45,22 @@ def replace_lost_member(config: Config) -> None:
     try:
         with SyncClient(others, tls=api.client if api else None, token=token) as client:
             if not marker.exists():
-                client.remove_member(config.name, dry_run=True)  # raises NotFound
-                marker.touch()
-                sync_directory(config.data_dir)
+                plan = client.remove_member(config.name, dry_run=True)  # raises NotFound
+                stays_learner = config.name in plan["before"]["learners"] and not any(
+                    each["name"] == config.name and each.get("promoting")
+                    for each in client.cluster()["members"]
+                )
+                replace_file(marker, LEARNER if stays_learner else b"")
+            votes = marker.read_bytes() != LEARNER
             with contextlib.suppress(NotFound):  # an earlier start removed it
                 client.remove_member(config.name)
             client.add_member(
-                config.name, peer=config.member.peer, client_url=config.client_url, auto_promote=True
+                config.name, peer=config.member.peer, client_url=config.client_url, auto_promote=votes
             )
     except (ClientError, OSError) as error:
         log.warning("lost_member_not_replaced %s", error)
     else:
         marker.unlink()
-        log.warning("lost_member_replaced next_start=joins_as_learner")
+        log.warning(
+            "lost_member_replaced next_start=joins_as_learner then=%s", "voter" if votes else "learner"
+        )

@@ -1,7 +1,7 @@
 """`raftkv member …`: membership changes and leadership transfer.
 
-The leader decides whether a change is safe, so most commands are a single request. `replace` is two: a
-removal and an addition. It checks all that it can before the removal, which can't be undone.
+The leader decides whether a change is safe, so most commands are a single request. Replacing a member by a
+new one takes two: a removal and an addition. All checks come before the removal, which can't be undone.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import shlex
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import click
@@ -25,6 +26,7 @@ from raftkv.client import SyncClient
 from raftkv.errors import RaftkvError
 from raftkv.model import Member, Membership
 from raftkv.net.addresses import parse_client_url, parse_name, parse_peer
+from raftkv.raft.core.quorum import majority
 from raftkv.raft.membership import Add, changed
 
 _COLUMNS = ("name", "role", "peer", "client_url", "match_index", "lag", "reachable")
@@ -42,7 +44,7 @@ Examples:
 {EXIT_CODES_HELP}""",
 )
 def member() -> None:
-    """List, add, promote, remove and replace members, or move leadership."""
+    """List, add, promote, demote, remove and replace members, or move leadership."""
 
 
 @member.command(
@@ -144,6 +146,23 @@ def promote(name: str, dry_run: bool, output: str, client: SyncClient) -> None:
 @member.command(
     epilog="""\b
 Examples:
+  raftkv member demote n4 --dry-run
+  raftkv member demote n4
+
+Its node keeps its data and goes on serving. `raftkv member promote` gives the vote back."""
+)
+@_NAME
+@_DRY_RUN
+@output_option
+@with_client
+def demote(name: str, dry_run: bool, output: str, client: SyncClient) -> None:
+    """Make a voter a learner. A leader transfers its leadership first."""
+    _print_change(client.demote_member(name, dry_run=dry_run), output)
+
+
+@member.command(
+    epilog="""\b
+Examples:
   raftkv member remove n4 --dry-run
   raftkv member remove n4
 
@@ -183,15 +202,26 @@ Examples:
   raftkv member replace n2 --dry-run
   raftkv member replace n2
   raftkv member replace n2 --by n4 --peer 10.0.0.4:8401 --client-url http://10.0.0.4:8400
+  raftkv member replace n2 --by standby
 
 Stop the old node first, or it may take its place again. The new member begins as a learner and becomes a
 voter as soon as it has caught up. Start it on an empty data directory: raftkv serve --join, with the same
---member and --secret-file."""
+--member and --secret-file.
+
+If --by names a learner of the cluster, that one gets the vote, after the old voter is removed."""
 )
 @_NAME
-@_field_option("--by", parse_name, metavar="NAME", help="Name of the new member. [default: the old one's]")
+@_field_option(
+    "--by",
+    parse_name,
+    metavar="NAME",
+    help="Name of the new member, or of a learner. [default: the old one's]",
+)
 @_field_option("--peer", parse_peer, metavar="HOST:PORT", help="Its raft port. [default: the old one's]")
 @_field_option("--client-url", parse_client_url, metavar="URL", help="Its API. [default: the old one's]")
+@click.option(
+    "--keep-role", is_flag=True, help="If the old member is a learner, the new one stays a learner."
+)
 @_DRY_RUN
 @yes_option
 @output_option
@@ -201,6 +231,7 @@ def replace(
     by: str | None,
     peer: str | None,
     client_url: str | None,
+    keep_role: bool,
     dry_run: bool,
     yes: bool,
     output: str,
@@ -212,8 +243,23 @@ def replace(
     if old is None:
         click.echo(f"raftkv: no member {name}; the members are {', '.join(members)}", err=True)
         sys.exit(EXIT_NOT_FOUND)
+    if by and by != name and isinstance(members.get(by), _Learner) and peer is None and client_url is None:
+        change = client.replace_member(name, by=by, dry_run=True)
+        if not dry_run:
+            _confirm_removal(name, yes=yes)
+            change = client.replace_member(name, by=by)
+        _print_change(change, output)
+        return
     new = Member(by or name, peer or old.peer, client_url or old.client_url)
     _check_can_be_added(new, [member for member in members.values() if member is not old])
+    was_learner = isinstance(old, _Learner) and not old.promoting
+    gains_vote = was_learner and not keep_role
+    if gains_vote:
+        click.echo(
+            f"raftkv: warning: {name} is a learner, but its replacement will become a voter. --keep-role "
+            f"prevents that, and `raftkv member demote {new.name}` undoes it",
+            err=True,
+        )
     if not dry_run:
         if list(client.endpoints) == [old.client_url]:
             raise click.UsageError(
@@ -226,28 +272,50 @@ def replace(
         change["after"]["learners"] = sorted({*change["after"]["learners"], new.name})
     else:
         click.echo(f"{name} is removed; adding {new.name} at {new.peer}, {new.client_url}", err=True)
-        change["after"] = _add_replacement(client, new)["after"]
+        change["after"] = _add_replacement(client, new, votes=gains_vote or not was_learner)["after"]
+    if gains_vote:  # Otherwise the table would show the same voters before and after.
+        change["later"] = _with_voter(change["after"], new.name)
     _print_change(change, output)
 
 
-def _add_replacement(client: SyncClient, new: Member) -> dict[str, Any]:
+def _with_voter(quorum: dict[str, Any], name: str) -> dict[str, Any]:
+    """Returns the quorum once the learner `name` has caught up and votes."""
+    voters = sorted([*quorum["voters"], name])
+    needed = majority(len(voters))
+    return {
+        "voters": voters,
+        "learners": [learner for learner in quorum["learners"] if learner != name],
+        "quorum": needed,
+        "reachable": quorum["reachable"] + 1,
+        "tolerance": quorum["tolerance"] + 1 - (needed - quorum["quorum"]),
+    }
+
+
+def _add_replacement(client: SyncClient, new: Member, *, votes: bool) -> dict[str, Any]:
     """Adds the new member. On any failure, even Ctrl-C, prints the command that completes the replacement:
     `replace` itself can't be repeated, because the old member is gone."""
     try:
-        return client.add_member(new.name, peer=new.peer, client_url=new.client_url, auto_promote=True)
+        return client.add_member(new.name, peer=new.peer, client_url=new.client_url, auto_promote=votes)
     except BaseException:
         arguments = shlex.join([new.name, "--peer", new.peer, "--client-url", new.client_url])
-        command = f"raftkv member add {arguments} --auto-promote"
+        command = f"raftkv member add {arguments}{' --auto-promote' if votes else ''}"
         advice = f"if `raftkv member list` lacks {new.name}, add it through another member: {command}"
         click.echo(f"raftkv: {advice}", err=True)
         raise
 
 
+@dataclass(frozen=True, slots=True)
+class _Learner(Member):
+    promoting: bool
+
+
 def _members(client: SyncClient) -> dict[str, Member]:
-    return {
-        member["name"]: Member(member["name"], member["peer"], member["client_url"])
-        for member in client.cluster()["members"]
-    }
+    def member_of(listed: dict[str, Any]) -> Member:
+        fields = listed["name"], listed["peer"], listed["client_url"]
+        is_learner = listed.get("role") == "learner"
+        return _Learner(*fields, listed.get("promoting", False)) if is_learner else Member(*fields)
+
+    return {listed["name"]: member_of(listed) for listed in client.cluster()["members"]}
 
 
 def _check_can_be_added(member: Member, others: Sequence[Member]) -> None:
@@ -265,7 +333,7 @@ def _print_change(change: dict[str, Any], output: str) -> None:
         print_json(change)
         return
     rows = []
-    for phase in ("before", "after"):
+    for phase in filter(change.get, ("before", "after", "later")):
         membership = change[phase]
         voters, learners = (",".join(membership[field]) or "-" for field in ("voters", "learners"))
         rows.append(
@@ -286,7 +354,7 @@ Examples:
 
 Exit code 3 if there is no such member, 2 if the transfer failed and the old leader remains.""",
 )
-@click.option("--to", metavar="NAME", help="The new leader. [default: the most up-to-date member]")
+@click.option("--to", metavar="NAME", help="The new leader. [default: the voter that is best suited]")
 @click.option("--from", "source", metavar="NAME", help="Do nothing unless this member is the leader.")
 @output_option
 @with_client

@@ -10,7 +10,7 @@ from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.errors import BadRequest, CommitTimeout
 from raftkv.model import Member
 from raftkv.net.addresses import parse_client_url, parse_name, parse_peer
-from raftkv.raft.membership import Add, Change, Promote, Remove
+from raftkv.raft.membership import Add, Change, Demote, Promote, Remove, Substitute
 from raftkv.rest.schemas import node as schemas
 from raftkv.wire.parsing import quoted
 from raftkv.wire.responses import Response, json_response
@@ -62,6 +62,23 @@ async def remove_member(request: Request) -> Response:
 async def promote_member(request: Request) -> Response:
     await no_body(request)
     return await _change(request, Promote(path_parameter(request, "name")))
+
+
+async def demote_member(request: Request) -> Response:
+    await no_body(request)
+    return await _change(request, Demote(path_parameter(request, "name")))
+
+
+class ReplaceBody(msgspec.Struct, forbid_unknown_fields=True):
+    """`by`: the name of the learner that gets the vote."""
+
+    by: str
+
+
+async def replace_member(request: Request) -> Response:
+    body = await read_body(request, ReplaceBody, '{"by": NAME}')
+    by = _parsed("by", parse_name, body.by, "the name of a learner")
+    return await _change(request, Substitute(path_parameter(request, "name"), by))
 
 
 async def _change(request: Request, change: Change) -> Response:

@@ -15,7 +15,7 @@ from raftkv.raft.core.quorum import Quorum
 from raftkv.raft.health.verdict import ClusterHealth
 from raftkv.raft.status import NodeStatus, PeerStatus
 from raftkv.rest.admin.access import CreateBody, HandoverBody, RoleBody
-from raftkv.rest.admin.members import MemberBody, TransferBody
+from raftkv.rest.admin.members import MemberBody, ReplaceBody, TransferBody
 from raftkv.rest.admin.quotas import PrefixQuotaBody, TokenQuotaBody
 from raftkv.rest.admin.values import ValuesBody
 from raftkv.rest.keyspace.batch_lines import LINE_BODIES
@@ -71,6 +71,7 @@ RESPONSES: Final[dict[str, Any]] = {
     "limits": node.LimitList,
     "cluster": node.Cluster,
     **dict.fromkeys(("add_member", "remove_member", "promote_member"), node.MembershipChange),
+    **dict.fromkeys(("demote_member", "replace_member"), node.MembershipChange),
     "transfer_leadership": node.Leadership,
     **dict.fromkeys(("get_values", "set_values"), node.Values),
     "list_tokens": access.TokenList,
@@ -206,6 +207,7 @@ REQUESTS: Final[dict[str, RequestBody]] = {
         MemberBody,
         {"name": "n4", "peer": "10.0.0.4:8401", "client_url": "http://10.0.0.4:8400", "auto_promote": True},
     ),
+    "replace_member": RequestBody(ReplaceBody, {"by": "n4"}),
     "transfer_leadership": RequestBody(TransferBody, {"to": "n2"}),
     "set_values": RequestBody(ValuesBody, {"in_store": False}),
     "create_token": RequestBody(

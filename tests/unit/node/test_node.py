@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -95,18 +96,23 @@ async def test_a_node_with_an_empty_disk_learns_whether_it_is_a_member(
     assert type(fatals[0]) is kind
 
 
-async def test_replacement_of_a_lost_member_resumes_after_an_interruption(
-    tmp_path: Path,
+@pytest.mark.parametrize(("is_learner", "promoting"), [(False, False), (True, False), (True, True)])
+async def test_replacement_of_a_lost_member_keeps_its_role_through_an_interruption(
+    tmp_path: Path, is_learner: bool, promoting: bool
 ) -> None:
     not_found = problem(404, "no_such_member")
-    async with FakeNode(Reply(), Reply(), Drop(), not_found, Reply()) as n2:
+    plan = Reply(body=json.dumps({"before": {"learners": ["n1"] * is_learner}}).encode())
+    listed = Reply(body=json.dumps({"members": [{"name": "n1", "promoting": promoting}]}).encode())
+    async with FakeNode(plan, *[listed] * is_learner, Reply(), Drop(), not_found, Reply()) as n2:
         members = (UNREACHABLE[0], Member("n2", "127.0.0.1:1", n2.url))
         config = Config(name="n1", data_dir=tmp_path, members=members, secrets=SECRET)
         await asyncio.to_thread(replace_lost_member, config)
         assert (tmp_path / REPLACING).exists()  # The marker makes the next start resume the replacement.
         await asyncio.to_thread(replace_lost_member, config)
         assert not (tmp_path / REPLACING).exists()
-        assert [request.method for request in n2.requests] == ["DELETE", "DELETE", "POST", "DELETE", "POST"]
+        writes = [request.method for request in n2.requests if request.method != "GET"]
+        assert writes == ["DELETE", "DELETE", "POST", "DELETE", "POST"]
+        assert json.loads(n2.requests[-1].body)["auto_promote"] == (promoting or not is_learner)
 
 
 async def test_a_removed_member_does_not_rejoin_automatically(tmp_path: Path) -> None:
