@@ -82,6 +82,7 @@ nav:
       - monitoring-reference.md
       - failover.md
       - membership.md
+      - sites.md
       - upgrading.md
       - backup-and-restore.md
       - ceph.md

@@ -1,0 +1,128 @@
+"""Follows docs/sites.md on a deployed cluster. The page's commands run in order, with local addresses."""
+
+import re
+import shlex
+import shutil
+import subprocess
+from pathlib import Path
+
+from cluster.local import find_base_port
+from tests.deployed.cluster import STEADY, DeployedCluster
+from tests.waiting import wait_settled, wait_until
+
+PAGE = Path(__file__).parents[2] / "docs/sites.md"
+MAIN_SITE = ("n1", "n2", "n3")
+
+
+class Sites(DeployedCluster):
+    def __init__(self, directory):
+        super().__init__(directory, STEADY, nodes=4, base_port=find_base_port(4))
+        blocks = re.findall(r"```sh\n(.*?)```", PAGE.read_text().replace("\\\n", ""), re.DOTALL)
+        self.lines = "".join(blocks).splitlines()
+        self.serving = {}  # the page's flags for each node
+        self.places = {"/var/lib/raftkv": str(self.node_dir("n4")), "/srv": str(directory)}
+        self.place("10.1.0.4", "n4")
+
+    def place(self, host, name):
+        self.places[f"{host}:8400"] = self.api_url(name).removeprefix("https://")
+        self.places[f"{host}:8401"] = self.raft_address(name)
+
+    def words(self, line=None):
+        """Returns the arguments of the page's next command. For `serve`, those are its flags."""
+        line = re.sub("|".join(self.places), lambda found: self.places[found[0]], line or self.lines.pop(0))
+        return shlex.split(line.removeprefix("raftkv ").removeprefix("serve …"))
+
+    def follow(self, *words):
+        result = self.run(*(words or self.words()))
+        assert result.returncode == 0, result.stderr
+        return result.stdout + result.stderr
+
+    def command(self, name, flags=None):
+        usual, flags = shlex.join(super().command(name)), flags or self.serving.get(name, [])
+        if "--member" in flags:
+            usual = re.sub(r" --member[ =]\S+", "", usual)
+        return [*shlex.split(usual), *flags]
+
+    def roles(self, at):
+        quorum = self.status(at)["quorum"]
+        return tuple(quorum["voters"]), tuple(quorum["learners"])
+
+
+def test_a_cluster_is_placed_rehearses_loses_its_main_site_and_returns(tmp_path, monkeypatch):
+    monkeypatch.setattr("cluster.commands.diagnosis.doctor.SAMPLE_SECONDS", 0)
+    with Sites(tmp_path) as sites:
+        sites.serving = dict.fromkeys(MAIN_SITE, sites.words()) | {"n4": sites.words()}
+        sites.start_all()
+        wait_settled(sites)
+        shop = sites.add_team("shop")
+        with sites.client(shop) as application:
+            revision = application.put("shop/cart", "tea").revision
+            sites.follow()
+            status = sites.follow("status")
+            assert "zone: n1 east-1, n2 east-1, n3 east-1, n4 west" in status
+            assert "leader priority: n1 50, n2 50, n3 50, n4 0" in status
+            assert "the loss of east-1 would lose the quorum" in sites.run("doctor").stdout
+            wait_until(lambda: sites.status("n4")["revision"] >= revision)
+            rehearse(sites, application)
+            recover(sites, application)
+            go_back(sites)
+            assert not sites.lines
+
+            sites.kill("n2")
+            sites.follow("member", "replace", "n2", "--by", "n4")
+            sites.kill("n3")
+            assert application.get("shop/cart").value == b"coffee and cake"
+
+
+def rehearse(sites, application):
+    port = find_base_port(1)
+    sites.places |= {"10.1.0.4:8500": f"127.0.0.1:{port}", "10.1.0.4:8501": f"127.0.0.1:{port + 1}"}
+    sites.stop("n4")
+    assert "It is a copy" in sites.follow()
+    serve, read = sites.words(), sites.words()
+
+    # The commands of the real recovery, run by mistake, do no harm either.
+    assert "the majority is not lost" in sites.follow(*sites.words(sites.lines[0]))
+    mistake = sites.command("n4", sites.words(sites.lines[1]))
+    assert (
+        "Give it other ports" in subprocess.run(mistake, capture_output=True, text=True, timeout=100).stderr
+    )
+    shutil.rmtree(f"{sites.node_dir('n4')}-new")
+
+    sites.start("n4")
+    with subprocess.Popen(sites.command("n4", serve)) as copy:
+        try:
+            revision = application.put("shop/cart", "coffee").revision
+            assert sites.run(*read, "--timeout", "100").stdout == "tea"
+            sites.wait_ready()
+            both = sites.run("cluster", "health", "--endpoints", f"{sites.api_url('n1')},{read[-1]}")
+            assert both.returncode == 1
+            assert f"n4 at {read[-1]} belongs to another cluster" in both.stdout
+        finally:
+            copy.kill()
+    wait_until(lambda: sites.status("n4")["revision"] >= revision)
+
+
+def recover(sites, application):
+    sites.kill_all()
+    assert "no old member was found to serve" in sites.follow()
+    sites.serving["n4"] = sites.words()
+    sites.start("n4")
+    application.append("shop/cart", " and cake")
+
+
+def go_back(sites):
+    for name in MAIN_SITE:
+        sites.start(name)
+    wait_until(lambda: sites.running() == ["n4"], "the old members to stop")
+    add, serve = sites.lines.pop(0), sites.words()
+    for name in MAIN_SITE:
+        sites.node_dir(name).rename(f"{sites.node_dir(name)}-old")
+        sites.place("10.0.0.1", name)
+        sites.follow(*sites.words(add.replace("n1", name)))
+        sites.serving[name] = serve
+        sites.start(name)
+        wait_until(lambda: not sites.roles(at="n4")[1], f"{name} to vote")
+    wait_settled(sites)
+    sites.follow()
+    wait_until(lambda: sites.roles(at="n4") == (MAIN_SITE, ("n4",)))
