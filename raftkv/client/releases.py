@@ -35,6 +35,8 @@ _FEATURES: Final = (
     _Feature("a lifetime for an idempotency key", "0.6.0", _parameter("idempotency_ttl")),
     _Feature("a TTL for incr or append", "0.6.0", "query parameter ttl: op=(incr|append) "),
     _Feature("the list of locks", "0.6.0", _route("/v1/locks'")),
+    _Feature("a demotion", "0.6.0", _route("/v1/cluster/members/[^/]+/demote")),
+    _Feature("replacing a voter by a learner", "0.6.0", _route("/v1/cluster/members/[^/]+/replace")),
 )
 
 

@@ -205,3 +205,16 @@ def test_systemd_accepts_the_unit_and_rates_it_as_hardened() -> None:
     # The exposure goes from 0 to 100. An unsandboxed service has 96.
     rating = ["systemd-analyze", "security", "--offline=true", "--threshold=20", unit]
     assert subprocess.run(rating, capture_output=True).returncode == 0
+
+
+def test_each_host_gets_its_own_placement_and_a_new_one_inherits_none() -> None:
+    def placement(name: str) -> tuple[object, object]:
+        settings = tomllib.loads(Path("prod", name, "raftkv.toml").read_text())
+        return settings.get("zone"), settings.get("leader_priority")
+
+    assert "--zone names kv9" in run("init", "--dir", "prod", "--zone", "kv9=a", *THREE).stderr
+    run("init", "--dir", "prod", "--zone", "east", "--zone", "kv3=west", "--leader-priority", "kv3=0", *THREE)
+    directory = ClusterDirectory(Path("prod"))
+    directory.write_joiner(*directory.plan().with_host("kv4.example.com"), model=Path("prod/kv3"))
+    assert list(map(placement, ("kv1", "kv3", "kv4"))) == [("east", None), ("west", 0), (None, None)]
+    assert "only to new hosts" in run("init", "--dir", "prod", "--renew", "--zone", "a").stderr

@@ -22,7 +22,10 @@ from raftkv.kv.history.bounds import LONG_REVISION
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Command, Delete, Put
 from raftkv.kv.operations.values import PutReference, ReserveObject, SetValueMode
+from raftkv.levels import WITH_PREDECESSORS
 from raftkv.model import Member, Reference
+from raftkv.node import copies
+from raftkv.node.salvage import read_salvaged
 from raftkv.values.objects import Objects
 from tests.unit.backup_samples import CLUSTER, TERM, Source, log_time_ms
 
@@ -223,3 +226,17 @@ def test_a_store_is_closed_after_an_error_too(backup: Backup, monkeypatch: pytes
     with pytest.raises(KeyError), open_store(backup.source.store.url, ()):
         raise KeyError
     assert closed == [backup.source.store.url]
+
+
+def test_a_copy_names_no_predecessor_and_is_declared_on_all_machines(backup: Backup, monkeypatch) -> None:
+    backup.publish()
+    recovered = replace(backup.source.recover(), source_level=WITH_PREDECESSORS)
+    monkeypatch.setattr(restore, "recover", lambda *_: recovered)
+    backup.restore("n1", shared_id=NEW, is_copy=True)
+    with pytest.raises(BadRequest, match="give --copy on every machine"):
+        backup.restore("n2", shared_id=NEW)
+    backup.restore("n2")
+
+    snapshots = (read_salvaged(backup.directory / name).recovered.snapshot for name in ("n1", "n2"))
+    assert [len(each.membership.predecessors) for each in snapshots] == [0, 1]
+    assert recovered.source_members[0].peer in (backup.directory / "n1" / copies.FILE).read_text()

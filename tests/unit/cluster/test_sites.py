@@ -1,0 +1,124 @@
+"""What the tools say about zones, splits, second clusters, and clusters that are said to be lost."""
+
+import json
+from dataclasses import asdict, replace
+
+import pytest
+
+from cluster.diagnosis import old_members, survey
+from cluster.diagnosis.cluster_checks import leader_checks, link_check, zone_checks
+from cluster.diagnosis.health import assess_health, best_informed
+from raftkv.client import Client
+from raftkv.config.kinds import value_for
+from raftkv.config.settings import SETTING_BY_NAME
+from raftkv.errors import ConfigError
+from raftkv.model import Member
+from raftkv.node.copies import Original
+from raftkv.raft.health.records import MemberRecord
+from raftkv.raft.health.verdict import judge
+from tests.unit.cluster.commands import test_cli as cli
+from tests.unit.cluster.test_health import node
+from tests.unit.fake_node import FakeNode, Reply, problem
+
+
+def reply(document):
+    return Reply(body=json.dumps(document).encode())
+
+
+def knowing(records, **status):
+    return [node(1, leads=True, members=list(map(asdict, records)), **status)]
+
+
+@pytest.mark.parametrize(
+    ("zones", "expected"),
+    [
+        ("---", []),
+        ("abc", ["ok the voters outside of any one zone are a majority"]),
+        ("aabbc", ["ok the voters outside of any one zone are a majority"]),
+        ("aabCD", ["warn the loss of a would lose the quorum"]),
+        ("aabb", ["warn the loss of a or b would lose the quorum"]),
+        ("ab-", ["warn the zone of n3 is unknown"]),
+    ],
+)
+def test_doctor_warns_if_the_quorum_needs_one_zone(zones, expected):
+    """Capitals are the zones of learners."""
+    records = [MemberRecord(f"n{n}", not z.isupper(), zone=z.strip("-")) for n, z in enumerate(zones, 1)]
+    assert [f"{each.state} {each.detail}".split(".")[0] for each in zone_checks(knowing(records))] == expected
+
+
+@pytest.mark.parametrize(
+    ("priority", "is_distant", "level", "words"),
+    [(0, False, 8, "upgrade"), (50, True, 9, "far from"), (50, False, 8, ""), (100, True, 9, "")],
+)
+def test_doctor_says_why_the_leader_is_misplaced(priority, is_distant, level, words):
+    nodes = knowing(
+        [MemberRecord("n1", leader_priority=priority, is_distant=is_distant)], protocol_level=level
+    )
+    assert [words in each.detail for each in leader_checks(nodes)] == [True] * bool(words)
+
+
+def test_a_split_is_one_problem_unless_a_member_bridges_it():
+    def problems(**unreached):
+        records = [MemberRecord(name, unreached=tuple(others)) for name, others in unreached.items()]
+        return judge(records, leader="a", term=1, addresses={}).problems
+
+    assert problems(a="bd", b="ace", c="bd", d="ace", e="bd") == (
+        "the members are split into 2 groups that can't reach each other: (b, d) and (a, c, e)",
+    )
+    assert "split" not in str(problems(a="bd", b="ac", c="bd", d="ac", e=""))
+
+
+@pytest.mark.parametrize(("stranger_at", "endpoints"), [(4, (4, 1, 2, 3)), (2, (1,))])
+async def test_a_namesake_of_another_cluster_is_reported_and_not_believed(
+    monkeypatch, stranger_at, endpoints
+):
+    stranger = replace(node(2, leads=True, cluster_id="d", term=99), url=f"http://h{stranger_at}:8400")
+    by_url = {each.url: each for each in (node(1, leads=True), node(2), node(3), stranger)}
+
+    async def query_node(client, asked, **options):
+        return by_url[asked.url]
+
+    monkeypatch.setattr(survey, "query_node", query_node)
+    nodes = await survey.survey(Client([f"http://h{number}:8400" for number in endpoints]))
+    health = assess_health(nodes)
+    assert (health.state, health.term, best_informed(nodes).name) == ("degraded", 3, "n1")
+    assert f"n2 at {stranger.url} belongs to another cluster, d" in health.problems
+    assert [each.url for each in nodes if link_check(each).state == "fail"] == [stranger.url]
+
+
+@pytest.mark.parametrize(("found", "serving"), [("a" * 32, ["n1"]), ("b" * 32, [])])
+async def test_only_the_old_cluster_proves_that_it_serves_even_after_an_election(monkeypatch, found, serving):
+    monkeypatch.setattr(old_members, "RETRY_SECONDS", 0)
+    alive = reply({"checks": [{"name": "cluster", "detail": found}]})
+    async with FakeNode(alive, problem(503, "no_leader"), Reply()) as fake:
+        answers = await old_members.ask_old_members(Original("a" * 32, (Member("n1", "", fake.url),)))
+    assert answers.serving == serving
+
+
+@pytest.mark.parametrize(
+    ("promoting", "flags", "votes", "warns"),
+    [(False, (), True, True), (False, ("--keep-role",), False, False), (True, ("--keep-role",), True, False)],
+)
+def test_replacing_a_learner_keeps_its_role_or_shows_the_new_quorum(promoting, flags, votes, warns):
+    learner = {
+        "name": "n2",
+        "peer": "h2:1",
+        "client_url": "http://h2",
+        "role": "learner",
+        "promoting": promoting,
+    }
+    quorum = {"voters": ["n1"], "learners": ["n2"], "quorum": 1, "reachable": 1, "tolerance": 0}
+    change = reply({"before": quorum, "after": quorum, "dry_run": False})
+    with cli.node(reply({"members": [learner]}), change, change) as fake:
+        result = cli.run_against(fake, "member", "replace", "n2", *flags)
+    assert json.loads(fake.requests[-1].body)["auto_promote"] == votes
+    assert ("will become a voter" in result.stderr) == warns
+    assert " ".join(result.stdout.split()).endswith("later n1,n2 - 2 2 0") == warns
+
+
+def test_a_node_picks_its_own_priority_from_a_list():
+    parse = SETTING_BY_NAME["leader_priority"].parse
+    assert [value_for("n1", parse(text), 50) for text in (0, "n2=9", "7, n1=0", "n2=9,7")] == [0, 50, 0, 7]
+    for text in ("101", "-1", "n1=", "=5", "1,2", "n1=1,n1=2", "n 1=1"):
+        with pytest.raises(ConfigError, match="--leader-priority must be"):
+            parse(text)

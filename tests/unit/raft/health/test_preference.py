@@ -1,0 +1,105 @@
+"""Priorities and distance choose among fit voters. `tests/sim/program/sites_world.py` adds the faults."""
+
+import pytest
+
+from raftkv.levels import WITH_PLACEMENT
+from raftkv.model import Placement
+from raftkv.raft.health import preference
+from raftkv.raft.health.fitness import Condition
+from raftkv.raft.health.preference import Distance, Favourites, Rank, displaces
+from tests.unit.raft.core.test_failover import kill, leaders
+from tests.unit.raft.health.test_fitness import NO_ROOM, Cluster, afflict
+
+
+@pytest.fixture
+def short_waits(monkeypatch):
+    monkeypatch.setattr(preference, "STEADY_S", 2.0)
+
+
+def placed(*, level=WITH_PLACEMENT, **priorities):
+    cluster = Cluster(level)
+    for node, priority in priorities.items():
+        getattr(cluster, node).engine.fitness._placement = Placement("east", priority)
+    cluster.wait(0.5)
+    return cluster
+
+
+@pytest.mark.parametrize("favourite", ["second", "third"])
+@pytest.mark.parametrize("noticing", [(), ("second", "third"), ("third", "second")])
+def test_the_favourite_wins_a_failover_without_delay_whoever_notices_first(favourite, noticing):
+    cluster = placed(**{favourite: 51})
+    kill(cluster, cluster.leader)
+    for observer in noticing:
+        kill(cluster, cluster.leader, getattr(cluster, observer))
+        cluster.settle()
+    cluster.wait(0.05 if noticing else 0.7)
+    assert (leaders([cluster.second, cluster.third]), cluster.elections) == ([getattr(cluster, favourite)], 1)
+
+
+def test_the_lowest_priority_leads_if_it_alone_has_the_whole_log():
+    cluster = placed(third=0)
+    cluster.cut = {cluster.second.name}
+    cluster.leader.put(b"a")
+    cluster.settle()
+    kill(cluster, cluster.leader, cluster.second, cluster.third)
+    cluster.wait(0.1)
+    assert cluster.third.engine.core.is_leader
+
+
+def test_a_favourite_takes_over_only_once_it_has_been_fit_for_a_while(short_waits):
+    cluster = placed(third=100)
+    afflict(cluster.third, NO_ROOM)
+    cluster.wait(3)
+    afflict(cluster.third, Condition())
+    cluster.wait(1.9)
+    assert cluster.elections == 0
+    cluster.wait(4)
+    assert (cluster.elect(), cluster.elections) == (cluster.third, 1)
+
+
+def test_priorities_wait_for_the_upgrade(short_waits):
+    cluster = placed(level=WITH_PLACEMENT - 1, leader=0, third=100)
+    cluster.wait(3)
+    assert cluster.elections == 0
+
+
+def test_a_follower_still_knows_the_zone_and_priority_of_a_member_that_is_down():
+    cluster = placed(third=7)
+    kill(cluster, cluster.third, cluster.leader, cluster.second)
+    cluster.wait(0.5)
+    down, own = cluster.second.engine.fitness.records_of([cluster.third.name, cluster.second.name])
+    assert (down.responds, down.zone, down.leader_priority, own.lag) == (False, "east", 7, 0)
+
+
+def test_the_wait_doubles_up_to_a_limit_and_is_forgotten():
+    favourites, attempts = Favourites(), []
+    for minute in (*range(50), 200, 201):
+        if favourites.due(60 * minute):
+            favourites.attempted("n2", 60 * minute)
+            attempts.append(minute)
+        favourites.observe([] if minute == 49 else ["n2"], 60 * minute)
+    assert attempts == [1, 3, 7, 15, 31, 47, 201]
+
+
+def test_only_a_priority_ends_an_operators_choice():
+    distant = Rank(50, is_near=False)
+    assert [displaces(Rank(50, True), distant, ago) for ago in (None, 0, 1e6)] == [True, False, False]
+    assert [displaces(Rank(51, False), distant, ago) for ago in (None, 0, 1e6)] == [True, False, True]
+
+
+@pytest.mark.parametrize(
+    ("own_ms", "other_ms", "is_distant"),
+    [(140, 2, True), (15, 0.2, False), (140, 80, False), (140, None, False)],
+)
+def test_only_a_clear_difference_makes_a_voter_distant(own_ms, other_ms, is_distant):
+    distance = Distance()
+    distance.measure({"learner": 1, "a": own_ms, "b": 300}, ("a", "b"), leads=False)
+    assert distance.exceeds([other_ms]) == is_distant
+
+
+def test_neither_a_dead_neighbour_nor_a_leaders_load_counts_as_distance():
+    distance, figures = Distance(), []
+    for trips_ms, leads in (({"a": 2, "b": 140}, False), ({"b": 140}, False), ({"a": 90}, True), ({}, False)):
+        distance.measure(trips_ms, ("a", "b"), leads=leads)
+        figures.append(distance.majority_ms)
+    assert figures == [2, 2, 2, 90]

@@ -1,0 +1,81 @@
+"""A voter becomes a learner, or passes its vote to one, only if the quorum survives."""
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv.errors import BadRequest, NoLeader, NoSuchMember, NotCaughtUp, QuorumAtRisk
+from raftkv.levels import WITH_DEMOTION
+from raftkv.raft.membership import Demote, Substitute, changed
+from tests.unit.core_bench import membership_of
+from tests.unit.raft.core.test_failover import kill, leaders, others
+from tests.unit.raft.test_engine import Trio
+
+
+class WithStandby(Trio):
+    names = ("n1", "n2", "n3", "n4")
+
+    def __init__(self):
+        super().__init__()
+        self.leader = self.elect()
+        self.dead, self.follower, self.standby = others(self, self.leader)
+        self.leader.engine.maintain_members(lambda name: None, level=WITH_DEMOTION)
+        self.wait(0.3)
+        self.change(Demote(self.standby.name))
+
+    def change(self, change):
+        self.leader.engine.change_membership(change, lambda _: None)
+        self.wait(0.3)
+
+
+@pytest.mark.parametrize(
+    ("change", "fields", "error", "words"),
+    [
+        (Demote("n9"), {}, NoSuchMember, "n9"),
+        (Demote("n3"), {}, BadRequest, "learner already"),
+        (Demote("n1"), {"learners": ("n2", "n3")}, QuorumAtRisk, "only voter"),
+        (Demote("n1"), {"level": WITH_DEMOTION - 1}, BadRequest, "upgrade all members"),
+        (Substitute("n1", "n9"), {}, NoSuchMember, "n9"),
+        (Substitute("n1", "n1"), {}, BadRequest, "voter already"),
+        (Substitute("n3", "n3"), {}, BadRequest, "no vote to pass on"),
+    ],
+)
+def test_a_change_that_does_not_fit_says_why(change, fields, error, words):
+    before = replace(membership_of(("n1", "n2", "n3")), level=WITH_DEMOTION, learners=("n3",))
+    with pytest.raises(error, match=words):
+        changed(replace(before, **fields), change, term=1, index=2)
+
+
+def test_a_demotion_keeps_the_disk_and_cancels_a_promotion():
+    before = replace(membership_of(("n1", "n2")), level=WITH_DEMOTION)
+    for each in (before, replace(before, learners=("n2",), promoting=("n2",))):
+        assert changed(each, Demote("n2"), term=1, index=2) == replace(
+            before, learners=("n2",), term=1, index=2
+        )
+
+
+def test_only_the_dead_voter_may_lose_its_vote_and_only_to_a_working_standby():
+    cluster = WithStandby()
+    with pytest.raises(NoLeader, match="transfers leadership"):
+        cluster.change(Demote(cluster.leader.name))
+    kill(cluster, cluster.dead, cluster.leader)
+    for change in (Demote(cluster.follower.name), Substitute(cluster.follower.name, cluster.standby.name)):
+        with pytest.raises(QuorumAtRisk, match=f"{cluster.dead.name} does not respond"):
+            cluster.change(change)
+    cluster.leader.engine.peer_disconnected(cluster.standby.name)
+    with pytest.raises(NotCaughtUp):
+        cluster.change(Substitute(cluster.dead.name, cluster.standby.name))
+    cluster.change(Demote(cluster.dead.name))
+    assert cluster.dead.name in cluster.leader.engine.core.committed_membership.learners
+
+
+def test_the_dead_vote_goes_first_and_the_next_leader_promotes_the_standby():
+    cluster = WithStandby()
+    kill(cluster, cluster.dead, cluster.leader)
+    cluster.change(Substitute(cluster.dead.name, cluster.standby.name))
+    survivors = {cluster.leader.name, cluster.follower.name}
+    assert set(cluster.leader.engine.membership.voters) == survivors
+    cluster.leader.engine.transfer_leadership()
+    cluster.wait(0.3)
+    [new] = leaders([cluster.follower])
+    new.engine.maintain_members(lambda name: None)
+    assert set(new.engine.membership.voters) == survivors | {cluster.standby.name}
