@@ -172,6 +172,8 @@ OTHERS = [
     Case("POST", "/v1/cluster/members?dry_run=true", OPERATE, b"{}"),
     Case("DELETE", "/v1/cluster/members/n9?dry_run=true", OPERATE),
     Case("POST", "/v1/cluster/members/n9/promote?dry_run=true", OPERATE, b""),
+    Case("POST", "/v1/cluster/members/n9/demote?dry_run=true", OPERATE, b""),
+    Case("POST", "/v1/cluster/members/n9/replace?dry_run=true", OPERATE, b'{"by": "n8"}'),
     Case("POST", "/v1/cluster/leader", OPERATE, b'{"to": "n9"}'),
     Case("POST", "/v1/tokens/none/handover", TOKENS, b'{"to": "nobody"}'),
     Case("POST", "/v1/tokens", (("admin", b"app/x"),), CREATE.replace(b"PREFIX", b"app/x")),
@@ -209,6 +211,7 @@ ANY_TOKEN_ROUTES = {
     *("list_leases", "get_lease", "get_client_usage", "list_quotas"),  # they filter by the caller's rights
 }
 OPERATOR_ROUTES = {
+    *("demote_member", "replace_member"),
     *("add_member", "remove_member", "promote_member", "transfer_leadership", "get_values"),
     *("list_snapshots", "create_snapshot", "get_snapshot", "verify_snapshot", "get_operation"),
 }
