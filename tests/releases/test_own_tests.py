@@ -22,15 +22,15 @@ SINCE_0_4 = ("operating", "failover")  # The gate runs these parts only from 0.4
 # A test is skipped when an internal name that it uses is gone. If a whole file depends on that name, the gate
 # would shrink unnoticed. So this many of the latest release's tests must pass: nine tenths of what did.
 PASSED_MIN = {
-    "commands": 140,
-    "import": 290,
-    "client": 250,
-    "objects": 135,
-    "embedding": 34,
-    "http": 335,
+    "commands": 145,
+    "import": 292,
+    "client": 269,
+    "objects": 164,
+    "embedding": 36,
+    "http": 341,
     "etcd": 94,
-    "operating": 190,
-    "failover": 39,
+    "operating": 196,
+    "failover": 49,
     "chart": 200,
     "manual": 9,
 }
