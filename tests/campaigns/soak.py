@@ -4,6 +4,8 @@
                  watches and leases in turn
     planted-bugs tests/sim: the simulations must find each bug that is planted for them
     backups      scripts/campaigns/simulate.py --backups: restores from a faulty store, without any disk
+    checks       tests/campaigns/backup_checks.py: the tools for backups must agree about damaged stores
+    ceph-18      scripts/campaigns/ceph-18: the tests that need Ceph, on Debian 13's
     load         tests/campaigns/backup_load.py: all disks are lost under heavy write load
     nemesis      scripts/campaigns/nemesis.py: real processes under load are killed, paused, partitioned,
                  added, removed and replaced
@@ -103,6 +105,11 @@ def backups(rng: random.Random, _number: int, _minutes_left: float) -> list[str]
     ]
 
 
+def checks(rng: random.Random, _number: int, _minutes_left: float) -> list[str]:
+    seeds = ["--seeds", str(SIMULATION_SEEDS), "--start", str(rng.randrange(1 << 31))]
+    return [sys.executable, "-m", "tests.campaigns.backup_checks", *seeds]
+
+
 def load(_rng: random.Random, number: int, _minutes_left: float) -> list[str]:
     """Uses each kind of store in turn, at a rate that a busy machine can sustain."""
     kinds = installed_kinds()
@@ -186,6 +193,8 @@ def campaigns() -> list[Campaign]:
         Campaign("simulation", 0.20, simulation),
         Campaign("planted-bugs", 0.01, pytest("-m", "soak", "tests/sim")),
         Campaign("backups", 0.10, backups),
+        Campaign("checks", 0.01, checks),
+        Campaign("ceph-18", 0.005, lambda *_: ["scripts/campaigns/ceph-18"], overrun_s=3600),
         Campaign("load", 0.05, load),
         Campaign("nemesis", 0.15, nemesis),
         Campaign("robustness", 0.05, robustness),

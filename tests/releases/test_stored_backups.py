@@ -1,0 +1,36 @@
+"""The stores and mirrors of every release open whole: all that their status offers passes today's check."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from cluster.backups.restore import open_store
+from raftkv.backup.restore.recovery import History, Target
+from raftkv.config.secrets import read_backup_keys
+from raftkv.replicas.check import Check
+from tests.releases import test_stored_data, test_stored_values
+from tests.releases.test_stored_data import archive_id, extract, raftkv
+
+
+@pytest.mark.parametrize(
+    "archive", [*test_stored_data.ARCHIVES, *test_stored_values.ARCHIVES], ids=archive_id
+)
+def test_every_offered_moment_is_sound(archive: Path, tmp_path: Path, monkeypatch) -> None:
+    extract(archive, tmp_path, monkeypatch)
+    for directory in (tmp_path / "store", *tmp_path.glob("mirror")):
+        status = json.loads(raftkv("backup", "status", "--from", directory, "-o", "json"))
+        assert status["restorable"]
+        assert not any(status[loss] for loss in ("damaged", "lost_entries", "lost_values", "lost_end"))
+        with open_store(str(directory), read_backup_keys(None, os.environ)[0]) as store:
+            check, history = Check(store), History(store, status["cluster"])
+            for snapshot in status["bytes_of"]:
+                check.snapshot(history.cluster, snapshot)
+            assert all(history.accepts(each.time_ms) for each in history.landmarks() if each.time_ms)
+            for span in history.offered:
+                for end in (span.begin, span.end):
+                    assert not check.values(history.cluster, check.state(Target(to_index=end.index)).machine)
+            assert store.catalogue(history.cluster) == history.catalogue
