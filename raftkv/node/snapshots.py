@@ -15,6 +15,7 @@ from typing import Final, TypeVar
 from raftkv.backup.layout.catalogue import LOST_VALUES
 from raftkv.backup.layout.snapshots import Listed, PublishedSnapshots
 from raftkv.backup.restore.replay import Progress
+from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup.shipping.backup import Backup
 from raftkv.errors import BadRequest, SnapshotDamaged
 from raftkv.kv.image import Layout
@@ -119,6 +120,15 @@ class Snapshots:
         if published is not None:
             return await self._executors.call_store(published.list)
         return [Listed(snapshot) for snapshot in await self._executors.call_store(self._local.list)]
+
+    async def timelines(self, describe: Callable[[Timeline], T]) -> list[T]:
+        """Describes the backups in the cluster's store, if it has one. `describe` may block. Raises
+        SnapshotDamaged or StoreUnavailable."""
+        if (published := self.published()) is None or not published.cluster:
+            return []
+        return [
+            await self._executors.call_store(lambda: describe(Timeline(published.store, published.cluster)))
+        ]
 
     async def manifest(self, name: str, format_max: int = NEWEST_FORMAT) -> Manifest:
         """`format_max` is the newest format that the client reads. Raises SnapshotMissing, SnapshotDamaged or

@@ -171,7 +171,11 @@ def _with_values(
     known: Catalogue, index: int, found: list[Damage], readable: set[int], unused: set[int]
 ) -> Catalogue:
     """Updates the record after a check of the state at `index`, which has no key in the `unused` objects."""
-    entries = {each.key: each for each in (*found, *known.damage)}
+    entries = {each.key: each for each in known.damage}
+    for each in found:  # The leader's own entry is more exact, unless it lacks this state.
+        old = entries.get(each.key)
+        if old is None or (each.extent.overlaps(index, index) and not old.extent.overlaps(index, index)):
+            entries[each.key] = each
     for each in known.damaged_values:
         # Wrong bytes with right checksums may belong to a key that this state doesn't have.
         if each.number in readable and each.problem != OTHER_BYTES:

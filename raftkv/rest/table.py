@@ -69,6 +69,7 @@ def handlers(
         "livez": health.livez,
         "readyz": health.readyz,
         "startupz": health.startupz,
+        "list_backups": snapshots.list_backups,
         "list_snapshots": snapshots.list_snapshots,
         "create_snapshot": operations.create_snapshot,
         "get_snapshot": snapshots.get_snapshot,

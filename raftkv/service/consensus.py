@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from raftkv.backup.layout.snapshots import Listed
+from raftkv.backup.restore.timeline import Timeline
 from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
@@ -24,6 +25,8 @@ from raftkv.raft.requests.proposals import Done
 from raftkv.raft.status import Leadership, NodeStatus
 from raftkv.snapshot.codec import Chunk, Manifest
 from raftkv.system.clock import Deadline
+
+T = TypeVar("T")
 
 
 class Snapshots(Protocol):
@@ -37,10 +40,10 @@ class Snapshots(Protocol):
     async def create(self) -> Manifest: ...
     def progress(self) -> float: ...
     async def listed(self) -> Sequence[Listed]: ...
+    async def timelines(self, describe: Callable[[Timeline], T]) -> list[T]: ...
     async def manifest(self, name: str, format_max: int = ...) -> Manifest: ...
     async def chunk(self, name: str, number: int, format_max: int) -> tuple[Chunk, bytes]: ...
     async def verify(self, name: str) -> Manifest: ...
-
     def verified_share(self, name: str) -> float: ...
     async def delete(self, name: str) -> None: ...
 

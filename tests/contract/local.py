@@ -379,6 +379,9 @@ class LocalSnapshots:
         self._manifests.append(manifest)
         return manifest
 
+    async def timelines(self, describe: object) -> list:
+        return []
+
     async def listed(self) -> Sequence[Listed]:
         return [Listed(manifest) for manifest in self._manifests]
 

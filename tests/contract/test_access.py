@@ -213,6 +213,7 @@ ANY_TOKEN_ROUTES = {
 OPERATOR_ROUTES = {
     *("demote_member", "replace_member"),
     *("add_member", "remove_member", "promote_member", "transfer_leadership", "get_values"),
+    "list_backups",
     *("list_snapshots", "create_snapshot", "get_snapshot", "verify_snapshot", "get_operation"),
 }
 PATH_PARAMETERS = {"{id}": "beef", "{number}": "0"}

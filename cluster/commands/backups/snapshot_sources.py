@@ -215,7 +215,10 @@ class _StoreSnapshots:
             [each.snapshot for each in catalogue.intact if base and each.snapshot >= base],
         )
         if before and not kept:  # The log may still lead to states from before the damage.
-            click.echo("kept: everything, because no snapshot is sound", err=True)
+            click.echo(
+                "kept: everything, because no snapshot is sound. Run `raftkv backup verify --from URL`",
+                err=True,
+            )
         try:
             # They are spared, because a snapshot that the leader adds meanwhile has not been checked.
             pruned = prune(self._snapshots, Newest(len(kept)) if kept else None, spared=kept)

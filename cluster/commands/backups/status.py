@@ -13,13 +13,13 @@ import click
 
 from cluster.commands.backups.store_options import cluster_store_option, opened_store
 from cluster.commands.output import output_option, print_json, print_table
-from raftkv.backup.layout.damage import NO_END
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import load_move, successor_of
-from raftkv.backup.restore.moments import Moment, text_of
+from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import History, clusters_in
 from raftkv.backup.restore.tokens import staleness_of
 from raftkv.model import FOUNDED_INDEX
+from raftkv.rest.schemas.snapshots import describe_backups
 
 
 @click.command(
@@ -46,29 +46,10 @@ def status(url: str, output: str) -> None:
 
 def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
     history = History(store, cluster)
-    blocks = list(history.blocks())
-    snapshots = history.catalogue.snapshots
     move, _ = load_move(store, cluster)
     return {
-        "cluster": cluster,
-        "restorable": [
-            {"from": _moment(span.begin), "to": _moment(span.end)} for span in history.spans(blocks)
-        ],
-        "snapshots": len(snapshots),
-        "snapshot_bytes": sum(snapshot.sent_bytes for snapshot in snapshots),
-        "bytes_of": {snapshot.snapshot: snapshot.sent_bytes for snapshot in snapshots},
-        "log_bytes": sum(block.raw_bytes for block in blocks),
-        "damaged": {
-            each.snapshot: problem for each in snapshots if (problem := history.catalogue.problem_of(each))
-        },
-        "lost_entries": [{"from": first, "to": last} for first, last in history.catalogue.lost],
-        "lost_values": [
-            {"from": first, "to": None if last == NO_END else last}
-            for first, last in history.catalogue.with_lost_values
-        ],
-        "lost_end": history.end_is_unknown and history.catalogue.written_by_format > 1,
+        **describe_backups(history),
         "stale": staleness_of(history) or None,
-        "pinned": {snapshot.snapshot: snapshot.pinned for snapshot in snapshots if snapshot.pinned},
         "moved_to": successor_of(store, cluster),
         "moved_from": [each.url for each in move.previous] if move.inherited_below else [],
         "former_url": move.former_url or None,
@@ -78,12 +59,6 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
         "move_unreadable": list(move.unreadable),
         "move_left_behind": list(move.left_behind),
     }
-
-
-def _moment(moment: Moment) -> dict[str, Any]:
-    """A `Moment` has 0 for an unknown revision or time, and the document has null."""
-    time = text_of(moment.time_ms) if moment.time_ms else None
-    return {"index": moment.index, "revision": moment.revision or None, "time": time}
 
 
 def _print_summary(document: dict[str, Any], url: str) -> None:

@@ -82,7 +82,7 @@ def cluster_store_option(
     def run(
         *args: Any, url: str | None, endpoints: tuple[str, ...], timeout_s: float, **options: Any
     ) -> None:
-        if url is None:
+        if not url:
             with exit_on_error(), SyncClient(endpoints, timeout_s=timeout_s, **client_settings()) as client:
                 try:
                     node = client.status()

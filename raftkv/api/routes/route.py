@@ -42,7 +42,7 @@ _MONITORING = frozenset(
     }
 )
 # These routes change nothing, reveal no keys, and are polled often.
-_NOT_AUDITED = frozenset({"list_snapshots", "get_snapshot", "get_operation", "list_roles"})
+_NOT_AUDITED = frozenset({"list_backups", "list_snapshots", "get_snapshot", "get_operation", "list_roles"})
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,14 @@ ROUTES: tuple[Route, ...] = (
         problems=codes.STORE,
     ),
     node_route(
+        "list_backups",
+        "GET /v1/backups",
+        "Show what the store can restore",
+        {200: "The spans, damage and pins of this cluster. The list is empty without a store."},
+        access="operator",
+        problems=codes.STORE,
+    ),
+    node_route(
         "create_snapshot",
         "POST /v1/snapshots",
         "Take a snapshot and publish it",
@@ -63,7 +71,7 @@ ROUTES: tuple[Route, ...] = (
     node_route(
         "verify_snapshot",
         "POST /v1/snapshots/{id}/verify",
-        "Read a snapshot back and check every hash",
+        "Read a snapshot and its values back, and check every hash",
         {202: "Started. Location has the operation's status."},
         access="operator",
         problems=codes.SNAPSHOT,

@@ -141,16 +141,16 @@ class Timeline:
         return offered
 
     @cached_property
-    def _blocks(self) -> list[Block]:
+    def all_blocks(self) -> list[Block]:
         return list(self.blocks())
 
     @cached_property
     def offered(self) -> list[Span]:
-        return self.spans(self._blocks)
+        return self.spans(self.all_blocks)
 
     def is_restorable(self, index: int) -> bool:
         """Next to a lost value this is more exact than the spans, which end where the time is known."""
-        readable = spans(self._blocks, self.snapshot_moments(), FOUNDED_INDEX, self.catalogue.values_floor)
+        readable = spans(self.all_blocks, self.snapshot_moments(), FOUNDED_INDEX, self.catalogue.values_floor)
         return any(span.covers(index) for span in readable) and not self.lacks_values(index)
 
     def landmarks(self) -> list[Moment]:
@@ -195,7 +195,7 @@ class Timeline:
         return named[-1] if named and not self.is_restorable(index) else index
 
     def _index_in_log(self, time_ms: int) -> int:
-        snapshot_times, blocks, newest = self._snapshot_times(), self._blocks, self.newest
+        snapshot_times, blocks, newest = self._snapshot_times(), self.all_blocks, self.newest
         # `as_of_ms` vouches for the whole log, so it says nothing about blocks that lack the last entries.
         has_end = newest is not None and bool(blocks) and blocks[-1].last >= newest.last
         if newest is not None and not has_end:  # An idle cluster's last entries may be expired or lost.

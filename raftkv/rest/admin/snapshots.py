@@ -1,4 +1,4 @@
-"""`/v1/snapshots`, and `/v1/operations`, which reports on the snapshots that are being taken or verified.
+"""`/v1/snapshots`, `/v1/backups`, and `/v1/operations`, which reports on snapshots being taken or verified.
 
 Those two may take longer than a request should, so they respond with 202 and a URL to poll. An operation
 exists only in the memory of the node that runs it.
@@ -36,6 +36,11 @@ async def list_snapshots(request: Request) -> Response:
     snapshots = [describe_snapshot(entry.manifest, entry.damage) for entry in listed]
     snapshots.sort(key=lambda snapshot: snapshot["index"], reverse=True)
     return json_response(200, schemas.SnapshotList(snapshots=snapshots))
+
+
+async def list_backups(request: Request) -> Response:
+    backups = await request.service.consensus.snapshots.timelines(schemas.describe_backups)
+    return json_response(200, schemas.BackupList(backups=backups))
 
 
 async def get_snapshot(request: Request) -> Response:

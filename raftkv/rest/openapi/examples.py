@@ -87,6 +87,7 @@ RESPONSES: Final[dict[str, Any]] = {
     "list_quotas": quotas.QuotaList,
     **dict.fromkeys(("set_prefix_quota", "delete_prefix_quota"), quotas.QuotaChanged),
     **dict.fromkeys(("set_token_quota", "delete_token_quota"), quotas.QuotaChanged),
+    "list_backups": snapshots.BackupList,
     "list_snapshots": snapshots.SnapshotList,
     "get_snapshot": snapshots.SnapshotDetails,
     "delete_snapshot": snapshots.SnapshotDeleted,

@@ -4,7 +4,9 @@ from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 from msgspec import Meta
 
-from raftkv.backup.restore.moments import text_of
+from raftkv.backup.layout.damage import NO_END
+from raftkv.backup.restore.moments import Moment, text_of
+from raftkv.backup.restore.timeline import Timeline
 from raftkv.rest.schemas.fields import (
     AtRevision,
     ClusterId,
@@ -49,6 +51,41 @@ class SnapshotDeleted(TypedDict):
     deleted: SnapshotId
 
 
+class BackupMoment(TypedDict):
+    """The state after the log entry `index`. What is unknown is null."""
+
+    index: Annotated[Count, example(637)]
+    revision: Annotated[int | None, example(57)]
+    time: Annotated[str | None, example("2026-11-23T17:58:22.430Z")]
+
+
+BackupSpan = TypedDict("BackupSpan", {"from": BackupMoment, "to": BackupMoment})
+LostEntries = TypedDict(
+    "LostEntries",
+    {"from": Count, "to": Annotated[int | None, doc("It is null if all later ones are affected.", None)]},
+)
+
+
+class Backups(TypedDict):
+    """What a store has of one cluster."""
+
+    cluster: ClusterId
+    restorable: Annotated[list[BackupSpan], doc("Oldest first. Between two spans is a gap.")]
+    snapshots: Count
+    snapshot_bytes: Count
+    bytes_of: Annotated[dict[str, int], doc("What each snapshot has added to the store, by its id.", {})]
+    log_bytes: Annotated[Count, doc("The size of the log before compression.")]
+    damaged: Annotated[dict[str, str], doc("Why a snapshot can't be restored, by its id.", {})]
+    lost_entries: Annotated[list[LostEntries], doc("The parts of the log that are missing.", [])]
+    lost_values: Annotated[list[LostEntries], doc("The log entries whose states need a lost value.", [])]
+    lost_end: Annotated[bool, doc("Whether the newest part of the log is missing.", False)]
+    pinned: Annotated[dict[str, str], doc("The reason for each pin, by the snapshot's id.", {})]
+
+
+class BackupList(TypedDict):
+    backups: list[Backups]
+
+
 class Operation(TypedDict):
     """Work that continues after its request, such as taking a snapshot."""
 
@@ -87,3 +124,29 @@ def inspect_snapshot(manifest: Manifest) -> SnapshotDetails:
         "idempotency_records": manifest.idempotency_records,
         "chunks": len(manifest.chunks),
     }
+
+
+def describe_backups(timeline: Timeline) -> Backups:
+    """Blocks, because it reads the heads of the newest ranges."""
+    catalogue, snapshots = timeline.catalogue, timeline.catalogue.snapshots
+    return {
+        "cluster": timeline.cluster,
+        "restorable": [{"from": _moment(span.begin), "to": _moment(span.end)} for span in timeline.offered],
+        "snapshots": len(snapshots),
+        "snapshot_bytes": sum(each.sent_bytes for each in snapshots),
+        "bytes_of": {each.snapshot: each.sent_bytes for each in snapshots},
+        "log_bytes": sum(block.raw_bytes for block in timeline.all_blocks),
+        "damaged": {each.snapshot: problem for each in snapshots if (problem := catalogue.problem_of(each))},
+        "lost_entries": [{"from": first, "to": last} for first, last in catalogue.lost],
+        "lost_values": [
+            {"from": first, "to": None if last == NO_END else last}
+            for first, last in catalogue.with_lost_values
+        ],
+        "lost_end": timeline.end_is_unknown and catalogue.written_by_format > 1 and timeline.last_index > 0,
+        "pinned": {each.snapshot: each.pinned for each in snapshots if each.pinned},
+    }
+
+
+def _moment(moment: Moment) -> BackupMoment:
+    time = text_of(moment.time_ms) if moment.time_ms else None
+    return {"index": moment.index, "revision": moment.revision or None, "time": time}

@@ -13,7 +13,10 @@ from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.restore.recovery import Target, recover
 from raftkv.client import SyncClient
 from raftkv.errors import SnapshotDamaged, StoreUnavailable
+from raftkv.node.snapshots import Snapshots
+from raftkv.node.threads import Executors
 from raftkv.replicas.check import Check
+from raftkv.rest.schemas.snapshots import describe_backups
 from raftkv.snapshot.directory import DirectoryStore
 from tests.campaigns.backup_checks import run_seed
 from tests.seeds import seeds
@@ -97,6 +100,19 @@ def test_a_store_is_named_by_its_path_or_by_the_cluster(tmp_path: Path, monkeypa
     source.store.change("e" * 32, lambda catalogue: catalogue)
     with node(member(archive={"store": source.store.url})) as fake:
         assert run_against(fake, *words).exit_code == 0
+
+
+async def test_a_node_shows_the_same_timeline_as_the_status(tmp_path: Path) -> None:
+    leader = Leader(tmp_path)
+    name = leader.take_snapshot()
+    open_snapshots(leader.buckets[OLD]).pin(name, "by hand")
+    snapshots = Snapshots(Mock(), leader, Executors(), running=Mock(), cluster=lambda: CLUSTER)
+
+    (shown,) = await snapshots.timelines(describe_backups)
+
+    status = run("backup", "status", "--from", copy_of_store(leader, tmp_path).url, "-o", "json")
+    assert (shown["pinned"], len(shown["restorable"]), shown["lost_end"]) == ({name: "by hand"}, 1, False)
+    assert shown.items() <= json.loads(status.stdout).items()
 
 
 def status_of(*silences_ms: int | None, **fields: object) -> dict:
