@@ -21,7 +21,7 @@ class ChosenNode(NamedTuple):
 
 def choose_node(client: SyncClient, status: Mapping[str, Any]) -> ChosenNode:
     """Returns a current member, or else the one that has applied the most. `status` is the client's last
-    response. Raises no ClientError, because saving a node without a quorum must stay possible."""
+    response. Saving a node without a quorum must stay possible, because it may be the last one."""
     assert client.node is not None
     statuses = {client.node: status}
     members = (str(peer["client_url"]) for peer in status["peers"] if peer["name"] != status["name"])
@@ -33,7 +33,8 @@ def choose_node(client: SyncClient, status: Mapping[str, Any]) -> ChosenNode:
                 client.check_ready(url, timeout_s=NODE_S)
                 return ChosenNode(url, warning="")
     url = max(statuses, key=lambda each: statuses[each]["applied_index"])
-    return ChosenNode(url, describe_staleness(statuses[url]))
+    # Its data has aged while the others were tried, so it is asked again.
+    return ChosenNode(url, describe_staleness(client.status(url)))
 
 
 def describe_staleness(status: Mapping[str, Any]) -> str:
