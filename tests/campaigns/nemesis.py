@@ -34,8 +34,12 @@ from tests.campaigns import network
 from tests.campaigns.network import Link, Network, both_ways
 from tests.campaigns.traffic import Traffic
 from tests.certificates import reissue
+from tests.deployed.cluster import DeployedCluster, Team
+from tests.deployed.neighbour import busy_neighbour
+from tests.deployed.recovery import check_recovery
 from tests.model.checker import check
 from tests.model.history import Violation
+from tests.waiting import wait_settled
 
 Kind = Literal[
     "kill", "pause", "stop", "kill_all", "expire", "tls", "isolate", "deaf", "mute", "split", "link", "lossy"
@@ -451,7 +455,7 @@ class Campaign:
         """A violation that a client notices ends the block early."""
         watch = asyncio.create_task(self._watch())
         try:
-            async with self._traffic.running():
+            async with self._as_team() as token, self._traffic.running(token):
                 self._began = time.monotonic()
                 self._record_availability()
                 yield
@@ -460,6 +464,23 @@ class Campaign:
             self._violate("client", repr(group.exceptions))
         finally:
             watch.cancel()
+
+    @asynccontextmanager
+    async def _as_team(self) -> AsyncIterator[str | None]:
+        """On a deployed cluster, yields the token of a team with quotas, and checks the recovery afterwards.
+
+        The model accounts for every key. So the team's prefix is empty, and the neighbour only reads.
+        """
+        cluster = self._cluster
+        if not isinstance(cluster, DeployedCluster):
+            yield None
+            return
+        team = await asyncio.to_thread(cluster.add_team, "model", "", roles=("read", "write", "admin"))
+        await asyncio.to_thread(lambda: cluster.neighbour)  # Adding it would block the loop.
+        with busy_neighbour(cluster, under_faults=True, writes=False):
+            yield team.token
+        await asyncio.to_thread(_check_recovery_within_a_term, cluster, team)
+        self._log("recovered")
 
     async def _watch(self) -> None:
         """Records an unexpected node exit as a violation, and restarts the node so the run can continue."""
@@ -532,6 +553,23 @@ class Campaign:
         self.report.saved = str(directory)
 
 
+def _check_recovery_within_a_term(cluster: DeployedCluster, team: Team) -> None:
+    """The election timeouts are the defaults here, so a busy machine may depose the leader during the check.
+    That is one more fault, and the check begins again after it, once."""
+
+    def settled_term() -> int:
+        wait_settled(cluster)
+        return max(status["term"] for status in cluster.statuses().values() if status)
+
+    term = settled_term()
+    try:
+        check_recovery(cluster, [team])
+    except Violation:
+        if settled_term() == term:
+            raise
+        check_recovery(cluster, [team])
+
+
 def quorum_intervals(changes: Sequence[tuple[float, bool]], end: float) -> list[tuple[float, float]]:
     """Returns the intervals, up to `end`, in which a majority was continuously available."""
     intervals = []
@@ -557,14 +595,14 @@ def campaign(
     nodes: int,
     seed: int,
     spares: int = 0,
-    secure: bool = False,
+    deployed: bool = False,
     kind: Callable[..., CampaignT],
     echo: Callable[[str], None] = print,
 ) -> Iterator[CampaignT]:
     """Starts a cluster in its own namespaces, or on loopback without partitions if namespaces are
     unavailable. The calling thread enters the network for the duration. A run that violates a guarantee or
-    ends early is saved in `data_dir`. `spares` adds nodes beyond the founders, and `secure` enables TLS and
-    tokens."""
+    ends early is saved in `data_dir`. `spares` adds nodes beyond the founders, and `deployed` replaces bare
+    nodes with the cluster of `tests/deployed`."""
     names = [f"n{number}" for number in range(1, nodes + spares + 1)]
     reason = network.unavailable()
     with ExitStack() as stack:
@@ -573,12 +611,10 @@ def campaign(
             links = stack.enter_context(Network(names))
             stack.enter_context(links.entered())
         cluster = stack.enter_context(
-            LocalCluster(
+            (DeployedCluster if deployed else LocalCluster)(
                 data_dir,
                 nodes=nodes + spares,
                 founders=nodes,
-                tls=secure,
-                auth=secure,
                 base_port=8400 if links else find_base_port(nodes + spares),
                 hosts=links.addresses if links else None,
                 command_prefix={name: links.command_prefix(name) for name in names} if links else None,
@@ -604,16 +640,16 @@ def run(
     seed: int,
     minutes: float,
     elections: int = 0,
-    secure: bool = False,
+    deployed: bool = False,
     turn_on_tls: bool = False,
     echo: Callable[[str], None] = print,
 ) -> Report:
     """Runs a campaign: only `elections` leader kills if given, otherwise the seed's faults."""
-    with campaign(data_dir, nodes=nodes, seed=seed, secure=secure, kind=Campaign, echo=echo) as running:
+    with campaign(data_dir, nodes=nodes, seed=seed, deployed=deployed, kind=Campaign, echo=echo) as running:
         if elections:
             return asyncio.run(running.elections(elections))
         partitions = running.report.partitions == "yes"
-        kinds = PROCESS_FAULTS + (NETWORK_FAULTS if partitions else ()) + (TLS_FAULTS if secure else ())
+        kinds = PROCESS_FAULTS + (NETWORK_FAULTS if partitions else ()) + (TLS_FAULTS if deployed else ())
         plan = turning_on_tls if turn_on_tls else schedule
         return asyncio.run(running.run_faults(plan(seed, 60 * minutes, kinds)))
 
@@ -625,7 +661,7 @@ def run(
 @click.option("--elections", default=0, help="Only kill the leader, this many times.")
 @click.option("--data-dir", type=click.Path(path_type=Path), help="Must be empty. It is kept if given.")
 @click.option("--membership", is_flag=True, help="Run membership changes instead of faults.")
-@click.option("--secure", is_flag=True, help="Enable TLS and tokens, and let certificates expire.")
+@click.option("--deployed", is_flag=True, help="Use the cluster of tests/deployed, and check its recovery.")
 @click.option("--turn-on-tls", is_flag=True, help="Turn on TLS under load, and then let certificates expire.")
 def main(
     minutes: float,
@@ -634,7 +670,7 @@ def main(
     elections: int,
     data_dir: Path | None,
     membership: bool,
-    secure: bool,
+    deployed: bool,
     turn_on_tls: bool,
 ) -> None:
     """Injects faults into a real cluster under load and checks the history. Exits 1 on a violation."""
@@ -655,7 +691,7 @@ def main(
             seed=seed,
             minutes=minutes,
             elections=elections,
-            secure=secure,
+            deployed=deployed,
             turn_on_tls=turn_on_tls,
             echo=click.echo,
         )

@@ -9,6 +9,8 @@
     load         tests/campaigns/backup_load.py: all disks are lost under heavy write load
     nemesis      scripts/campaigns/nemesis.py: real processes under load are killed, paused, partitioned,
                  added, removed and replaced
+    endurance    tests/campaigns/endurance.py: a deployed cluster recovers from bursts of load, and its memory
+                 stays flat. To judge that, it needs the hour that `--only endurance` gives it
     robustness   tests/campaigns/etcd_robustness: etcd's own traffic and validator, while nodes are killed
     kubernetes   tests/campaigns/etcd_suites: the tests of Kubernetes' storage layer; `npm` and `python` are
                  those of two etcd clients, and `jetcd` has ours for the Java client
@@ -120,14 +122,19 @@ def load(_rng: random.Random, number: int, _minutes_left: float) -> list[str]:
 
 
 def nemesis(rng: random.Random, number: int, minutes_left: float) -> list[str]:
-    """Cycles through three nodes with TLS and tokens; three that turn on TLS; membership changes; five."""
-    kind = (["--secure"], ["--turn-on-tls"], ["--membership"], ["--nodes", "5"])[number % 4]
+    """Cycles through a deployed cluster; three bare nodes that turn on TLS; membership changes; five."""
+    kind = (["--deployed"], ["--turn-on-tls"], ["--membership"], ["--nodes", "5"])[number % 4]
     return [
         *(sys.executable, "scripts/campaigns/nemesis.py"),
         *("--minutes", f"{max(0.5, min(NEMESIS_MINUTES_MAX, minutes_left)):.1f}"),
         *("--seed", str(rng.randrange(1 << 31))),
         *kind,
     ]
+
+
+def endurance(rng: random.Random, _number: int, minutes_left: float) -> list[str]:
+    options = ["--minutes", f"{minutes_left:.1f}", "--seed", str(rng.randrange(1 << 31))]
+    return [sys.executable, "-m", "tests.campaigns.endurance", *options]
 
 
 def robustness(rng: random.Random, number: int, _minutes_left: float) -> list[str]:
@@ -197,6 +204,7 @@ def campaigns() -> list[Campaign]:
         Campaign("ceph-18", 0.005, lambda *_: ["scripts/campaigns/ceph-18"], overrun_s=3600),
         Campaign("load", 0.05, load),
         Campaign("nemesis", 0.15, nemesis),
+        Campaign("endurance", 0.10, endurance),
         Campaign("robustness", 0.05, robustness),
         *(Campaign(name, 0.005, suite(name)) for name in ("kubernetes", "npm", "python", "jetcd")),
         Campaign("etcd-suite", 0.005, suite("etcd"), overrun_s=2 * 3600),

@@ -91,12 +91,12 @@ class Traffic(RealCluster):
         self._cluster = cluster
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
+    async def running(self, token: str | None = None) -> AsyncIterator[None]:
         """The clients run during the block, which must leave the cluster without faults.
 
-        Raises Violation, possibly in an exception group.
+        The default token is the administrator's. Raises Violation, possibly in an exception group.
         """
-        self.token = self._cluster.token or ""
+        self.token = token or self._cluster.token or ""
         recorder = Recorder(self._workload, "recorder", Random(self._seed))
         await recorder.begin()
         self._workload.compacts_up_to = lambda: self.history.log[-1].number
@@ -179,7 +179,8 @@ class Recorder(Watcher):
 
     async def begin(self) -> None:
         start = (await self.retry_until_response(Get(EVERYTHING))).revision or 1
-        self.history.log.append(Revision(start, {}, self.history.now()))
+        # Tokens, roles and quotas have taken the revisions so far.
+        self.history.log += [Revision(number, {}, self.history.now()) for number in range(1, start + 1)]
         self.protocol, self.positions, self.slow, self.stay_s = self.rest, {EVERYTHING: start}, False, 1.0
 
     def open(self, keys: Range, position: int | None) -> Watch:

@@ -16,7 +16,7 @@ OPERATIONS_MIN = 50  # the minimum for a meaningful run
 
 
 SEED = 1899  # overlapping in nine seconds: kill the leader, split, isolate, pause the leader
-SECURE_SEED = 16536  # kill the leader, let its successor's certificate expire, and cut links
+DEPLOYED_SEED = 16536  # kill the leader, let its successor's certificate expire, and cut links
 MINUTES = 0.15
 
 
@@ -27,11 +27,11 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    "secure", [pytest.param(False, marks=pytest.mark.soak), True], ids=["plain", "tls-tokens"]
+    "deployed", [pytest.param(False, marks=pytest.mark.soak), True], ids=["plain", "deployed"]
 )
-def test_guarantees_hold_under_overlapping_faults(tmp_path: Path, secure: bool) -> None:
+def test_guarantees_hold_under_overlapping_faults(tmp_path: Path, deployed: bool) -> None:
     report = nemesis.run(
-        tmp_path, nodes=3, seed=SECURE_SEED if secure else SEED, minutes=MINUTES, secure=secure
+        tmp_path, nodes=3, seed=DEPLOYED_SEED if deployed else SEED, minutes=MINUTES, deployed=deployed
     )
     print("\n".join(report.lines()))
     assert report.violations == []
