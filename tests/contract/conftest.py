@@ -26,7 +26,7 @@ from raftkv.values.store import ValueStore
 from tests.contract.backends import backend
 from tests.contract.local import LocalConsensus
 from tests.contract.plain import Http, Reply
-from tests.least_privilege import node_for_team
+from tests.deployed.plugin import TeamRun
 
 __all__ = ["backend"]
 
@@ -136,10 +136,9 @@ def client_of_new_node() -> Iterator[SyncClient]:
 
 
 @pytest.fixture
-def client(team_prefixes: tuple[str, ...]) -> Iterator[SyncClient]:
-    if team_prefixes:
-        with node_for_team(team_prefixes, {}) as node:
-            yield node.client
+def client(request: pytest.FixtureRequest, team_run: TeamRun | None) -> Iterator[SyncClient]:
+    if team_run:
+        yield request.getfixturevalue("team_node").client
     else:
         with client_of_new_node() as client:
             yield client

@@ -4,7 +4,7 @@ import pytest
 
 from raftkv.client import SyncClient
 
-pytestmark = pytest.mark.team("k")
+pytestmark = pytest.mark.team("k", proxy=True)
 
 
 def test_every_read_of_a_key_takes_a_bound_without_stale(client: SyncClient) -> None:

@@ -97,7 +97,7 @@ def test_jobs_and_locks_that_were_claimed_at_the_export_are_free_after_an_import
         assert job.value == b"letter"
 
 
-@pytest.mark.team("app/")
+@pytest.mark.team("app/", proxy=True)
 def test_a_dry_run_shows_the_difference_and_writes_nothing(kv, client):
     before = {"app/same": b"1", "app/port": b"80", "app/long": b"x" * 100 + b"old"}
     for key, value in before.items():
@@ -150,14 +150,16 @@ def test_a_file_with_a_key_that_the_cluster_rejects_writes_nothing(kv, client, t
     assert stored(client) == {"a": b"1", "c": b"3"}
 
 
-@pytest.mark.parametrize(("keys", "revisions"), [(128, 1), (129, 129)])
+@pytest.mark.parametrize("excess", [0, 1])
 @pytest.mark.team("k")
-def test_a_file_that_fits_into_a_transaction_is_written_at_one_revision(kv, client, keys, revisions):
+def test_a_file_that_fits_into_a_transaction_is_written_at_one_revision(kv, client, excess):
+    limits = {limit["name"]: limit["value"] for limit in client.limits()["limits"]}
+    keys = limits["transaction_operations_max"] + excess
     result = kv("import", "-", stdin="".join(f"k{number}: {number}\n" for number in range(keys)).encode())
     assert (result.exit_code, result.stdout.split()[:2]) == (0, [str(keys), "written"])
     items = list(client.list("k"))
     assert {item.key: item.value for item in items} == {f"k{n}": str(n).encode() for n in range(keys)}
-    assert len({item.mod_revision for item in items}) == revisions
+    assert len({item.mod_revision for item in items}) == (keys if excess else 1)
 
 
 async def test_a_file_that_exceeds_the_quota_halfway_writes_nothing(node):
@@ -283,7 +285,7 @@ def test_the_largest_value_that_etcds_api_stores_can_be_imported(kv, client, tmp
 
 
 @pytest.mark.parametrize("is_overwritten", [False, True])
-@pytest.mark.team("big")
+@pytest.mark.team("big", proxy=True)
 def test_the_largest_value_that_etcds_api_stores_can_be_edited(
     kv, client, monkeypatch, tmp_path, is_overwritten
 ):

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
-import os
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator
 
 import pytest
 
@@ -10,26 +9,23 @@ from raftkv.embedded import Node
 from raftkv.objects import replica
 from raftkv.testing import raftkv_node as open_node
 from raftkv.testing import raftkv_settings
+from tests.deployed.plugin import TeamNode, TeamRun
 from tests.embedded.memory_store import MemoryStore
-from tests.least_privilege import TeamNode, node_for_team
 
 __all__ = ["open_node", "raftkv_settings"]
 
 
 @pytest.fixture
 def raftkv_node(
-    request: pytest.FixtureRequest, raftkv_settings: dict, team_prefixes: Sequence[str]
-) -> Iterator[Node | TeamNode]:
-    if team_prefixes:
-        with node_for_team(team_prefixes, raftkv_settings) as node:
-            yield node
-    else:
-        yield request.getfixturevalue("open_node")
+    request: pytest.FixtureRequest, raftkv_settings: dict, team_run: TeamRun | None
+) -> Node | TeamNode:
+    return request.getfixturevalue("team_node" if team_run else "open_node")
 
 
 @pytest.fixture
-async def client(raftkv_node: Node) -> AsyncIterator[Client]:
-    async with Client(raftkv_node.url, token=os.environ.get("RAFTKV_TOKEN"), timeout_s=100) as client:
+async def client(raftkv_node: Node, team_run: TeamRun | None) -> AsyncIterator[Client]:
+    """A team's client finds its endpoint and credentials in the environment."""
+    async with Client(None if team_run else raftkv_node.url, timeout_s=100) as client:
         yield client
 
 

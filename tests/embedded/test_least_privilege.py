@@ -1,6 +1,7 @@
 """The client, the objects and the commands work with a token for one prefix, while its role is being changed.
 
-These tests run only in that way, and belong to the first group. `tests/least_privilege.py` repeats many more.
+These tests run only on the deployed cluster, and without the proxy they belong to the first group.
+`tests/deployed/plugin.py` repeats many more there.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from pysyncobj.batteries import ReplCounter
 from cluster.cli import cli
 from raftkv.client import BadRequest, Client, Compare, Get, QueueEmpty
 from raftkv.objects import Replica, replica
+from tests.deployed.plugin import TeamRun
 from tests.waiting import HANG_S
 
-
-@pytest.fixture
-def team_prefixes() -> list[str]:
-    return ["team/"]
+pytestmark = pytest.mark.parametrize(
+    "team_run", [TeamRun(["team/"], proxy).as_parameter() for proxy in (False, True)]
+)
 
 
 async def test_reads_and_writes(client: Client) -> None:

@@ -16,7 +16,7 @@ from tests.embedded.addresses import single_node
 from tests.unit.fake_node import FakeNode, Reply
 from tests.waiting import until
 
-pytestmark = pytest.mark.team("app/")
+pytestmark = pytest.mark.team("app/", proxy=True)
 
 
 @pytest.mark.team("app/", "apple")

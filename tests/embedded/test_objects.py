@@ -179,7 +179,7 @@ async def test_an_invalid_call_is_rejected_before_it_is_logged(client: Client) -
             items.append(1, sync=True)
         with pytest.raises(TypeError, match="not called through its object"):
             ReplList.append(items, 1)
-        large, small = items.append("x" * (3 << 19)), items.append("small")
+        large, small = items.append("x" * (5 << 19)), items.append("small")
         with pytest.raises(CallFailed, match="value-bytes-max") as raised:
             await large
         assert raised.value.outcome == "not_applied"
@@ -212,6 +212,7 @@ async def test_a_checkpoint_preserves_shared_references(client: Client) -> None:
 
 async def test_locks_exclude_each_other_and_are_renewed(client: Client) -> None:
     first, second = ReplLockManager(3600), ReplLockManager(3600)
+    before = await client.revision("app/")
     try:
         async with replicated_object(client, first), replicated_object(client, second):
             assert await first.tryAcquire("job") is True
@@ -219,7 +220,7 @@ async def test_locks_exclude_each_other_and_are_renewed(client: Client) -> None:
             assert (first.isAcquired("job"), second.isAcquired("job")) == (True, False)
             await first.release("job")
             assert await second.tryAcquire("job") is True
-            async for change in client.watch(prefix="app/log/", after=1):
+            async for change in client.watch(prefix="app/log/", after=before):
                 if b"prolongate" in (change.value or b""):
                     break
     finally:
