@@ -108,7 +108,7 @@ async def interrupt(iterator) -> None:
 async def test_listings_fit_the_nodes_pages(client, key: str) -> None:
     keys = [key + letter for letter in "abc"]
     await client.txn(success=[Put(each, "old") for each in keys])
-    await client.put(keys[0], "new")
+    await client.txn(success=[Put(keys[0], "overwritten at once"), Put(keys[0], "new")])
     assert [item.key async for item in client.list(key)] == keys
     assert [item.key async for item in client.list(key, limit=2)] == keys[:2]
     assert [change.item.value async for change in client.history(keys[0])] == [b"new", b"old"]

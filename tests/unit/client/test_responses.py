@@ -231,3 +231,8 @@ async def test_the_first_releases_calls_still_work_but_warn() -> None:
 
 def test_an_unknown_name_is_no_attribute_of_the_package() -> None:
     assert not hasattr(raftkv.client, "Unknown")
+
+
+@in_virtual_time
+async def test_a_tag_that_a_proxy_has_weakened_still_names_the_revision() -> None:
+    assert (await Nodes(ok({"etag": 'W/"57"'})).client.get("a")).revision == 57
