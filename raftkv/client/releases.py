@@ -32,8 +32,21 @@ _FEATURES: Final = (
     _Feature("a key's history", "0.5.0", _parameter("before")),
     _Feature("a report of usage", "0.5.0", _route("/v1/usage")),
     _Feature("a quota", "0.5.0", _route("/v1/quotas")),
-    _Feature("a lifetime for an idempotency key", "0.6.0", _parameter("idempotency_ttl")),
-    _Feature("a TTL for incr or append", "0.6.0", "query parameter ttl: op=(incr|append) "),
+    _Feature(
+        "a lifetime for an idempotency key",
+        "0.6.0",
+        _parameter("idempotency_ttl") + "|line: .* unknown field `idempotency_ttl`.* idempotency_key",
+    ),
+    _Feature(
+        "a TTL for incr or append",
+        "0.6.0",
+        r"query parameter ttl: op=(incr|append) "
+        r"|body\S*\.(incr|append): .* unknown field `ttl`"
+        r"|line: .* unknown field `ttl`; allowed: .* (by|value),",  # Only its fields reveal the operation.
+    ),
+    _Feature("handing over tokens", "0.6.0", _route("/v1/tokens/[^/]+/handover'")),
+    _Feature("demoting a member", "0.6.0", _route("/v1/cluster/members/[^/]+/demote'")),
+    _Feature("replacing a member by a learner", "0.6.0", _route("/v1/cluster/members/[^/]+/replace'")),
     _Feature("the list of locks", "0.6.0", _route("/v1/locks'")),
     _Feature("a demotion", "0.6.0", _route("/v1/cluster/members/[^/]+/demote")),
     _Feature("replacing a voter by a learner", "0.6.0", _route("/v1/cluster/members/[^/]+/replace")),
