@@ -29,6 +29,7 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
 )
+from datetime import timedelta
 from functools import lru_cache, partial, wraps
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, cast
@@ -400,8 +401,8 @@ def converting(
 
 def _timeout_of(kwargs: dict[str, Any]) -> float | None:
     """Returns a call's own time limit, if it has one. The call itself rejects an invalid one."""
-    limit_s = seconds(kwargs.get("timeout_s", kwargs.get("wait_s")))
-    return limit_s if isinstance(limit_s, int | float) and limit_s >= 0 else None
+    limit = kwargs.get("timeout_s", kwargs.get("wait_s"))
+    return seconds(limit) if isinstance(limit, int | float | timedelta) and seconds(limit) >= 0 else None
 
 
 def _copy_metadata(method: Callable[..., Any], call: Callable[P, T]) -> Callable[P, T]:

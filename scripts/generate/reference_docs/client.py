@@ -15,7 +15,8 @@ from raftkv.client.synchronous import SyncMirror, SyncQueue
 
 WIDTH = 88
 _BLOCKING: dict[type, type] = {Client: SyncClient, client.Queue: SyncQueue, client.Mirror: SyncMirror}
-_PLAIN = (str, bytes, int, float, tuple, type(None))
+_CONTEXT_MANAGERS = ("open", "take")  # Their annotations are those of the generators that implement them.
+_PLAIN = (str, bytes, bool, int, float, tuple, type(None))
 
 
 def client_reference() -> Iterator[str]:
@@ -75,10 +76,12 @@ def _signature(name: str, function: Callable[..., Any]) -> str:
             words.append(
                 f"{each.name}: {each.annotation}" + ("" if each.default is each.empty else f" = {default}")
             )
-    # Lines break only between parameters, so the spaces inside one are hidden from `textwrap`.
     returned = "" if inspect.isclass(function) else f" -> {signature.return_annotation}"
+    if name in _CONTEXT_MANAGERS:
+        returned = returned.replace("Iterator", "ContextManager").replace("ValueReader", "ValueFile")
     prefix = "async " if inspect.iscoroutinefunction(function) else ""
     text = f"{prefix}{name}(" + ",\n".join(words) + f"){returned}"
+    # Lines break only between parameters, so the spaces inside one are hidden from `textwrap`.
     lines = textwrap.fill(
         text.replace(" ", "\0"),
         WIDTH,
