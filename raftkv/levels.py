@@ -13,6 +13,9 @@ level 4. Snapshots have format 1 (2 with tokens), and from levels 2, 4, 5, 7, 8 
 from typing import Final
 
 FIRST_LEVEL: Final = 1
+
+# The release that brought each level, for messages. The lower levels are from builds of 0.1.0.
+RELEASE_OF_LEVEL: Final = {5: "0.2.0", 6: "0.3.0", 7: "0.4.0", 8: "0.5.0", 9: "0.6.0"}
 WITH_RELEASE_0_6: Final = 9  # keeps the level open until its first feature has a name
 
 WITH_HISTORY: Final = 2  # the history of changes (`kv.history`), and the watches that read it

@@ -18,7 +18,7 @@ from raftkv.errors import BadRequest, NotReady
 from raftkv.kv.long_lived import TTL_MS_MAX
 from raftkv.kv.operations import Command, Condition, Fenced, KeyWrites, Put
 from raftkv.kv.record import Key
-from raftkv.levels import WITH_HISTORY, WITH_LONG_LIVED_KEYS
+from raftkv.levels import RELEASE_OF_LEVEL, WITH_HISTORY, WITH_LONG_LIVED_KEYS
 from raftkv.model import Applied, Result
 from raftkv.service.lock_queue import lock_prefix
 from raftkv.service.reads.barrier import LINEARIZABLE, Freshness
@@ -134,7 +134,8 @@ def check_key_lifetime(request: Request, ttl_ms: int) -> None:
 
 def check_level(request: Request, level: int) -> None:
     if level > request.service.leadership.level:
-        raise NotReady("a member runs a release that does not support this yet: upgrade all members first")
+        release = f"raftkv {RELEASE_OF_LEVEL[level]}" if level in RELEASE_OF_LEVEL else "a later release"
+        raise NotReady(f"this needs {release} on every member: upgrade all members first")
 
 
 def _under_key(
