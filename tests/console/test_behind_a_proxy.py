@@ -57,7 +57,7 @@ def test_the_console_edits_and_lists(url: str, client: SyncClient, open_page: Op
     page.get_by_role("link", name="Locks").click()
     expect(page.get_by_role("row", name="app/zero")).to_be_visible()
     page.get_by_role("link", name="Usage").click()
-    expect(page.get_by_role("link", name="app/", exact=True)).to_be_visible()
+    expect(page.get_by_role("button", name="app/", exact=True)).to_be_visible()
 
 
 def test_the_client_reads_values_of_any_size(client: SyncClient) -> None:

@@ -34,7 +34,6 @@ SERVING = FOUNDATION | {
     "wire",
 }
 PARTS = {
-    "": {"client"},  # `from raftkv import Client`, which is lazy
     "errors": set[str](),
     "levels": set[str](),
     "model": {"errors"},
@@ -170,7 +169,7 @@ def violations(module: str, source: str, *, package: bool = False) -> list[str]:
             problems.append(f"{location}: raftkv never imports cluster")
         if library == "raftkv" and part not in COMPOSITION_ROOTS:
             target = name.split(".")[1] if "." in name else ""
-            allowed = PARTS.get(part, set()) | {part}
+            allowed = PARTS.get(part, set()) | {part or "client"}  # The package itself exports the clients.
             if is_part(target) and not any(is_within(name, f"raftkv.{prefix}") for prefix in allowed):
                 problems.append(f"{location}: {part or 'raftkv'} may import only {sorted(allowed)}")
     return problems
