@@ -79,9 +79,9 @@ def import_(
     """Write the keys in FILE (- for stdin), which may be gzipped, or the files of a directory.
 
     FILE is NDJSON as for POST /v1/batch, nested JSON, YAML or TOML, .env, .properties, CSV, or the output of
-    `consul kv export` or `etcdctl get -w json`. A malformed or ambiguous file writes nothing; only NDJSON
-    from a pipe is written as it arrives. Each key is written exactly once, even while nodes fail. Leases are
-    not imported.
+    `consul kv export` or `etcdctl get -w json`. A malformed file writes nothing; only NDJSON from a pipe is
+    written as it arrives. An ambiguous file gives a warning, or with --strict writes nothing. Each key is
+    written exactly once, even while nodes fail. Leases are not imported.
 
     --from-etcd copies keys and leases, then writes each change as it comes. Ctrl+C compares both stores a
     last time. ETCDCTL_USER, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY work as for etcdctl.
