@@ -83,6 +83,11 @@ def decode_call(codec: Codec, encoded: bytes) -> LoggedCall:
     raise ReplicaError("the log has an entry that is not a call")
 
 
+def has_arguments(encoded: bytes) -> bool:
+    names = _NAMES.match(encoded)
+    return names is None or encoded[names.end() :] != b',["tuple"],["dict"]]'
+
+
 def method_called_by(encoded: bytes) -> str:
     """Returns a name such as `jobs.put`, without decoding the arguments. It is empty for a damaged call."""
     with suppress(ValueError):

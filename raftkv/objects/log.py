@@ -28,21 +28,28 @@ segment. So an append also requires that the open segment has none of the entry'
 
 **Checkpoints.** The writer that opens a segment saves the state before it. A checkpoint counts once all of
 its chunks exist, and only then is anything older deleted. A crash at any point leaves a complete log.
-Until then, any process can dispute the checkpoint. It then replaces nothing, and readers pass over it.
+Until then, any process can dispute the checkpoint. It then replaces nothing, and readers pass over it. An
+empty dispute marks a checkpoint that was given up, and stops no process.
+
+**Swaps.** If there is no room for a checkpoint beside what it replaces, one transaction appends the entry,
+writes the checkpoint, and deletes the older ones and the closed segments. It counts by its net effect.
 """
 
 from __future__ import annotations
 
+import base64
 import re
 import secrets
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final, NamedTuple
 
-from raftkv.client import Append, Change, Client, Compare, Put
-from raftkv.client.encoding import fields_of_key
+from raftkv.client import Append, Change, Client, ClientError, Compare, Put
+from raftkv.client.encoding import Json, fields_of_key
+from raftkv.client.room import Room
 
 NO_SEGMENT: Final = 0  # comes before every segment, and is the open one of an empty log
 FIRST_SEGMENT: Final = 1
@@ -152,6 +159,21 @@ class Contents:
     entries: Sequence[Entry]
 
 
+class Swap(NamedTuple):
+    """A checkpoint to write together with its entry. `state` includes the log up to `revision`."""
+
+    state: bytes
+    revision: int
+    chunk_bytes: int
+
+
+class Leftovers(NamedTuple):
+    """What takes room while checkpoints are under way, or after their writers have died."""
+
+    untruncated: int  # the segment of a complete checkpoint whose log still exists, or NO_SEGMENT
+    incomplete: Mapping[tuple[int, int], int]  # how many chunks exist, by segment and their full number
+
+
 class Dispute(NamedTuple):
     """How a process's state differs from the checkpoint before `segment`."""
 
@@ -176,6 +198,11 @@ class Sizes:
         return min(VALUE_BYTES, limits["value_bytes_max"] // 2, limits["body_bytes_max"] // 4)
 
     @property
+    def swapped_bytes_max(self) -> int:
+        """The largest state that fits into one request as base64, beside an entry."""
+        return self.cluster_limits["body_bytes_max"] * 2 // 3
+
+    @property
     def origins_max(self) -> int:
         """How many calls of hooks one entry can hold."""
         spare_operations = self.cluster_limits.get("transaction_operations_max", 0) - APPEND_OPERATIONS
@@ -197,16 +224,44 @@ class Log:
     async def append(self, entry: Entry, open_segment: int) -> None:
         """Appends the entry if `open_segment` is still open. An entry for the following segment opens that
         one. Only the watch tells whether the entry was appended."""
+        await self._client.txn(*self._appending(entry, open_segment))
+
+    async def swap(self, entry: Entry, open_segment: int, swap: Swap) -> None:
+        """Like `append`, with the checkpoint before the entry. No other entry may have come first."""
+        conditions, writes = self._appending(entry, open_segment)
+        open_order = self.prefix + _order_key(open_segment)
+        conditions.append(Compare(open_order, "mod_revision", "<", swap.revision + 1))
+        # The open segment stays until `truncate`. Readers would take its deletion for a revert.
+        writes += [
+            self._delete_before(_checkpoint_key, entry.segment),
+            self._delete_before(_order_key, open_segment),
+        ]
+        for name, data in self._chunks(entry.segment, swap.state, swap.chunk_bytes):
+            value = {"base64": base64.b64encode(data).decode(), "content_type": "text/plain"}
+            writes.append({"put": {**fields_of_key(name), **value}})
+        await self._client.txn(conditions, writes)
+
+    def _appending(self, entry: Entry, open_segment: int) -> tuple[list[Compare], list[Put | Append | Json]]:
         order = self.prefix + _order_key(entry.segment)
         key = f"{order}/{entry.id}"
         conditions = [self._is_open(open_segment), _is_missing(key)]
-        writes: list[Put | Append] = [Put(key, entry.encode(), "text/plain"), Append(order, entry.id + " ")]
+        writes: list[Put | Append | Json] = [
+            Put(key, entry.encode(), "text/plain"),
+            Append(order, entry.id + " "),
+        ]
         if entry.segment != open_segment:
             writes.append(Put(self._segment_key, str(entry.segment), "text/plain"))
         for number, origin in entry.origins.items():
             conditions.append(_is_missing(f"{self.prefix}{_order_key(open_segment)}+{origin}"))
             writes.append(Put(f"{order}+{origin}", f"{entry.id} {number}", "text/plain"))
-        await self._client.txn(conditions, writes)
+        return conditions, writes
+
+    async def room(self, sizes: Sizes) -> Room:
+        """Returns the room that is left. It has no limits if the cluster knows none, or does not tell."""
+        if "quota_bytes" in sizes.cluster_limits:
+            with suppress(ClientError):
+                return await Room.read(self._client)
+        return Room({})
 
     async def newest_revision(self) -> int:
         """Returns a revision that includes every entry appended before the call, or 0 for an empty log."""
@@ -220,18 +275,46 @@ class Log:
 
     async def save_checkpoint(self, segment: int, state: bytes, chunk_bytes: int) -> None:
         """Stores the state before `segment`."""
+        for key, data in self._chunks(segment, state, chunk_bytes):
+            await self._client.put(key, data, content_type="text/plain")
+
+    def _chunks(self, segment: int, state: bytes, chunk_bytes: int) -> Iterator[tuple[str, bytes]]:
         starts = range(0, len(state), chunk_bytes)
         for number, start in enumerate(starts, 1):
-            key = f"{self.prefix}{_checkpoint_key(segment)}/{number}-of-{len(starts)}"
-            await self._client.put(key, state[start : start + chunk_bytes], content_type="text/plain")
+            yield self.prefix + _chunk_key(segment, number, len(starts)), state[start : start + chunk_bytes]
+
+    async def leftovers(self) -> Leftovers:
+        chunks = _matching(_CHUNK, await self._names("checkpoints/"))
+        found = Counter((int(chunk["segment"]), int(chunk["count"])) for chunk in chunks)
+        incomplete = {(segment, count): have for (segment, count), have in found.items() if have < count}
+        complete = sorted(segment for segment, _ in found.keys() - incomplete.keys())
+        oldest = await self._names("log/", limit=1)
+        is_untruncated = len(complete) > 1 or (complete and oldest < [_order_key(complete[0])])
+        return Leftovers(complete[-1] if is_untruncated else NO_SEGMENT, incomplete)
+
+    async def _names(self, folder: str, limit: int | None = None) -> list[str]:
+        items = self._client.list(self.prefix + folder, keys_only=True, limit=limit)
+        return [item.key.removeprefix(self.prefix) async for item in items]
+
+    async def remove(self, leftovers: Leftovers) -> None:
+        """The writer of an incomplete checkpoint may only be slow. The dispute keeps it from deleting the
+        log once it has written the other chunks."""
+        if leftovers.untruncated:
+            await self.truncate(leftovers.untruncated)
+        for segment, count in leftovers.incomplete:
+            dispute = self.prefix + _dispute_key(segment)
+            chunks = fields_of_key(self.prefix + _checkpoint_key(segment), "start") | fields_of_key(
+                dispute, "end"
+            )
+            is_incomplete = _is_missing(self.prefix + _chunk_key(segment, count, count))
+            await self._client.txn([is_incomplete], [{"delete": chunks}, Append(dispute, "")])
 
     async def truncate(self, segment: int) -> None:
         """Deletes what the checkpoint before `segment` replaces, unless that is disputed or reverted."""
         undisputed = _is_missing(self.prefix + _dispute_key(segment))
         unreverted = self._has_segment(segment)
         for key_of in (_order_key, _checkpoint_key):
-            first, end = self.prefix + key_of(NO_SEGMENT), self.prefix + key_of(segment)
-            older = {"delete": fields_of_key(first, "start") | fields_of_key(end, "end")}
+            older = self._delete_before(key_of, segment)
             more = True
             while more:
                 result = await self._client.txn([undisputed, unreverted], [older])
@@ -246,6 +329,10 @@ class Log:
             [self._has_segment(segment - 1)],
             [Put(self.prefix + _dispute_key(each), reason, "text/plain") for each in segments],
         )
+
+    def _delete_before(self, key_of: Callable[[int], str], segment: int) -> Json:
+        first, end = self.prefix + key_of(NO_SEGMENT), self.prefix + key_of(segment)
+        return {"delete": fields_of_key(first, "start") | fields_of_key(end, "end")}
 
     def _is_open(self, segment: int) -> Compare:
         if segment == NO_SEGMENT:
@@ -357,6 +444,10 @@ def _order_key(segment: int) -> str:
 
 def _checkpoint_key(segment: int) -> str:
     return f"checkpoints/{segment:012}"
+
+
+def _chunk_key(segment: int, number: int, count: int) -> str:
+    return f"{_checkpoint_key(segment)}/{number}-of-{count}"
 
 
 def _dispute_key(segment: int) -> str:

@@ -9,5 +9,6 @@ a checkpoint, the player turns to the `Checkpointer`, which also finds out wheth
     outbox.py          this process's calls, until they have their results
     player.py          applies the entries in order, and keeps the position that the objects have reached
     checkpointer.py    writes checkpoints, and disputes those that differ from this process's state
+    room_keeper.py     asks for a checkpoint while a quota still has room for it
     monitor.py         lets these tasks wait for each other
 """

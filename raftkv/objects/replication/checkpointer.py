@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.client import ClientError
+from raftkv.client.room import Size, lacks_room
 from raftkv.objects.log import Chunk, Contents, Dispute, Log, ReplicaError, Rule, Sizes, join_chunks
 from raftkv.objects.older.rules import HookRule
 from raftkv.objects.replication.monitor import Monitor
@@ -28,6 +29,7 @@ from raftkv.objects.state.checkpoints import Checkpoints
 log = logging.getLogger("raftkv.objects")
 
 COMPARISONS_MAX: Final = 4  # that wait for their checkpoints, which never come if the writer has died
+CLEAN_UP_ROUNDS_MAX: Final = 60  # of `dispute_s` each, while other processes keep writing checkpoints
 
 _ADVICE: Final = (
     "Replicated methods must be deterministic, nothing else may change the objects, and every process must "
@@ -62,6 +64,7 @@ class Checkpointer:
         self._dispute_s = dispute_s
         self._comparisons: dict[int, _Comparison] = {}  # by segment
         self._saves_running = 0
+        self.state_bytes = 0  # at the last `serialize`
         # The segment of the last checkpoint that this process has written or loaded. Its state follows from
         # that checkpoint, so it stops if another process disputes it. None before the first load, and after
         # loading one that was already disputed.
@@ -81,32 +84,67 @@ class Checkpointer:
         self._comparisons.clear()
         self._own_checkpoint = None if is_disputed else contents.first_segment
 
-    def begin_checkpoint(self, segment: int) -> None:
-        """Captures the state now, and saves it in the background.
+    def begin_checkpoint(self, segment: int, *, is_stored: bool) -> None:
+        """Captures the state now, and saves it in the background, unless a swap has stored it.
 
         A checkpoint that fails loses nothing. The log grows until a later one succeeds.
         """
+        state = None if is_stored else self.serialize()
+        if is_stored or state is not None:
+            self._own_checkpoint = segment
+            self._saves_running += 1
+            self._tasks.create_task(self._save(segment, state))
+
+    def serialize(self) -> bytes | None:
+        """Returns the present state as a checkpoint, or logs why it can't be saved."""
         try:
             if not self._hook_rule.has_hooks:  # the program expects the rules of release 0.2.0
                 self._checkpoints.leave_unsavable_local()
             state = self._checkpoints.create()
         except Exception as error:  # noqa: BLE001 (saving and loading run the application's code)
             log.error("checkpoint_failed prefix=%r reason=%s", self._log.prefix, error)
-            return
-        self._own_checkpoint = segment
-        self._saves_running += 1
-        self._tasks.create_task(self._save(segment, state))
+            return None
+        self.state_bytes = len(state)
+        return state
 
-    async def _save(self, segment: int, state: bytes) -> None:
+    async def _save(self, segment: int, state: bytes | None) -> None:
         try:
-            await self._log.save_checkpoint(segment, state, self._sizes.value_bytes)
+            if state is not None:
+                await self._check_room(len(state))
+                await self._log.save_checkpoint(segment, state, self._sizes.value_bytes)
             await asyncio.sleep(self._dispute_s)
             await self._log.truncate(segment)
         except ClientError as error:
             log.warning("checkpoint_failed prefix=%r reason=%s", self._log.prefix, error)
+            if lacks_room(error):
+                await self._clean_up(expects_chunks=False)
         finally:
             self._saves_running -= 1
             self._monitor.notify()
+
+    async def _check_room(self, size: int) -> None:
+        """Raises ClientError instead of filling the quota with the first chunks of a state that can't fit."""
+        if size > self._sizes.value_bytes:
+            needed = Size(size // self._sizes.value_bytes, size, size)
+            if error := (await self._log.room(self._sizes)).refusal([(self._log.prefix, needed)]):
+                raise error
+
+    async def wait_and_clean_up(self, open_segment: int) -> None:
+        """Waits for the checkpoints that are under way, and removes what abandoned ones have left."""
+        await self._monitor.until(lambda: not self._saves_running)
+        await self._clean_up(expects_chunks=open_segment in self._comparisons)
+
+    async def _clean_up(self, *, expects_chunks: bool) -> None:
+        """A checkpoint counts as abandoned once it has not changed for the time that disputes get."""
+        with suppress(ClientError):
+            earlier = None
+            for _ in range(CLEAN_UP_ROUNDS_MAX):
+                leftovers = await self._log.leftovers()
+                if leftovers == earlier or not (any(leftovers) or expects_chunks):
+                    await self._log.remove(leftovers)
+                    return
+                earlier, expects_chunks = leftovers, False
+                await asyncio.sleep(self._dispute_s)
 
     def begin_comparison(self, segment: int) -> None:
         """Captures the state now, to compare it with the checkpoint that another process has announced."""

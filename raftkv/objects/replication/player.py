@@ -36,7 +36,7 @@ class OpenSegment:
 
 
 class Player:
-    """Applies entries in order, whoever wrote them. Other parts may read `revision` and `segment`, but must
+    """Applies entries in order, whoever wrote them. Other parts may read its public attributes, but must
     not change them."""
 
     def __init__(
@@ -60,13 +60,18 @@ class Player:
         self.revision: int | None = None  # of the last update; None before the first
         self.segment = OpenSegment()
         self._last_entry: str | None = None  # the id of the last one applied
-        self._log_bytes = 0  # since the last checkpoint
-        self._checkpoint_bytes = 0  # roughly, of the last checkpoint
+        self._log_bytes = self.log_entries = 0  # since the last checkpoint
+        self.checkpoint_bytes = 0  # roughly, of the last checkpoint
+        self.applied_bytes = 0  # of all entries so far
 
     @property
     def is_loaded(self) -> bool:
         """Whether the first listing has been applied."""
         return self.revision is not None
+
+    @property
+    def log_bytes(self) -> int:
+        return self._log_bytes
 
     @property
     def is_segment_full(self) -> bool:
@@ -79,8 +84,8 @@ class Player:
     def is_checkpoint_due(self) -> bool:
         """Whether the next entry should announce a checkpoint. Waiting until the log is as large as the state
         keeps the cost per call constant."""
-        ratio = LOG_PER_LARGE_STATE if self._checkpoint_bytes > VALUE_BYTES else 1
-        return self.is_segment_full and self._log_bytes >= ratio * self._checkpoint_bytes
+        ratio = LOG_PER_LARGE_STATE if self.checkpoint_bytes > VALUE_BYTES else 1
+        return self.is_segment_full and self._log_bytes >= ratio * self.checkpoint_bytes
 
     def has_applied(self, revision: int) -> bool:
         return (self.revision or 0) >= revision
@@ -93,17 +98,20 @@ class Player:
         entry = self._parser.appended_by(changes, self.segment.number, self.segment.entries)
         for dispute in self._parser.disputes_in(update.changes):
             self._checkpointer.on_dispute(dispute)
-        for chunk in self._parser.chunks_in(update.changes):
+        chunks = list(self._parser.chunks_in(update.changes))
+        for chunk in chunks:
             if chunk.number == 1:  # Only the last chunk may be shorter.
-                self._checkpoint_bytes = len(chunk.data) * chunk.count
+                self.checkpoint_bytes = len(chunk.data) * chunk.count
             self._checkpointer.on_chunk(chunk)
         if update.is_listing:
             self._load(update)
         elif entry is not None:
             if entry.starts_checkpoint:
-                self._log_bytes = 0
+                self._log_bytes = self.log_entries = 0
             self._study([entry])
-            self._apply(entry)
+            self._apply(entry, is_stored=bool(chunks))
+            for chunk in chunks:  # Those of a swap come with the entry that announces them.
+                self._checkpointer.on_chunk(chunk)
         self.revision = update.revision
 
     def _load(self, listing: Update) -> None:
@@ -117,12 +125,13 @@ class Player:
             entries = contents.entries
             disputed = {dispute.segment for dispute in self._parser.disputes_in(listing.changes)}
             self._start_over(contents, is_disputed=contents.first_segment in disputed)
-        self._checkpoint_bytes = len(contents.checkpoint or b"")
+        self.checkpoint_bytes = len(contents.checkpoint or b"")
         self._study(entries)
         for entry in entries:
             # Only the checkpoint of the open segment may still arrive.
             is_open = entry.segment == entries[-1].segment
-            self._apply(entry, compares=is_open and entry.segment > contents.first_segment)
+            is_stored = entry.segment == contents.first_segment
+            self._apply(entry, is_stored=is_stored, compares=is_open and not is_stored)
 
     def _study(self, entries: Sequence[Entry]) -> None:
         self._hook_rule.release.study(entries, has_candidates=self._consumers.has_candidates)
@@ -132,16 +141,16 @@ class Player:
         self._checkpointer.restore(contents, is_disputed=is_disputed)
         self.segment.number = NO_SEGMENT
         self._last_entry = None
-        self._log_bytes = 0
+        self._log_bytes = self.log_entries = 0
         self._outbox.skip_to(contents.first_segment)
 
-    def _apply(self, entry: Entry, *, compares: bool = True) -> None:
+    def _apply(self, entry: Entry, *, is_stored: bool, compares: bool = True) -> None:
         """Applies an entry. If it announces a checkpoint, the state is captured first: to save it if the
         entry is this process's, and otherwise, with `compares`, to compare it with the writer's."""
         self._hook_rule.note_entry(entry)
         is_own = self._outbox.is_own(entry)
         if entry.starts_checkpoint and is_own:
-            self._checkpointer.begin_checkpoint(entry.segment)
+            self._checkpointer.begin_checkpoint(entry.segment, is_stored=is_stored)
         elif compares and entry.starts_checkpoint:
             self._checkpointer.begin_comparison(entry.segment)
         self._advance_past(entry)
@@ -154,6 +163,8 @@ class Player:
         self.segment.entries += 1
         self.segment.size_bytes += size
         self._log_bytes += size
+        self.log_entries += 1
+        self.applied_bytes += size
         self._last_entry = entry.id
 
     def _run_calls(self, entry: Entry) -> None:

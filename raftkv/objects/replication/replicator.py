@@ -14,21 +14,23 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftkv.client import BadRequest, ClientError
 from raftkv.client.responses import Unavailable, transient
+from raftkv.client.room import lacks_room
 from raftkv.client.transport.requests import Requests
 from raftkv.client.watching import Update
 from raftkv.objects.calls import Call
 from raftkv.objects.consumers import Consumers
-from raftkv.objects.log import NO_SEGMENT, Entry, Log, LogParser, ReplicaError, Sizes, entry_id
+from raftkv.objects.log import NO_SEGMENT, Entry, Log, LogParser, ReplicaError, Sizes, Swap, entry_id
 from raftkv.objects.older.rules import HookRule
 from raftkv.objects.pysyncobj_adapter import DISCARDED, REQUEST_DENIED, UNKNOWN_OUTCOME, CallFailed
 from raftkv.objects.replication.checkpointer import Checkpointer
 from raftkv.objects.replication.monitor import Monitor
 from raftkv.objects.replication.outbox import CallBatch, Outbox, Outgoing
 from raftkv.objects.replication.player import Player
+from raftkv.objects.replication.room_keeper import RoomKeeper
 from raftkv.objects.results import Home, Refresh
 from raftkv.system.futures import Completion
 
@@ -36,6 +38,11 @@ log = logging.getLogger("raftkv.objects")
 
 # Opens a watch for the updates after a revision. For None, it begins with a listing.
 OpenUpdates = Callable[[int | None], AsyncGenerator[Update, None]]
+
+_NO_ROOM: Final = (
+    "the objects have no room for this call. Shrink them, for example with `clear()`, or delete other keys, "
+    "but none under {prefix!r}. The cluster said: {error}"
+)
 
 
 class Timing(NamedTuple):
@@ -90,6 +97,7 @@ class Replicator:
             checkpointer=self._checkpointer,
             sizes=sizes,
         )
+        self._room = RoomKeeper(call_log, self._player, self._checkpointer, sizes)
         self._watch = _LogWatch(
             prefix=call_log.prefix,
             open_updates=open_updates,
@@ -196,36 +204,91 @@ class Replicator:
             await self._monitor.until(lambda: not self._outbox.is_empty and self._player.is_loaded)
             batch = self._outbox.next_batch(self._sizes.value_bytes, self._sizes.origins_max)
             while batch.calls:
-                await self._append(batch)
+                await self._append_within_room(batch)
             self._monitor.notify()
 
-    async def _append(self, batch: CallBatch) -> None:
-        """Returns when the batch is finished, or when its entry can no longer appear: the open segment has
-        closed without it, or another process has appended one of its calls."""
-        open_segment = self._player.segment.number
-        opens_next = self._player.is_segment_full or open_segment == NO_SEGMENT
+    async def _append_within_room(self, batch: CallBatch) -> None:
+        """Like `_append`, but frees room if there is none. If that fails, a prefix's quota fails the calls.
+        They wait for a cluster that is full, as for one that is down."""
+        room = self._room
+        is_tight = await room.needs_checkpoint(batch)
+        if not (room.refusal(batch) or await self._append(batch, forces_checkpoint=is_tight)):
+            return
+        await room.clean_up()
+        refusal = room.refusal(batch) or await self._append(batch)
+        if refusal is None or (room.has_changed(batch) and await self._swap(batch)):
+            return
+        reason = _NO_ROOM.format(prefix=self._log.prefix, error=refusal)
+        if isinstance(refusal, BadRequest):
+            self._outbox.fail_batch(REQUEST_DENIED, reason)
+        else:
+            log.warning("append_retried prefix=%r reason=%s", self._log.prefix, reason)
+            await asyncio.sleep(self._timing.retry_s)
+
+    async def _swap(self, batch: CallBatch) -> bool:
+        """Appends the batch with a checkpoint that replaces the log at once. Returns False if even that does
+        not fit. A swap can't free the open segment, so it gets a second attempt after closing that."""
+        for may_close in (True, False):
+            state = self._checkpointer.serialize() if self._player.segment.number != NO_SEGMENT else None
+            if state is None or len(state) > self._sizes.swapped_bytes_max:
+                return False
+            swap = Swap(state, self._player.revision or 0, self._sizes.value_bytes)
+            if await self._append(batch, forces_checkpoint=True, swap=swap) is None:
+                return True
+            if not (may_close and await self._close_segment()):
+                break
+        return False
+
+    async def _close_segment(self) -> bool:
+        """Opens the next segment with an entry that has no calls, unless the open one has none either."""
+        segment = self._player.segment
+        if segment.size_bytes > self._sizes.entry_overhead_bytes:
+            empty = self._entry_for(CallBatch(segment=segment.number + 1), starts_checkpoint=False)
+            with suppress(ClientError):
+                await self._log.append(empty, segment.number)
+                await self._watch.catch_up(await self._log.newest_revision())
+        return self._player.segment is not segment
+
+    async def _append(
+        self, batch: CallBatch, *, forces_checkpoint: bool = False, swap: Swap | None = None
+    ) -> ClientError | None:
+        """Returns None when the batch is finished, or when its entry can no longer appear: the open segment
+        has closed without it, or another process has appended one of its calls or overtaken the swap.
+        Returns the error if the entry was certainly not appended because it does not fit."""
+        player = self._player
+        open_segment, length = player.segment.number, player.segment.entries
+        opens_next = forces_checkpoint or player.is_segment_full or open_segment == NO_SEGMENT
         batch.segment = open_segment + 1 if opens_next else open_segment
-        entry = self._entry_for(batch)
+        entry = self._entry_for(batch, starts_checkpoint=forces_checkpoint or player.is_checkpoint_due)
 
         def is_settled() -> bool:
-            return len(batch.calls) < len(entry.calls) or self._player.segment.number != open_segment
+            if not batch.calls or (swap is not None and player.segment.entries != length):
+                return True
+            return len(batch.calls) < len(entry.calls) or player.segment.number != open_segment
 
         in_doubt = False  # whether an attempt may have appended the entry
         timeout_s = self._timing.watch_timeout_s
         while not is_settled():
             try:
-                await self._log.append(entry, open_segment)
+                await (
+                    self._log.swap(entry, open_segment, swap)
+                    if swap
+                    else self._log.append(entry, open_segment)
+                )
                 in_doubt = True
                 timeout_s = await self._watch.expect(is_settled, timeout_s)
-            except BadRequest as error:
-                self._outbox.fail_batch(UNKNOWN_OUTCOME if in_doubt else REQUEST_DENIED, str(error))
             except ClientError as error:
+                if not in_doubt and (lacks_room(error) or (swap and isinstance(error, BadRequest))):
+                    return error
+                if isinstance(error, BadRequest):
+                    self._outbox.fail_batch(UNKNOWN_OUTCOME if in_doubt else REQUEST_DENIED, str(error))
+                    break
                 in_doubt |= error.outcome == "unknown"
                 log.warning("append_retried prefix=%r reason=%s", self._log.prefix, error)
                 await asyncio.sleep(self._timing.retry_s)
+        return None
 
-    def _entry_for(self, batch: CallBatch) -> Entry:
-        starts_checkpoint = self._player.is_checkpoint_due
+    def _entry_for(self, batch: CallBatch, *, starts_checkpoint: bool) -> Entry:
         # Release 0.3.0 takes some local attributes for state, and would dispute a checkpoint without them.
         is_quiet = starts_checkpoint and self._consumers.has_candidates
         return Entry(

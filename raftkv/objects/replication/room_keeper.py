@@ -1,0 +1,94 @@
+"""Keeps room for the next checkpoint, under a prefix's quota or the cluster's.
+
+A checkpoint needs room for the whole state before it frees any. What is left beyond that is the *slack*. A
+checkpoint is due once the log has taken half of the slack, because the state may have grown by as much as the
+log. So objects of a constant size work for ever in a little more than twice that size.
+
+Other writers take room too, so the room is read again each time the log has used a quarter of the slack.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.client import ClientError
+from raftkv.client.room import Room, Size
+from raftkv.objects.calls import has_arguments
+from raftkv.objects.log import Log, Sizes
+from raftkv.objects.replication.checkpointer import Checkpointer
+from raftkv.objects.replication.outbox import CallBatch
+from raftkv.objects.replication.player import Player
+
+READINGS_PER_SLACK: Final = 4
+# Enough for one short call, in a new segment.
+RESERVED_BYTES: Final = 1 << 10
+RESERVED_KEYS: Final = 3
+
+
+class RoomKeeper:
+    """Only the task that appends may use it."""
+
+    def __init__(self, call_log: Log, player: Player, checkpointer: Checkpointer, sizes: Sizes) -> None:
+        self._log = call_log
+        self._player = player
+        self._checkpointer = checkpointer
+        self._sizes = sizes
+        self._room = Room({})
+        self._next_reading_at = 0.0  # in the player's `applied_bytes`
+        self._tried: tuple[object, ...] = ()  # the situation at the last `has_changed`
+
+    async def needs_checkpoint(self, batch: CallBatch) -> bool:
+        """Whether the batch should begin a checkpoint, because there may be no room for a later one."""
+        size = self._size_of(batch)
+        if self._player.applied_bytes + size < self._next_reading_at:
+            return False
+        await self._read()
+        if not self._is_tight(size):
+            return False
+        await self.clean_up()  # A checkpoint may be under way, and further calls must not take its room.
+        return self._is_tight(size)
+
+    async def clean_up(self) -> None:
+        await self._checkpointer.wait_and_clean_up(self._player.segment.number)
+        await self._read()
+
+    def refusal(self, batch: CallBatch) -> ClientError | None:
+        """Keeps the last room for calls such as `clear()`, if the state is too large to be swapped. Nothing
+        else could free room then."""
+        state_bytes = max(self._player.checkpoint_bytes, self._checkpointer.state_bytes)
+        if state_bytes <= self._sizes.swapped_bytes_max:
+            return None
+        if not any(has_arguments(each.encoded) for each in batch.calls):
+            return None
+        size = self._size_of(batch) + RESERVED_BYTES
+        return self._room.refusal([(self._log.prefix, Size(1 + RESERVED_KEYS, size, size))])
+
+    def has_changed(self, batch: CallBatch) -> bool:
+        """Whether the log, the room or the batch's size differ from the last call's. A program that repeats a
+        refused call must not send its whole state each time."""
+        before, self._tried = self._tried, (self._player.applied_bytes, self._slack(), self._size_of(batch))
+        return self._tried != before
+
+    async def _read(self) -> None:
+        sizes = self._sizes
+        self._room = await self._log.room(sizes)
+        keys, size = self._slack()
+        step = min(keys * sizes.entry_overhead_bytes, size) / READINGS_PER_SLACK
+        self._next_reading_at = self._player.applied_bytes + min(step, sizes.segment_bytes_max)
+
+    def _is_tight(self, batch_bytes: int) -> bool:
+        player, (keys, size) = self._player, self._slack()
+        return player.log_entries > 0 and (
+            player.log_entries >= keys or player.log_bytes + 2 * batch_bytes >= size
+        )
+
+    def _slack(self) -> tuple[float, float]:
+        """Returns it in keys and in bytes. If the last checkpoint would not fit again, all room counts: a new
+        one is still worth a try now and then, since the state may have shrunk."""
+        prefix, needed = self._log.prefix, self._player.checkpoint_bytes
+        keys = self._room.left(prefix, "keys") - needed // self._sizes.value_bytes - RESERVED_KEYS
+        size = self._room.left(prefix, "bytes", "stored_bytes")
+        return keys, size - needed if size >= needed else size
+
+    def _size_of(self, batch: CallBatch) -> int:
+        return sum(len(each.encoded) for each in batch.calls) + self._sizes.entry_overhead_bytes
