@@ -19,7 +19,7 @@ error's `outcome` says whether the write may have been applied.
       watching.py        watches
       mirror.py          a local copy of a prefix
       coordination.py    leases, locks and elections
-      queues.py          job queues; `queue_backlog.py` finds their free jobs
+      queues.py          job queues; `queue_backlog.py` finds their free jobs, `queue_spare.py` keeps room
       administration.py  nodes, members, tokens and snapshots
       quotas.py          who uses what, and quotas
       deprecated.py      methods of earlier releases

@@ -23,6 +23,7 @@ oldest first.
     NAME/attempts/000000000057    how often the job has been handed out
     NAME/errors/000000000057      why its last attempt failed
     NAME/dead/000000000057        the job, once it has used up its attempts
+    NAME/spare/                   room for one claim, while there is a backlog (`queue_spare.py`)
 
 A worker's claim is attached to its lease. After a failure the claim stays, with the backoff as its TTL. So
 the cluster measures the delay, and no worker's clock matters. Workers of older releases know fewer of
@@ -48,6 +49,7 @@ from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import Json, bytes_of, fields_of_key
 from raftkv.client.pickles import loads_older_pickles
 from raftkv.client.queue_backlog import Backlogs, free_jobs
+from raftkv.client.queue_spare import LEASE_DIGITS, Spare
 from raftkv.client.reads import Reads
 from raftkv.client.responses import (
     NO_STATUS,
@@ -64,6 +66,7 @@ from raftkv.client.responses import (
     deadline_exceeded,
     transient,
 )
+from raftkv.client.room import lacks_room
 from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, nested
 from raftkv.client.transport.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, requests_of
 from raftkv.client.writes import Writes
@@ -77,6 +80,7 @@ ATTEMPTS_MAX: Final = 10
 BACKOFF_S: Final = 1.0
 BACKOFF_S_MAX: Final = 300.0
 ERROR_CHARACTERS_MAX: Final = 1000  # of the stored reason for a failed attempt
+FULL_PAUSE_S: Final = 1.0  # in a full queue: between two looks for room, and at most after a failed attempt
 
 TRIED_JOBS_MAX: Final = 8  # in one transaction, which a node lets nest this deep
 
@@ -183,8 +187,10 @@ class Queue:
         self._requests = requests_of(client)
         self._name = name
         self._ttl_s = seconds(ttl_s)
-        self._outcomes = _Outcomes(client, name, policy)
-        self._claimer = _Claimer(client, name)
+        self._spare = Spare(client, name)
+        self._keeps_spare = True  # until the cluster has refused that
+        self._outcomes = _Outcomes(client, name, policy, self._spare)
+        self._claimer = _Claimer(client, name, self._spare)
 
     @property
     def races_lost(self) -> int:
@@ -199,11 +205,26 @@ class Queue:
         """Adds a job to the end, and returns its id."""
         data = bytes_of(value)
         deadline = self._requests.deadline()
-        number = (await self._client.incr(f"{self._name}/last")).value
+        number, spare = await self._next_number()
         # Unlike a put, a transaction never stores a large value, which `take` could not return.
         timeout_s = max(TIMEOUT_SECONDS_MIN, deadline - asyncio.get_running_loop().time())
-        await self._client.txn(success=[_put_job(self._keys(number).job, data)], timeout_s=timeout_s)
+        await self._client.txn(success=[_put_job(self._keys(number).job, data), *spare], timeout_s=timeout_s)
         return number
+
+    async def _next_number(self) -> tuple[int, list[Operation]]:
+        """Returns the id for a job, and the spare keys that must be written with it."""
+        last, spare = f"{self._name}/last", self._spare
+        if self._keeps_spare:
+            # The delete changes nothing, but shows that the token may write the spare keys.
+            missing: list[Operation | Json] = [Increment(last), spare.deletes()[0], spare.first_job()]
+            try:
+                result = await self._client.txn([spare.exists], [Increment(last)], missing)
+            except BadRequest as error:  # A producer's token may cover only `last` and the jobs.
+                self._keeps_spare = error.problem.code != "forbidden"
+            else:
+                has_backlog = not result.succeeded and result.responses[-1]["items"]
+                return result.responses[0]["value"], spare.puts() if has_backlog else []
+        return (await self._client.incr(last)).value, []
 
     @asynccontextmanager
     async def take(self, *, timeout_s: Duration | None = None) -> AsyncIterator[Job]:
@@ -258,12 +279,57 @@ class Queue:
         keys = self._keys(id)
         job_keys = (keys.job, keys.dead, keys.claim, keys.attempts, keys.error)
         fences = {"delete": fields_of_key(keys.fence_prefix, "prefix")}
-        job, dead, *_ = (await self._client.txn(success=[*map(Delete, job_keys), fences])).responses
+        result = await self._client.txn(
+            success=[*map(Delete, job_keys), fences, self._spare.probe(keys.number)]
+        )
+        await self._spare.remove_if_needless(result.responses)
+        job, dead, *_ = result.responses
         if not job["deleted"] and not dead["deleted"]:
             raise self._not_found(f"job {id}")
 
     async def _claim(self, until: float) -> tuple[_Claim, _RenewedLease]:
         """Claims a job under a new lease, which the caller must release. Raises like `take`."""
+        while True:
+            try:
+                return await self._claim_with_room(until)
+            except ClientError as error:
+                if not lacks_room(error):
+                    raise
+            async with self._silence_timeout(until):
+                claim = await self._claim_without_room(until)
+            if claim is not None:
+                return claim, _RenewedLease(self._client, claim.lease, self._ttl_s)
+
+    async def _claim_without_room(self, until: float) -> _Claim | None:
+        """Borrows the spare keys. Returns None if the caller should try again, after a wait if necessary."""
+        revision = await self._client.revision(f"{self._name}/")
+        free, claims = await free_jobs(self._client, self._name)
+        try:
+            claim = await self._claimer.borrow(free[0], self._ttl_s) if free else None
+        except ClientError as error:
+            if not lacks_room(error):
+                raise
+            # Each claim frees its room when it ends. If there has been none, waiting would not help.
+            taken = f"{self._name}/taken/"
+            if not claims and not await self._client.changed(taken, after=revision, timeout_s=0):
+                raise self._spare.explain(error) from None
+            claim = None
+        if claim is None:
+            await self._wait_for_change(revision, min(FULL_PAUSE_S, self._remaining_s(until)))
+        elif self._outcomes.may_run(claim):
+            return claim
+        else:
+            await self._outcomes.give_up(claim)
+        return None
+
+    def _remaining_s(self, until: float) -> float:
+        """Raises QueueEmpty if the time is up."""
+        remaining_s = until - asyncio.get_running_loop().time()
+        if remaining_s <= 0:
+            raise QueueEmpty(transient("queue_empty", f"the queue {self._name} has no job that is ready"))
+        return remaining_s
+
+    async def _claim_with_room(self, until: float) -> tuple[_Claim, _RenewedLease]:
         while True:
             async with self._silence_timeout(until):
                 lease_id = await self._client.grant_lease(self._ttl_s)
@@ -323,10 +389,7 @@ class Queue:
         while True:
             free, rivals = await free_jobs(self._client, self._name)
             if not free:
-                remaining_s = until - asyncio.get_running_loop().time()
-                if remaining_s <= 0:
-                    detail = f"the queue {self._name} has no job that is ready"
-                    raise QueueEmpty(transient("queue_empty", detail))
+                remaining_s = self._remaining_s(until)
                 if revision is not None:
                     await self._wait_for_change(revision, min(WAIT_S, remaining_s))
                 revision = await self._client.revision(f"{self._name}/")
@@ -436,6 +499,9 @@ class _Claim(NamedTuple):
     token: int  # fences the writes of this attempt
     lease: str
     previous_error: bytes | None  # why the attempt before this one failed, if its worker reported that
+    # None, unless it has the room of the spare keys. Then this is the number that they held, and the attempt
+    # has not been counted.
+    borrowed: str | None = None
 
 
 class _Claimer:
@@ -451,8 +517,9 @@ class _Claimer:
     A longer transaction costs more, so its length follows the number of *rivals*: the other workers.
     """
 
-    def __init__(self, client: Queues, queue: str) -> None:
+    def __init__(self, client: Queues, queue: str, spare: Spare) -> None:
         self._client = client
+        self._spare = spare
         self._queue = queue
         # How many jobs the next transaction tries at least. It follows the recent races, because the number
         # of claims misses the rivals that are between two jobs.
@@ -483,6 +550,26 @@ class _Claimer:
             free, count = free[count:], TRIED_JOBS_MAX
         return None
 
+    async def borrow(self, oldest: str, ttl_s: float) -> _Claim | None:
+        """Claims a job in place of the spare keys, under a new lease. Returns None after losing a race."""
+        spare = self._spare
+        number, failed = await spare.next_job(oldest)
+        keys, lease = _JobKeys(self._queue, number), await spare.lease(ttl_s)
+        if lease is None:
+            return None
+        success = [
+            *map(Get, (keys.job, keys.attempts, keys.error)),
+            *spare.deletes(),
+            Put(keys.claim, "", lease=lease),
+            Put(keys.fence_prefix + lease, " " * (LEASE_DIGITS - len(lease)), lease=lease),
+        ]
+        with suppress(NotFound):  # The lease has ended.
+            result = await self._client.txn(_is_free(keys), success, spare.puts(failed))
+            if result.succeeded:
+                job, attempts, error = (item and item["value"] for item in result.responses[:3])
+                return _Claim(keys, job, int(attempts or 0) + 1, result.revision, lease, error, failed)
+        return None
+
     def _adapt(self, *, tried: int, needed: int) -> None:
         """After a race, the next transaction tries one job more than this one needed. Otherwise the number
         shrinks by one, so a single win doesn't make a worker forget its rivals."""
@@ -496,10 +583,14 @@ class _Transaction(NamedTuple):
     failure: list[Json]
 
 
+def _is_free(keys: _JobKeys) -> list[Compare]:
+    return [Compare(keys.claim, "lease", "==", _NO_LEASE), Compare(keys.job, "exists", "==", True)]
+
+
 def _claim_first_of(jobs: list[_JobKeys], lease: str) -> _Transaction:
     keys, *others = jobs
     return _Transaction(
-        compare=[Compare(keys.claim, "lease", "==", _NO_LEASE), Compare(keys.job, "exists", "==", True)],
+        compare=_is_free(keys),
         success=[
             Get(keys.job),
             Increment(keys.attempts),
@@ -565,9 +656,12 @@ class _Outcomes:
 
     Each of these is one transaction, which applies only while the job's claim key has the worker's lease. So
     a worker whose lease has expired can't change a job that another worker has taken since.
+
+    An attempt ends even if there is no room. A failure then loses its reason, or else its whole record.
     """
 
-    def __init__(self, client: Queues, name: str, policy: _RetryPolicy) -> None:
+    def __init__(self, client: Queues, name: str, policy: _RetryPolicy, spare: Spare) -> None:
+        self._spare = spare
         self._client = client
         self._name = name
         self._policy = policy
@@ -575,7 +669,7 @@ class _Outcomes:
 
     @asynccontextmanager
     async def attempt(self, claim: _Claim) -> AsyncIterator[None]:
-        """Records whether the block has succeeded. If the block is cancelled, this writes nothing, and the
+        """Records whether the block has succeeded. If the block is cancelled, this records nothing, and the
         claim ends with its lease. Raises LockLost if the block succeeds after the claim has ended."""
         try:
             yield
@@ -586,6 +680,11 @@ class _Outcomes:
         except Exception as error:
             with suppress(ClientError):  # The block's own error matters more.
                 await self._fail(claim, f"{type(error).__name__}: {error}")
+            raise
+        except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
+            if claim.borrowed is not None:
+                with suppress(ClientError, TimeoutError):
+                    await asyncio.wait_for(self._give_back(claim), CLAIM_S)
             raise
         await self._finish(claim)
 
@@ -601,7 +700,9 @@ class _Outcomes:
     async def _finish(self, claim: _Claim) -> None:
         """Deletes a job that is done. Raises LockLost."""
         keys = claim.keys
-        if not await self._end_attempt(claim, [Delete(keys.job), Delete(keys.claim), Delete(keys.attempts)]):
+        if not await self._end_attempt(
+            claim, [*map(Delete, (keys.job, keys.claim, keys.attempts, keys.error))]
+        ):
             detail = f"the job {keys.job} was given to another worker, or deleted"
             raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "not_applied", retryable=False))
 
@@ -613,8 +714,9 @@ class _Outcomes:
             Delete(keys.claim),
         ]
         if claim.previous_error is not None:
-            operations.append(Put(keys.error, claim.previous_error))
-        await self._end_attempt(claim, operations)
+            await self._end_attempt(claim, [*operations, Put(keys.error, claim.previous_error)], operations)
+        else:
+            await self._end_attempt(claim, operations)
 
     async def _fail(self, claim: _Claim, error: str) -> None:
         """Delays a job whose attempt has failed, or makes it a dead letter."""
@@ -628,24 +730,44 @@ class _Outcomes:
         release = (
             Put(keys.claim, _BACKING_OFF, ttl_s=max(_TTL_S_MIN, delay_s)) if delay_s else Delete(keys.claim)
         )
-        await self._end_attempt(claim, [Put(keys.error, reason), release])
+        delayed: list[Operation] = [release]
+        if claim.borrowed is not None:
+            delayed += [Put(keys.attempts, str(attempt)), Delete(keys.error)]
+            claim = claim._replace(borrowed=keys.number)
+            await asyncio.sleep(min(delay_s, FULL_PAUSE_S))  # This may be all the delay that has room.
+        await self._end_attempt(claim, [*delayed, Put(keys.error, reason)], delayed, [Delete(keys.claim)])
 
     async def _make_dead_letter(self, claim: _Claim, attempts: int, reason: bytes | str) -> None:
         keys = claim.keys
-        operations: list[Operation | Json] = [
+        moved: list[Operation | Json] = [
             _put_job(keys.dead, claim.value),
-            Put(keys.attempts, str(attempts)),
-            Put(keys.error, reason),
             Delete(keys.job),
             Delete(keys.claim),
         ]
-        if await self._end_attempt(claim, operations):
+        counted = [*moved, Put(keys.attempts, str(attempts))]
+        if await self._end_attempt(claim, [*counted, Put(keys.error, reason)], counted, moved):
             # The reason is not logged, because it may quote the job.
             log.warning("dead_letter queue=%r id=%d attempts=%d", self._name, int(keys.number), attempts)
 
-    async def _end_attempt(self, claim: _Claim, operations: list[Operation | Json]) -> bool:
-        """Runs the operations and removes the fence. Returns False, and changes nothing, if the job is no
-        longer this worker's."""
-        is_ours = Compare(claim.keys.claim, "lease", "==", claim.lease)
-        remove_fence = Delete(claim.keys.fence_prefix + claim.lease)
-        return (await self._client.txn([is_ours], [*operations, remove_fence])).succeeded
+    async def _end_attempt(self, claim: _Claim, *choices: Sequence[Operation | Json]) -> bool:
+        """Runs the first choice of operations that has room, removes the fence, and returns what the claim
+        has borrowed. Returns False, and changes nothing, if the job is no longer this worker's."""
+        keys, spare = claim.keys, self._spare
+        is_ours = Compare(keys.claim, "lease", "==", claim.lease)
+        returned = [] if claim.borrowed is None else spare.puts(claim.borrowed)
+        operations = [
+            *choices[0],
+            Delete(keys.fence_prefix + claim.lease),
+            *returned,
+            spare.probe(keys.number),
+        ]
+        try:
+            result = await self._client.txn([is_ours], operations)
+        except ClientError as error:
+            if not lacks_room(error) or (len(choices) == 1 and not returned):
+                raise
+            if len(choices) == 1:  # The claim is gone, or the disk takes nothing but deletes by now.
+                return await self._end_attempt(claim._replace(borrowed=None), *choices)
+            return await self._end_attempt(claim, *choices[1:])
+        await spare.remove_if_needless(result.responses)
+        return result.succeeded
