@@ -5,7 +5,7 @@ edit.py         `kv edit` and `kv diff`
 watch.py        `raftkv watch`
 export.py       `kv export`
 import_.py      the options of `kv import`; `import_file.py` and `import_etcd.py` do the work, and
-                `import_dry_run.py` shows what it would change
+                `import_dry_run.py` shows what it would change. `import_room.py` predicts whether it fits
 
 `key_completion.py` completes their arguments in the shell.
 """

@@ -99,12 +99,17 @@ def _value(data: bytes, content_type: str) -> _Value:
 def _new_value(record: Record) -> _Value:
     """Raises FormatError."""
     operation = record.operation
-    content_type = DEFAULT_CONTENT_TYPE
     if record.file is not None:
         with record.file.open("rb") as file:
             return _Value.of_digest(
                 hashlib.file_digest(file, "sha256").hexdigest(), operation["content_type"]
             )
+    return _value(*content_of(record))
+
+
+def content_of(record: Record) -> tuple[bytes, str]:
+    """Returns the value and the content type of a record without a `file`. Raises FormatError."""
+    operation, content_type = record.operation, DEFAULT_CONTENT_TYPE
     if "value" in operation:
         data = bytes_of(operation["value"])
     elif "json" in operation:
@@ -113,7 +118,7 @@ def _new_value(record: Record) -> _Value:
         data = decode_base64(operation["base64"], f"the value in {record.location}")
     else:
         raise FormatError(f"{record.location} has no value")
-    return _value(data, operation.get("content_type") or content_type)
+    return data, operation.get("content_type") or content_type
 
 
 def _fields(value: _Value | None) -> dict[str, Any] | None:

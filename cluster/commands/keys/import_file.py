@@ -3,8 +3,8 @@
 - A partial import streams the records as one batch, and reports those that the cluster rejects.
 - A complete import begins with a rehearsal, which writes nothing but shows that the cluster accepts every
   put. The file is then written as one transaction if it has only plain puts and fits into one, and otherwise
-  as a batch.
-- A dry run only reads each key, and collects the differences in a `DryRun`.
+  as a batch, provided that there is room for all of it (`import_room.py`).
+- A dry run only reads each key, and collects the differences in a `DryRun`. It also predicts a lack of room.
 
 A batch is not atomic, so after a failure the message says how much may have been written.
 """
@@ -12,10 +12,11 @@ A batch is not atomic, so after a failure the message says how much may have bee
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ import click
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_UNKNOWN, EXIT_USAGE
 from cluster.commands.failures import describe, exit_code_of, report_retries
 from cluster.commands.keys.import_dry_run import DryRun
+from cluster.commands.keys.import_room import RoomCheck, size_after
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress, upload_progress
 from cluster.formats.records import (
@@ -48,6 +50,7 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.compat import Compat
+from raftkv.client.room import Room, Size, lacks_room
 from raftkv.config.limits import ETCD_VALUE_BYTES_MAX, LIMIT_BY_NAME
 
 if TYPE_CHECKING:
@@ -145,29 +148,77 @@ class FileImport:
             raise ImportFailed("interrupted", EXIT_OTHER) from None
 
     async def _compare(self, source: Source) -> DryRun:
-        plan = DryRun()
+        plan, is_partial = DryRun(), self._options.is_partial(source)
 
+        def on_stored(record: Record, stored: Mapping[str, Any] | None) -> None:
+            if not is_partial:
+                check.add(record, stored)
+            elif (error := check.refusal_of(record, stored)) is not None:
+                self._refuse_or_fail(record, error)
+                return
+            plan.add(record, stored)
+
+        async with self._connect() as client:
+            check = RoomCheck(await Room.read(client))
+            await self._read_keys(client, self._without_claims(source), on_stored, self._refuse_or_fail)
+            fits_at_once = check.fits_at_once()
+            try:
+                check.keys_to_write_first()
+            except ClientError:
+                if not (fits_at_once and await self._is_one_transaction(client, source)):
+                    raise
+        return plan
+
+    async def _is_one_transaction(self, client: Client, source: Source) -> bool:
+        puts = await self._as_transaction(source) if source.repeatable else None
+        limits = {limit["name"]: limit["value"] for limit in (await client.limits())["limits"]}
+        return puts is not None and len(puts) <= limits["transaction_operations_max"]
+
+    async def _read_keys(
+        self,
+        client: Client,
+        records: AsyncIterator[Record],
+        on_stored: Callable[[Record, Mapping[str, Any] | None], None],
+        on_error: Callable[[Record, ClientError], None],
+    ) -> None:
         def on_result(record: Record, result: LineResult) -> None:
             if result.error is None:
-                plan.add(record, stored=result.answer)
+                on_stored(record, result.answer)
             elif isinstance(result.error, NotFound):
-                plan.add(record, stored=None)
+                on_stored(record, None)
             else:
-                self._refuse_or_fail(record, result.error)
+                on_error(record, result.error)
             self._progress.show(result.number)
 
-        gets = ((record, {"op": "get", "key": record.key}) async for record in self._without_claims(source))
-        async with self._connect() as client:
-            await _send_batch(client, gets, on_result)
-        return plan
+        await _send_batch(
+            client, ((each, {"op": "get", "key": each.key}) async for each in records), on_result
+        )
 
     async def _write(self, source: Source) -> None:
         async with self._connect() as client:
+            first: set[str] = set()
             if not self._options.is_partial(source):
                 await self._rehearse(client, source)
                 if await self._write_at_once(client, source):
                     return
-            await self._write_as_batch(client, source)
+                first = await self._check_room(client, source)
+            if first:
+                await self._write_as_batch(client, source, lambda key: key in first)
+            await self._write_as_batch(client, source, lambda key: key not in first)
+
+    async def _check_room(self, client: Client, source: Source) -> set[str]:
+        """Returns the keys to write first, since they free room. Raises ClientError if the file won't fit."""
+        room = await Room.read(client)
+        if room.is_limited:
+            async for record in self._records(source):
+                room.take(record.key, size_after(record, Size()))
+        if room.shortage() is None:  # It fits even if all of its keys are new, so none has to be read.
+            return set()
+        check = RoomCheck(await Room.read(client))
+        records = (each async for each in self._records(source) if not is_claim(each.key, each.lease))
+        # A token may write keys that it can't read. Nobody knows whether those grow.
+        await self._read_keys(client, records, check.add, on_error=lambda record, error: None)
+        return check.keys_to_write_first()
 
     async def _rehearse(self, client: Client, source: Source) -> None:
         """Sends each put with a condition that can't hold. Raises FormatError if one is rejected otherwise.
@@ -186,11 +237,18 @@ class FileImport:
                     }
                     yield record, put | {"if_revision": UNREACHABLE_REVISION}
 
+        without_room: list[tuple[Record, ClientError]] = []
+
         def on_result(record: Record, result: LineResult) -> None:
-            if result.error is not None and not isinstance(result.error, PreconditionFailed):
+            if result.error is not None and lacks_room(result.error):
+                without_room[1:] = [(record, result.error)]
+            elif result.error is not None and not isinstance(result.error, PreconditionFailed):
                 self._refuse_or_fail(record, result.error)
 
         await _send_batch(client, puts(), on_result)
+        # Other records may free the room that one lacks, but only a cluster that reports its room can tell.
+        if without_room and (await Room.read(client)).left("", "stored_bytes") == math.inf:
+            self._refuse_or_fail(*without_room[0])
         if refused := self._counts.refused:
             raise FormatError(f"the cluster rejects {refused} of its keys; --partial would write the others")
 
@@ -199,31 +257,35 @@ class FileImport:
 
         Returns False, with nothing written, if the file is too much for a transaction.
         """
+        puts = await self._as_transaction(source)
+        if not puts:
+            return puts is not None
+        self._counts.in_transaction = len(puts)
+        try:
+            await client.txn(success=puts)
+        except (BadRequest, Unavailable) as error:  # It is certain that nothing was written.
+            self._counts.in_transaction = 0
+            if isinstance(error, Unavailable) or lacks_room(error):
+                raise
+            return False  # The rehearsal has accepted each key, so this cluster's transactions are smaller.
+        self._counts.in_transaction = 0
+        self._counts.written = len(puts)
+        return True
+
+    async def _as_transaction(self, source: Source) -> list[dict[str, Any]] | None:
+        """Returns the file's operations, or None if it is too much for any transaction."""
         puts: list[dict[str, Any]] = []
         size = 0
         async for record in self._records(source):
             size += len(record.operation.get("value", ""))
             if not record.is_plain_put or len(puts) == TRANSACTION_KEYS_MAX or size > TRANSACTION_BYTES_MAX:
-                return False
+                return None
             puts.append({"put": record.operation})
-        if not puts:
-            return True
-        self._counts.in_transaction = len(puts)
-        try:
-            await client.txn(success=puts)
-        except BadRequest:  # The rehearsal has accepted each key, so this cluster's transactions are smaller.
-            self._counts.in_transaction = 0
-            return False
-        except Unavailable:  # It is certain that nothing was written.
-            self._counts.in_transaction = 0
-            raise
-        self._counts.in_transaction = 0
-        self._counts.written = len(puts)
-        return True
+        return puts
 
-    async def _write_as_batch(self, client: Client, source: Source) -> None:
+    async def _write_as_batch(self, client: Client, source: Source, selects: Callable[[str], bool]) -> None:
         async def lines() -> AsyncIterator[tuple[Record, _Line]]:
-            async for record in self._without_claims(source):
+            async for record in self._without_claims(source, selects):
                 if record.file is not None:
                     await self._upload(
                         client, record, record.file, is_partial=self._options.is_partial(source)
@@ -264,9 +326,13 @@ class FileImport:
         if self._counts.refused <= MESSAGES_MAX:
             self._progress.report(escaped(message))
 
-    async def _without_claims(self, source: Source) -> AsyncIterator[Record]:
+    async def _without_claims(
+        self, source: Source, selects: Callable[[str], bool] = lambda key: True
+    ) -> AsyncIterator[Record]:
         """Skips claims on locks and jobs. Counts those, and the other keys that lose their leases."""
         async for record in self._records(source):
+            if not selects(record.key):
+                continue
             if is_claim(record.key, record.lease):
                 self._counts.claims += 1
                 continue

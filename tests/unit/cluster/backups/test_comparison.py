@@ -85,8 +85,8 @@ def test_a_plan_leaves_keys_with_a_lease_alone() -> None:
 
 def test_a_plan_for_missing_keys_changes_and_deletes_nothing() -> None:
     now, past_state = [item(b"b", b"1", 7), item(b"c", b"1", 8)], [item(b"a", b"1"), item(b"b", b"2")]
-    assert planned(now, past_state).writes == [(b"a", 0), (b"b", 7), (b"c", 8)]
-    assert planned(now, past_state, only_missing=True).writes == [(b"a", 0)]
+    assert [write[:2] for write in planned(now, past_state).writes] == [(b"a", 0), (b"b", 7), (b"c", 8)]
+    assert [write[:2] for write in planned(now, past_state, only_missing=True).writes] == [(b"a", 0)]
 
 
 # --- against the model -----------------------------------------------------------------------------------

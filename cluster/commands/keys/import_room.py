@@ -1,0 +1,74 @@
+"""Predicts whether an import fits into the quotas. The dry run and the import itself both ask here."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from cluster.commands.keys.import_dry_run import content_of
+from cluster.formats.records import Record
+from raftkv.client import ClientError
+from raftkv.client.room import Room, Size
+
+
+class RoomCheck:
+    """Takes the records in the order of the file. A record with a condition may change nothing, so it is left
+    out unless it frees room."""
+
+    def __init__(self, room: Room) -> None:
+        self._room = room
+        self._sizes: dict[str, Size] = {}  # what earlier records would leave
+        self._growths: list[tuple[str, Size]] = []
+
+    def add(self, record: Record, stored: Mapping[str, Any] | None) -> None:
+        """Adds a record of a complete import. `stored` is its key's item, or None if there is none."""
+        old, new = self._before_and_after(record, stored)
+        self._sizes[record.key] = new
+        self._growths.append((record.key, new - old))
+
+    def refusal_of(self, record: Record, stored: Mapping[str, Any] | None) -> ClientError | None:
+        """Like `add`, for a partial import. Returns the error that the record would get."""
+        old, new = self._before_and_after(record, stored)
+        error = self._room.refusal([(record.key, new - old)])
+        if error is None:
+            self._sizes[record.key] = new
+            self._room.take(record.key, new - old)
+        return error
+
+    def fits_at_once(self) -> bool:
+        return self._room.refusal(self._growths) is None
+
+    def keys_to_write_first(self) -> set[str]:
+        """Returns the keys whose records only free room. Raises ClientError if a batch would not fit even if
+        it began with them. Call it once, and last."""
+        growing = {key for key, growth in self._growths if growth.needs_room}
+        first = {key for key, growth in self._growths if any(growth)} - growing
+        for key, growth in sorted(self._growths, key=lambda write: write[0] not in first):
+            self._room.take(key, growth)
+        if (error := self._room.shortage()) is not None:
+            raise error
+        return first
+
+    def _before_and_after(self, record: Record, stored: Mapping[str, Any] | None) -> tuple[Size, Size]:
+        old = Size()
+        if stored is not None:
+            old = Size.of(record.key, stored.get("size") or len(stored["value"]), stored["content_type"])
+        old = self._sizes.get(record.key, old)
+        new = size_after(record, old)
+        is_conditional = any(name.startswith("if_") for name in record.operation)
+        return old, old if is_conditional and (new - old).needs_room else new
+
+
+def size_after(record: Record, old: Size) -> Size:
+    """Returns the size of the record's key once it is written. Raises FormatError."""
+    kind = record.operation.get("op", "put")
+    if record.file is not None:
+        return Size.of(record.key, record.file.stat().st_size, record.operation["content_type"])
+    if kind in ("put", "append"):
+        data, content_type = content_of(record)
+        if kind == "append" and old.keys:
+            return Size(old.keys, old.bytes + len(data), old.stored_bytes + len(data))
+        return Size.of(record.key, len(data), content_type)
+    if kind == "incr" and not old.keys:
+        return Size.of(record.key, len(str(record.operation.get("by", 1))))
+    return Size() if kind == "delete" else old
