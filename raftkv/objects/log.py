@@ -256,6 +256,9 @@ class Log:
             writes.append(Put(f"{order}+{origin}", f"{entry.id} {number}", "text/plain"))
         return conditions, writes
 
+    async def stored_bytes(self) -> int:
+        return int((await self._client.usage(self.prefix))["bytes"])
+
     async def room(self, sizes: Sizes) -> Room:
         """Returns the room that is left. It has no limits if the cluster knows none, or does not tell."""
         if "quota_bytes" in sizes.cluster_limits:

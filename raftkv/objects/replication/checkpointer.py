@@ -64,7 +64,6 @@ class Checkpointer:
         self._dispute_s = dispute_s
         self._comparisons: dict[int, _Comparison] = {}  # by segment
         self._saves_running = 0
-        self.state_bytes = 0  # at the last `serialize`
         # The segment of the last checkpoint that this process has written or loaded. Its state follows from
         # that checkpoint, so it stops if another process disputes it. None before the first load, and after
         # loading one that was already disputed.
@@ -100,12 +99,10 @@ class Checkpointer:
         try:
             if not self._hook_rule.has_hooks:  # the program expects the rules of release 0.2.0
                 self._checkpoints.leave_unsavable_local()
-            state = self._checkpoints.create()
+            return self._checkpoints.create()
         except Exception as error:  # noqa: BLE001 (saving and loading run the application's code)
             log.error("checkpoint_failed prefix=%r reason=%s", self._log.prefix, error)
             return None
-        self.state_bytes = len(state)
-        return state
 
     async def _save(self, segment: int, state: bytes | None) -> None:
         try:

@@ -230,9 +230,12 @@ class Replicator:
         not fit. A swap can't free the open segment, so it gets a second attempt after closing that."""
         for may_close in (True, False):
             state = self._checkpointer.serialize() if self._player.segment.number != NO_SEGMENT else None
-            if state is None or len(state) > self._sizes.swapped_bytes_max:
+            revision, position = self._player.revision or 0, self._player.applied_bytes
+            if state is None or not await self._room.allows_swap(batch, len(state)):
                 return False
-            swap = Swap(state, self._player.revision or 0, self._sizes.value_bytes)
+            if self._player.applied_bytes != position:  # The state is out of date, so the caller starts over.
+                return True
+            swap = Swap(state, revision, self._sizes.value_bytes)
             if await self._append(batch, forces_checkpoint=True, swap=swap) is None:
                 return True
             if not (may_close and await self._close_segment()):

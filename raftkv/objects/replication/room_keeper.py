@@ -9,6 +9,7 @@ Other writers take room too, so the room is read again each time the log has use
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 from raftkv.client import ClientError
@@ -20,9 +21,9 @@ from raftkv.objects.replication.outbox import CallBatch
 from raftkv.objects.replication.player import Player
 
 READINGS_PER_SLACK: Final = 4
-# Enough for one short call, in a new segment.
+# Enough to close a segment, and for one short call in the next.
 RESERVED_BYTES: Final = 1 << 10
-RESERVED_KEYS: Final = 3
+RESERVED_KEYS: Final = 4
 
 
 class RoomKeeper:
@@ -53,15 +54,32 @@ class RoomKeeper:
         await self._read()
 
     def refusal(self, batch: CallBatch) -> ClientError | None:
-        """Keeps the last room for calls such as `clear()`, if the state is too large to be swapped. Nothing
-        else could free room then."""
-        state_bytes = max(self._player.checkpoint_bytes, self._checkpointer.state_bytes)
-        if state_bytes <= self._sizes.swapped_bytes_max:
-            return None
-        if not any(has_arguments(each.encoded) for each in batch.calls):
+        """Keeps the last room for calls such as `clear()`, without which the objects could never shrink."""
+        if not self._must_leave_room(batch):
             return None
         size = self._size_of(batch) + RESERVED_BYTES
         return self._room.refusal([(self._log.prefix, Size(1 + RESERVED_KEYS, size, size))])
+
+    async def allows_swap(self, batch: CallBatch, state_bytes: int) -> bool:
+        """Whether the swap fits into a request, and would leave the same room as `refusal` does."""
+        if state_bytes > self._sizes.swapped_bytes_max:
+            return False
+        left = self._room.left(self._log.prefix, "bytes", "stored_bytes")
+        if left == math.inf or not self._must_leave_room(batch):
+            return True
+        try:
+            growth = state_bytes + self._size_of(batch) - await self._log.stored_bytes()
+        except ClientError:
+            return False
+        return growth <= max(0, left - RESERVED_BYTES)
+
+    def _must_leave_room(self, batch: CallBatch) -> bool:
+        has_much_to_free = self._player.checkpoint_bytes + self._player.applied_bytes > RESERVED_BYTES
+        return (
+            self._room.is_limited
+            and has_much_to_free
+            and any(has_arguments(each.encoded) for each in batch.calls)
+        )
 
     def has_changed(self, batch: CallBatch) -> bool:
         """Whether the log, the room or the batch's size differ from the last call's. A program that repeats a
