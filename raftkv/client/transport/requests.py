@@ -29,7 +29,7 @@ import os
 import re
 import secrets
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, closing, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from http import HTTPStatus
@@ -43,8 +43,8 @@ from yarl import URL
 
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import Json, fields_of_key
-from raftkv.client.responses import Response, deadline_exceeded, problem_of
-from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, origin_of
+from raftkv.client.responses import OverQuota, Response, deadline_exceeded, problem_of
+from raftkv.client.retry import BACKOFF_SECONDS_MAX, Accept, Again, Attempts, Fail, KeyNumbers, origin_of
 from raftkv.client.transport.cache import Cache
 from raftkv.client.transport.connections import PREDECESSORS, Connections, NoResponse, Race, Span
 from raftkv.client.transport.failover import Nodes, Pace, Timeouts, fail_over, note_no_response
@@ -212,19 +212,36 @@ class Requests:
         accept: str | None = None,
         waits: bool = False,
         deadline: float | None = None,
+        resumes: bool = False,
     ) -> Stream:
         """Starts a streaming GET on any node. `waits` marks a stream that has no end, as a watch's.
 
         Without a `deadline`, it waits for ever for an outage to end. But a limit may never lift by itself, so
         it raises Unavailable if limits still refuse it after the client's timeout.
+
+        A quota of watches is for each node, so it raises OverQuota only if no node has room. A watch that
+        `resumes` first waits for the client's timeout, since its own node may be restarting.
         """
         attempts = Attempts(write=False, keyed=False, random=self.random)
         request = Request("GET", path, query, headers={} if accept is None else {"Accept": accept})
         deadline = math.inf if deadline is None else deadline
         timeouts = Timeouts(deadline=deadline, pace=Pace.PROMPT, attempt_s=ATTEMPT_SECONDS_FIRST)
-        attempt = partial(self._open_at, attempts, request, waits=waits)
+        open_at = partial(self._open_at, attempts, request, waits=waits)
         clock = asyncio.get_running_loop().time
         called_at = clock()
+
+        async def attempt(origin: str, timeout_s: float) -> Stream | Again | Fail:
+            result = await open_at(origin, timeout_s)
+            if not (isinstance(result, Fail) and isinstance(result.error, OverQuota)):
+                return result
+            for other in self.nodes.endpoints:
+                if other != origin and clock() < timeouts.deadline:
+                    with suppress(NoResponse):
+                        if isinstance(stream := await open_at(other, timeouts.next_s(clock())), Stream):
+                            return stream
+            has_time = clock() + BACKOFF_SECONDS_MAX < min(timeouts.deadline, called_at + self.timeout_s)
+            return Again(BACKOFF_SECONDS_MAX) if resumes and has_time else result
+
         async with self.connections.watch_turn(deadline) if waits else nullcontext():
             if deadline == math.inf:  # The wait for a turn counts only since the queue has last moved.
                 timeouts.limit_deadline = max(called_at, self._stream_opened_at) + self.timeout_s
