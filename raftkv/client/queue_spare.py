@@ -54,9 +54,9 @@ class Spare:
         following = f"{self._jobs}{int(number) + 1 if number.isdecimal() else 0:012}"
         return nested([self.exists, Compare(following, "exists", "==", False)], [], [])
 
-    async def remove_if_needless(self, responses: Sequence[Json]) -> None:
+    async def remove_if_needless(self, responses: Sequence[Json], *, was_borrowed: bool = False) -> None:
         """Takes the responses of a transaction that ended with a `probe`. An empty queue keeps no room."""
-        if responses and responses[-1]["succeeded"]:
+        if was_borrowed or (responses and responses[-1].get("succeeded")):
             with suppress(ClientError):
                 if not [job async for job in self._client.list(self._jobs, keys_only=True, limit=1)]:
                     no_job = {

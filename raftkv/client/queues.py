@@ -769,5 +769,5 @@ class _Outcomes:
             if len(choices) == 1:  # The claim is gone, or the disk takes nothing but deletes by now.
                 return await self._end_attempt(claim._replace(borrowed=None), *choices)
             return await self._end_attempt(claim, *choices[1:])
-        await spare.remove_if_needless(result.responses)
+        await spare.remove_if_needless(result.responses, was_borrowed=bool(returned))
         return result.succeeded

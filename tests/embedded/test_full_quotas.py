@@ -1,0 +1,174 @@
+"""Queues, objects and imports at the edge of each limit. `tests/cluster/test_way_out.py` mixes them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import pytest
+from pysyncobj.batteries import ReplDict
+
+from raftkv.client import Client, OverQuota, Put, QueueEmpty
+from raftkv.objects import CallFailed, Replica, replica
+from raftkv.objects.log import Log
+from tests.cluster.commands import run_text
+from tests.embedded.test_queues import fail, keys, list_jobs, take_all
+
+
+@pytest.fixture(autouse=True)
+def no_pauses(monkeypatch) -> None:
+    monkeypatch.setattr("raftkv.client.queues.FULL_PAUSE_S", 0.01)
+    monkeypatch.setattr(replica, "DISPUTE_S", 0.01)
+
+
+async def freeze(client: Client) -> None:
+    await client.set_prefix_quota("", keys_max=0, bytes_max=0)
+
+
+async def fill_exactly(client: Client) -> None:
+    await client.set_prefix_quota("", keys_max=(await client.usage())["keys"])
+
+
+@pytest.mark.parametrize("limit", [freeze, fill_exactly])
+async def test_a_queue_drains_past_jobs_that_fail_or_are_interrupted(client: Client, limit) -> None:
+    queue = client.queue("mail", backoff_s=0)
+    for _ in range(3):
+        await queue.put("")
+    await limit(client)
+    with suppress(asyncio.CancelledError):
+        async with queue.take():
+            raise asyncio.CancelledError
+    await fail(queue)
+    async with queue.take() as job:
+        assert job.id == 2
+        await client.delete("mail/fenced", lock=job)
+        with pytest.raises(QueueEmpty):
+            await queue.take(timeout_s=0).__aenter__()
+    assert await take_all(queue) == [3, 1]
+    assert (await keys(client), await client.leases()) == (["mail/last"], ())
+
+
+async def test_a_producer_leaves_the_room_of_a_dead_worker_to_the_next(client: Client) -> None:
+    queue = client.queue("mail")
+    ids = [await queue.put("") for _ in range(2)]
+    await fill_exactly(client)
+    _, lease = await queue._claim(until=float("inf"))
+    await lease.release()
+    with pytest.raises(OverQuota):
+        await queue.put("")
+    assert await take_all(queue) == ids
+
+
+async def test_a_dead_letter_needs_no_room_for_its_reason(client: Client) -> None:
+    queue = client.queue("mail", attempts_max=1)
+    await queue.put("poison")
+    await client.set_prefix_quota("", bytes_max=200)
+    await fail(queue, "x" * 500)
+    assert [(job.state, job.attempts, job.value) for job in await list_jobs(queue)] == [
+        ("dead", 1, b"poison")
+    ]
+
+
+async def test_a_full_queue_of_an_earlier_release_drains_by_the_advice(client: Client) -> None:
+    folders = ("jobs", "attempts", "errors")
+    await client.txn(success=[Put(f"mail/{folder}/{id:012}", "1") for id in (1, 2) for folder in folders])
+    await fill_exactly(client)
+    with pytest.raises(OverQuota, match="Deleting mail/errors/"):
+        await take_all(client.queue("mail"))
+    await client.delete_prefix("mail/errors/")
+    assert await take_all(client.queue("mail")) == [1, 2]
+
+
+def replicated(client: Client, data: ReplDict) -> Replica:
+    return Replica(client, "carts", {"data": data}, hooks="declared")
+
+
+async def stored(client: Client) -> dict:
+    async with replicated(client, data := ReplDict()):
+        return data.rawData()
+
+
+async def until_refused(call: Callable[[int], Awaitable[object]]) -> int:
+    for number in range(1_000):
+        try:
+            await call(number)
+        except CallFailed as error:
+            assert "`clear()`" in str(error)  # noqa: PT017
+            return number
+    pytest.fail("nothing was refused")
+
+
+SMALL_REQUESTS = {"body_bytes_max": 8 << 10}  # The states here are then too large to be swapped.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("raftkv_settings", "quota"),
+    [(SMALL_REQUESTS, {"bytes_max": 30_000}), ({}, {"bytes_max": 15_000}), ({}, {"keys_max": 15})],
+)
+async def test_objects_of_a_constant_size_are_never_refused(client: Client, raftkv_settings, quota) -> None:
+    await client.set_prefix_quota("", **quota)
+    copies = ReplDict(), ReplDict()
+    async with replicated(client, copies[0]), replicated(client, copies[1]):
+        for number in range(50):
+            await copies[number % 2].set(number % 10, f"{number:1000}")
+    assert await stored(client) == {number % 10: f"{number:1000}" for number in range(50)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("raftkv_settings", [SMALL_REQUESTS, {}])
+async def test_objects_that_outgrow_their_quota_can_be_cleared(client: Client, raftkv_settings) -> None:
+    await client.set_prefix_quota("", bytes_max=12_000)
+    async with replicated(client, data := ReplDict()):
+        count = await until_refused(lambda number: data.set(number, "x" * 900))
+        count += await until_refused(lambda number: data.set(-1 - number, "x" * 20))
+    async with replicated(client, data := ReplDict()):
+        assert len(data) == count
+        await data.clear()
+        await data.set("again", "x" * 1_500)
+    assert list(await stored(client)) == ["again"]
+
+
+@pytest.mark.parametrize("limit", [freeze, fill_exactly])
+async def test_a_log_that_has_left_no_room_is_swapped(client: Client, monkeypatch, limit) -> None:
+    """Earlier releases leave such a log behind."""
+    with monkeypatch.context() as earlier:
+        earlier.setattr(replica, "SEGMENT_ENTRIES_MAX", 3)
+        earlier.setattr("raftkv.objects.replication.player.Player.is_checkpoint_due", False)
+        async with replicated(client, data := ReplDict()):
+            for number in range(5):
+                await data.set("old", f"{number:500}")
+    await limit(client)
+    async with replicated(client, data := ReplDict()), replicated(client, other := ReplDict()) as reader:
+        await data.set("new", 1)
+        await reader.refresh()
+    assert other.rawData() == await stored(client) == {"old": f"{4:500}", "new": 1}
+
+
+async def test_a_slow_checkpoint_that_was_given_up_deletes_no_log(client: Client) -> None:
+    log, kept = Log(client, "carts"), [f"carts/log/{segment:012}" for segment in (1, 2)]
+    await client.txn(success=[Put(key, "x") for key in (*kept, f"carts/checkpoints/{2:012}/1-of-2")])
+    await log.remove(await log.leftovers())
+    assert not any(await log.leftovers())
+    await client.put(f"carts/checkpoints/{2:012}/2-of-2", "x")
+    await log.truncate(2)
+    assert [item.key async for item in client.list("carts/log/")] == kept
+
+
+@pytest.mark.parametrize("raftkv_settings", [{"transaction_operations_max": 2}, {}])
+def test_an_import_and_its_dry_run_know_the_last_byte(raftkv_node, tmp_path, raftkv_settings) -> None:
+    def exit_codes(*options: str) -> list[int]:
+        command = ("kv", "import", str(file), "--endpoints", raftkv_node.url, *options)
+        return [run_text(*command, *dry).returncode for dry in (["--dry-run"], [])]
+
+    client, file = raftkv_node.client, tmp_path / "keys.json"
+    file.write_text(json.dumps({"a": "123", "b": "123", "z": "1"}))
+    client.put("z", "12345678")
+    client.set_prefix_quota("", bytes_max=9)
+    before = client.revision()
+    assert (exit_codes(), client.revision()) == ([2, 2], before)
+    client.set_prefix_quota("", bytes_max=10)
+    assert (exit_codes(), client.usage()["keys"]) == ([0, 0], 3)
+    assert exit_codes("--partial", "--prefix=more/") == [2, 2]
