@@ -23,10 +23,11 @@ class Quotas(Mixin):
         depth: int = 1,
         limit: int = 20,
         by: Literal["bytes", "keys"] = "bytes",
+        leased: bool = False,
         timeout_s: Duration | None = None,
     ) -> Json:
         """Counts the keys and bytes under a prefix, and in its `limit` largest folders down to `depth`.
-        Returns them in the format of `GET /v1/usage`.
+        Returns them in the format of `GET /v1/usage`. `leased` counts only the keys with a TTL or a lease.
 
         >>> [(folder["prefix"], folder["bytes"]) for folder in (await client.usage("shop/"))["folders"]]
         """
@@ -34,6 +35,8 @@ class Quotas(Mixin):
         # Counting millions of keys takes seconds, and a second attempt would have to start over.
         wait_s = max(TIMEOUT_SECONDS_MIN, seconds(timeout_s) or requests.timeout_s)
         query = {**fields_of_key(prefix, "prefix"), "depth": str(depth), "limit": str(limit), "by": by}
+        if leased:
+            query["leased"] = "true"
         request = Request("GET", "/v1/usage", {**query, "timeout": seconds_text(wait_s)}, wait_s=wait_s)
         return (await requests.send(request, deadline)).json()
 

@@ -66,11 +66,12 @@ class Change:
     set only if the watch requested it.
 
     `cursor` is an opaque string. A watch of the same keys with `after=cursor` begins with the next change,
-    even in the middle of a transaction or of the initial items.
+    even in the middle of a transaction or of the initial items. The type "progress", which a watch must
+    ask for, has only a revision and a cursor.
     """
 
     revision: int
-    type: Literal["put", "delete"]
+    type: Literal["put", "delete", "progress"]
     key: str
     item: Item | None
     cause: str = ""
@@ -155,6 +156,7 @@ class Watching(Mixin):
         after: int | str | bytes | None = None,
         initial: bool = False,
         previous: bool = False,
+        progress: bool = False,
         timeout_s: Duration | None = None,
     ) -> AsyncIterator[Change]:
         """Yields each change after `after`, by default from the start of the iteration. Changes arrive in
@@ -176,6 +178,9 @@ class Watching(Mixin):
         for that long. Without it, only a limit keeps a watch from starting: it raises Unavailable, which
         names the limit, after the client's timeout.
 
+        While only other keys change, `progress=True` yields a change of the type "progress" about every ten
+        seconds. Store its cursor like any other, so that the stored one does not grow old.
+
         A timeout, Ctrl-C or an error loses nothing: iterate again to go on. The watch keeps its connection
         until you close or drop the iterator.
         """
@@ -184,7 +189,7 @@ class Watching(Mixin):
             query["glob"] = glob
         if previous:
             query["previous"] = "true"
-        position = _Position.at(after)
+        position = replace(_Position.at(after), reports_progress=progress)
         return _Changes(lambda: _watch(self._requests, query, position, initial=initial, timeout_s=timeout_s))
 
     async def changed(self, prefix: str, *, after: int, timeout_s: Duration) -> bool:
@@ -347,6 +352,7 @@ class _Position:
     listed: set[str] = field(default_factory=set)  # the keys of the listing that is in progress
     listed_before: set[str] = field(default_factory=set)  # the keys of listings that were interrupted
     listing_cursor: str = ""  # of the last item of the first listing
+    reports_progress: bool = False
 
     @classmethod
     def at(cls, after: int | str | bytes | None) -> _Position:
@@ -371,7 +377,11 @@ class _Position:
         """Moves past a message, and returns its changes that have not been delivered."""
         changes = self._new_in(message)
         if "items" not in message:
-            return changes + self._advance(message["revision"])
+            revision, before = message["revision"], self.after
+            changes += self._advance(revision)
+            if self.reports_progress and not changes and revision != before:
+                return [Change(revision, "progress", "", None, cursor=str(revision))]
+            return changes
         self.listed.update(map(key_of, message["items"]))  # There may be more pages.
         return changes
 
@@ -441,7 +451,7 @@ async def _open(
         parameters["initial"] = "true"
     deadline = None if timeout_s is None else requests.deadline(timeout_s)
     response, origin = await requests.open(
-        "/v1/watch", parameters, accept=_NDJSON, waits=True, deadline=deadline
+        "/v1/watch", parameters, accept=_NDJSON, waits=True, deadline=deadline, resumes=position.has_started
     )
     position.has_started = True
     if position.after is None and not initial:
@@ -487,7 +497,12 @@ async def follow(
         if after is not None:
             query["after"] = after
         response, origin = await requests.open(
-            "/v1/watch", query, accept=_NDJSON, waits=True, deadline=requests.deadline()
+            "/v1/watch",
+            query,
+            accept=_NDJSON,
+            waits=True,
+            deadline=requests.deadline(),
+            resumes=after is not None,
         )
         if watch is not None:
             watch.response = response

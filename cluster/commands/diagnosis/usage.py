@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from typing import Any, Literal
 
@@ -17,7 +18,7 @@ from cluster.commands.failures import exit_on_error
 from cluster.commands.output import escaped, output_option, print_json, print_table, size
 from cluster.diagnosis.clients import ClientLoad, NodeReadings, loads, read_twice
 from cluster.diagnosis.survey import survey
-from raftkv.client import Client, ClientError
+from raftkv.client import BadRequest, Client, ClientError
 
 
 @click.command(
@@ -41,6 +42,7 @@ they administer."""
     show_default=True,
     help="What makes a folder large.",
 )
+@click.option("--leased", is_flag=True, help="Count only the keys that have a TTL or a lease.")
 @click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Rows per table.")
 @click.option(
     "--interval",
@@ -58,6 +60,7 @@ def usage(
     only: str | None,
     depth: int,
     by: Literal["bytes", "keys"],
+    leased: bool,
     limit: int,
     interval_s: float,
     output: str,
@@ -72,7 +75,11 @@ def usage(
     async def measure() -> tuple[Mapping[str, Any] | None, list[ClientLoad] | None]:
         async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
             # One after the other, or counting the keys would make this command the busiest client.
-            keys = None if only == "clients" else await _count(client, prefix, depth, limit, by)
+            keys = (
+                None if only == "clients" else await _count(client, prefix, depth, limit, by, leased=leased)
+            )
+            if keys and not leased and only is None and output == "table":
+                await _mention_leased_keys(client, prefix)
             return keys, None if only == "prefixes" else (await _client_loads(client, interval_s))[:limit]
 
     with exit_on_error():
@@ -91,11 +98,11 @@ def usage(
 
 
 async def _count(
-    client: Client, prefix: str | None, depth: int, limit: int, by: Literal["bytes", "keys"]
+    client: Client, prefix: str | None, depth: int, limit: int, by: Literal["bytes", "keys"], *, leased: bool
 ) -> Mapping[str, Any] | None:
     """Several prefixes become the folders of a total without a prefix. None means that there is none."""
     prefixes = own_prefixes(await client.own_token()) if prefix is None else [prefix]
-    parts = [await client.usage(each, depth=depth, limit=limit, by=by) for each in prefixes]
+    parts = [await client.usage(each, depth=depth, limit=limit, by=by, leased=leased) for each in prefixes]
     if not parts:
         click.echo("raftkv: warning: your token may read no prefix, so no keys are counted", err=True)
         return None
@@ -110,6 +117,19 @@ async def _count(
         "folders": sorted(folders, key=lambda folder: -folder[by])[:limit],
         "folders_total": sum(1 + part["folders_total"] for part in parts),
     }
+
+
+async def _mention_leased_keys(client: Client, prefix: str | None) -> None:
+    """The lease of a key with a TTL belongs to no token, so the table of clients does not show it."""
+    with suppress(BadRequest):  # Nodes of release 0.5.0 can't count them.
+        leased = await _count(client, prefix, depth=1, limit=1, by="keys", leased=True)
+        if leased and leased["keys"]:
+            most = "".join(
+                f", {each['keys']} of them under {prefix_text(each)}" for each in leased["folders"]
+            )
+            click.echo(
+                escaped(f"raftkv: {leased['keys']} keys have a TTL or a lease{most}; see --leased"), err=True
+            )
 
 
 async def _client_loads(client: Client, interval_s: float) -> list[ClientLoad]:

@@ -10,6 +10,7 @@ which the client does, and `with_client` turns a failed request into a message a
 from __future__ import annotations
 
 import hashlib
+import itertools
 import os
 import sys
 from collections.abc import Iterable, Iterator
@@ -42,7 +43,7 @@ from cluster.commands.output import (
     writing_to,
 )
 from cluster.commands.progress import copy_value, upload_progress
-from raftkv.client import ClientError, HeldLock, Item, PastChange, SyncClient, ValueFile
+from raftkv.client import ClientError, Compacted, HeldLock, Item, PastChange, SyncClient, ValueFile
 from raftkv.client.encoding import fields_of_key, key_text, to_json
 from raftkv.system.text_files import NotText, decode_text, strip_json_comments
 
@@ -424,7 +425,10 @@ def history(key: str, limit: int | None, stale: bool, output: str, client: SyncC
 
     `raftkv kv get KEY --revision N` prints one of the values in full.
     """
-    changes = client.history(key, limit=limit, stale=stale)
+    shown = itertools.count()
+    changes = (
+        change for change, _ in zip(client.history(key, limit=limit, stale=stale), shown, strict=False)
+    )
     if output == "json":
         for change in changes:
             details = {"cause": change.cause} if change.item is None else _item_json(change.item)
@@ -432,6 +436,19 @@ def history(key: str, limit: int | None, stale: bool, output: str, client: SyncC
             print_json({**head, **fields_of_key(change.key), **details})
     else:
         print_table(["revision", "time", "change", "value"], map(_history_row, changes))
+    if next(shown) != limit:
+        _warn_of_dropped_changes(client, key, stale=stale)
+
+
+def _warn_of_dropped_changes(client: SyncClient, key: str, *, stale: bool) -> None:
+    """A key can be read at the store's first revision only if none of its changes has been dropped."""
+    try:
+        client.get(key, default=None, revision=1, stale=stale)
+    except Compacted as error:
+        oldest = error.problem.fields.get("oldest_revision")
+        click.echo(
+            f"raftkv: older changes are gone: the cluster keeps those after revision {oldest}", err=True
+        )
 
 
 def _history_row(change: PastChange) -> list[object]:

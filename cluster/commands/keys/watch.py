@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
-from itertools import islice
 from typing import Any
 
 import click
@@ -36,6 +35,9 @@ Examples:
     "transaction.",
 )
 @click.option("--initial", is_flag=True, help="First print what exists now, with the store's revision.")
+@click.option(
+    "--progress", is_flag=True, help="Also print how far the watch has got while only other keys change."
+)
 @click.option("--count", type=click.IntRange(1), help="Stop after this many changes.")
 @output_option
 @with_client
@@ -46,6 +48,7 @@ def watch(
     after: str | None,
     cursors: bool,
     initial: bool,
+    progress: bool,
     count: int | None,
     output: str,
     client: SyncClient,
@@ -59,22 +62,34 @@ def watch(
     timeout_s = click.get_current_context().params["timeout_s"]
     try:
         changes = client.watch(
-            key, prefix=prefix, glob=glob, after=after, initial=initial, timeout_s=timeout_s
+            key,
+            prefix=prefix,
+            glob=glob,
+            after=after,
+            initial=initial,
+            progress=progress,
+            timeout_s=timeout_s,
         )
     except ValueError as error:
         raise click.UsageError(str(error)) from None
+    printed = 0
     with suppress(KeyboardInterrupt):
-        for change in islice(changes, count):
+        for change in changes:
             if output == "json":
                 print_json(_change_json(change) | ({"cursor": change.cursor} if cursors else {}))
             else:
                 position = change.cursor if cursors else change.revision
                 print_row((position, change.type, change.key, _summary(change)))
             sys.stdout.flush()
+            printed += change.type != "progress"
+            if printed == count:
+                break
 
 
 def _change_json(change: Change) -> dict[str, Any]:
     """A put has the new value. A deletion has no item, and says what caused it instead."""
+    if change.type == "progress":
+        return {"revision": change.revision, "type": change.type}
     details = {"cause": change.cause} if change.item is None else value_fields(change.item)
     return {"revision": change.revision, "type": change.type, **fields_of_key(change.key), **details}
 
