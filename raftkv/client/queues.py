@@ -310,8 +310,7 @@ class Queue:
             if not lacks_room(error):
                 raise
             # Each claim frees its room when it ends. If there has been none, waiting would not help.
-            taken = f"{self._name}/taken/"
-            if not claims and not await self._client.changed(taken, after=revision, timeout_s=0):
+            if not claims and not await self._has_had_claims_since(revision):
                 raise self._spare.explain(error) from None
             claim = None
         if claim is None:
@@ -321,6 +320,11 @@ class Queue:
         else:
             await self._outcomes.give_up(claim)
         return None
+
+    async def _has_had_claims_since(self, revision: int) -> bool:
+        query: dict[str, str | int] = {**fields_of_key(f"{self._name}/taken/", "prefix"), "limit": 1}
+        changes = (await self._requests.read("/v1/history", query)).json()["changes"]
+        return any(change["revision"] > revision for change in changes)
 
     def _remaining_s(self, until: float) -> float:
         """Raises QueueEmpty if the time is up."""

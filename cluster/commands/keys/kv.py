@@ -447,7 +447,7 @@ def _warn_of_dropped_changes(client: SyncClient, key: str, *, stale: bool) -> No
     except Compacted as error:
         oldest = error.problem.fields.get("oldest_revision")
         click.echo(
-            f"raftkv: older changes are gone: the cluster keeps those after revision {oldest}", err=True
+            f"raftkv: any older changes are gone: the cluster keeps those after revision {oldest}", err=True
         )
 
 
