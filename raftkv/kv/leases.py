@@ -36,9 +36,7 @@ from raftkv.kv.table import Table
 
 NO_LEASE: Final = 0  # in place of an id
 LEASES_MAX: Final = 1_000_000
-RESERVE_DIVISOR: Final = (
-    10  # `operations/leases.py` allows two tenths more, so that no team can take them all
-)
+RESERVE_DIVISOR: Final = 10  # `operations/leases.py` keeps two such shares beyond that limit
 KEYS_MAX: Final = 10_000  # on one lease, below level 5
 LOCK_KEYS_MAX: Final = 10_000  # under one lock's prefix, because each fenced write scans them all
 LONG_QUEUE_MIN: Final = 8  # The claims of a shorter queue are scanned each time.

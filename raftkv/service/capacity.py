@@ -235,6 +235,15 @@ class Capacity:
         itself. `values_leave` says that values are moving from memory to the store."""
         if values_leave and self.disks.stage < Stage.RECLAIMING:
             return Overloaded("memory is full until more values have moved to the store; try again shortly")
+        # Writes in flight count at their full size, although they may replace as much as they add.
+        grown_bytes = machine.bytes + command.growth(Sizes(machine))
+        if (
+            not self._stops_growth
+            and 0 < grown_bytes <= self.quota.limit_bytes < grown_bytes + in_flight_bytes
+        ):
+            return Overloaded(
+                "writes in flight may take the rest of the quota (--quota-bytes); try again shortly"
+            )
         error = self._reject_for_good(command, machine, in_flight_bytes)
         if error is None:
             return Overloaded(

@@ -32,7 +32,7 @@ from raftkv.backup.restore.recovery import Target
 from raftkv.client import BadRequest, Client, ClientError, LineResult, PreconditionFailed
 from raftkv.client.encoding import key_text
 from raftkv.client.room import Room
-from raftkv.errors import QuotaExceeded, RaftkvError, ValueLost
+from raftkv.errors import RaftkvError, ValueLost
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key
 from raftkv.model import Item, Reference
@@ -182,21 +182,17 @@ async def _write(
         async with connect() as client:
             try:
                 for writes in plan.phases():
-                    while writes := await _write_some(client, writes, restored, objects, outcome):
-                        pass
+                    await _write_phase(client, writes, restored, objects, outcome)
             except (ClientError, RaftkvError, asyncio.CancelledError):  # Ctrl-C cancels it
                 click.echo(f"{outcome.written} keys were written. Run this again for the others", err=True)
                 raise
     return outcome
 
 
-async def _write_some(
+async def _write_phase(
     client: Client, writes: list[Write], restored: Machine, objects: Objects, outcome: _Outcome
-) -> list[Write]:
-    """Writes in one batch. Large values don't fit into a batch, so they follow one by one.
-
-    Returns the writes to try again, which are fewer. The cluster's quota counts the other lines in flight at
-    their full size, so it may refuse a line that fits."""
+) -> None:
+    """Writes in one batch. Large values don't fit into a batch, so they follow one by one."""
     small: list[Write] = []
     large: list[tuple[Write, Item]] = []
     for write in writes:
@@ -206,8 +202,7 @@ async def _write_some(
         else:
             small.append(write)
 
-    sent: list[Write] = []  # A result names only the number of its line.
-    crowded_out: list[Write] = []
+    sent: list[Key] = []  # A result names only the number of its line.
 
     def lines() -> Iterator[Mapping[str, Any]]:
         for write in small:
@@ -217,21 +212,16 @@ async def _write_some(
             except ValueLost as error:
                 outcome.record(write.key, error)
             else:
-                sent.append(write)
+                sent.append(write.key)
                 yield batch_line(write, item)
 
     def on_result(result: LineResult) -> None:
-        write, error = sent[result.number - 1], result.error
-        if result.number > 1 and error is not None and error.problem.code == QuotaExceeded.code:
-            crowded_out.append(write)
-        else:
-            outcome.record(write.key, error)
+        outcome.record(sent[result.number - 1], result.error)
 
     if small:
         await client.batch(lines(), on_result)
     for write, item in large:
         outcome.record(item.key, await _upload(client, item, write.revision, objects))
-    return crowded_out
 
 
 async def _upload(

@@ -35,7 +35,7 @@ class RoomKeeper:
         self._checkpointer = checkpointer
         self._sizes = sizes
         self._room = Room({})
-        self._next_reading_at = 0.0  # in the player's `applied_bytes`
+        self._next_reading_at = RESERVED_BYTES / 2  # in the player's `applied_bytes`; less is not worth it
         self._tried: tuple[object, ...] = ()  # the situation at the last `has_changed`
 
     async def needs_checkpoint(self, batch: CallBatch) -> bool:
