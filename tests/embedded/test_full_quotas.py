@@ -81,6 +81,17 @@ async def test_a_full_queue_of_an_earlier_release_drains_by_the_advice(client: C
     assert await take_all(client.queue("mail")) == [1, 2]
 
 
+async def test_dead_letters_are_retried_only_if_all_of_them_fit(client: Client) -> None:
+    await client.txn(success=[Put(f"mail/dead/{id:012}", "") for id in (1, 2)])
+    await freeze(client)
+    for room, retried in ((1, 0), (2, 2)):
+        await client.set_prefix_quota("mail/jobs/", keys_max=room)
+        await asyncio.to_thread(
+            run_text, "queue", "retry", "mail", "--all", "--endpoints", client.endpoints[0]
+        )
+        assert (await client.usage("mail/jobs/"))["keys"] == retried
+
+
 def replicated(client: Client, data: ReplDict) -> Replica:
     return Replica(client, "carts", {"data": data}, hooks="declared")
 
@@ -172,3 +183,12 @@ def test_an_import_and_its_dry_run_know_the_last_byte(raftkv_node, tmp_path, raf
     client.set_prefix_quota("", bytes_max=10)
     assert (exit_codes(), client.usage()["keys"]) == ([0, 0], 3)
     assert exit_codes("--partial", "--prefix=more/") == [2, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("raftkv_settings", [{"quota_bytes": 200 * 3_005}])
+def test_lines_in_flight_do_not_stop_an_import_that_fits(raftkv_node, tmp_path, raftkv_settings) -> None:
+    for size in (3_000, 3_001):
+        (file := tmp_path / "keys.json").write_text(json.dumps({f"k{n:03}": "v" * size for n in range(200)}))
+        result = run_text("kv", "import", str(file), "--endpoints", raftkv_node.url)
+        assert result.returncode == 0, result.stderr

@@ -26,7 +26,7 @@ from cluster.commands.coordination.user_command import (
 )
 from cluster.commands.group import Group
 from cluster.commands.output import escaped, output_option, preview, print_json, print_table
-from raftkv.client import Job, LockLost, SyncClient
+from raftkv.client import BadRequest, Job, LockLost, SyncClient
 from raftkv.client.encoding import fields_of_value
 from raftkv.client.queues import (
     ATTEMPTS_MAX,
@@ -36,6 +36,7 @@ from raftkv.client.queues import (
     JobState,
     default_attempts_max,
 )
+from raftkv.client.room import Room, Size
 
 _ID = click.IntRange(1)
 
@@ -170,9 +171,26 @@ def retry(name: str, ids: tuple[int, ...], everything: bool, client: SyncClient)
         raise click.UsageError("give either IDs or --all")
     jobs = client.queue(name)
     chosen = ids or [job.id for job in jobs.jobs("dead")]
+    if len(chosen) > 1:
+        _check_room(client, name, set(chosen))
     for job_id in chosen:
         jobs.retry(job_id)
     click.echo(f"retried {len(chosen)}")
+
+
+def _check_room(client: SyncClient, name: str, ids: set[int]) -> None:
+    """Raises OverQuota unless all these dead letters fit. Only a quota of `NAME/jobs/` can refuse them."""
+    try:
+        room = Room(client.quotas())
+    except BadRequest:  # The nodes know no quotas.
+        return
+    moves = []
+    for job in client.queue(name).jobs("dead") if room.is_limited else ():
+        if job.id in ids:
+            size = Size.of(f"{name}/jobs/{job.id:012}", len(job.value))
+            moves += [(f"{name}/jobs/", size), (f"{name}/dead/", Size() - size)]
+    if error := room.refusal(moves):
+        raise error
 
 
 @queue.command(epilog="Example: raftkv queue delete mail 57")
