@@ -34,7 +34,7 @@ NOTES = {
 }
 FIXED: dict[str, int | str] = {
     "Members.": MEMBERS_MAX,
-    "Leases, including one for each key with a TTL.": leases.LEASES_MAX,
+    "Leases, including one for each key with a TTL, before a [reserve](teams.md).": leases.LEASES_MAX,
     "Keys below the name of a lock or an election.": leases.LOCK_KEYS_MAX,
     "Tokens and users.": tokens.TOKENS_MAX,
     "Grants of a token.": tokens.GRANTS_MAX,
