@@ -97,6 +97,8 @@ class Drills:
         if problem:
             log.error("drill_failed node=%s seconds=%.1f error=%s", self._engine.name, seconds, problem)
             self._status = replace(before, failures=before.failures + 1, seconds_last=seconds, error=problem)
+            # The alarm must not outlast its cause by a whole interval. A long drill gets as long a pause.
+            self._due_at = min(self._due_at, time.monotonic() + max(self._first_delay_s, seconds))
             return
         log.info("drill_succeeded node=%s seconds=%.1f", self._engine.name, seconds)
         self._status = replace(

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -102,6 +103,22 @@ async def test_a_drill_reports_its_timeout(monkeypatch: pytest.MonkeyPatch) -> N
     drills = Drills(DrillSettings(1.0, "file:///store", {}, (), lambda: None), engine)
     await drills._drill()
     assert drills.status().error == "a restore takes more than 0 s"
+
+
+@pytest.mark.parametrize(("problem", "expected"), [("the store is down", 3), ("", 1)])
+async def test_only_a_failed_drill_is_repeated_early(monkeypatch, problem: str, expected: int) -> None:
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, time=lambda: clock.now)
+    monkeypatch.setattr(drill_schedule, "time", clock)
+    monkeypatch.setattr(Drills, "_restore", AsyncMock(return_value=problem))
+    core = SimpleNamespace(leader="n1", membership=SimpleNamespace(voters=["n1"]))
+    engine = SimpleNamespace(
+        name="n1", core=core, compaction=SimpleNamespace(request=lambda done: done(None))
+    )
+    drills = Drills(DrillSettings(86_400.0, "file:///store", {}, (), lambda: None), engine)
+    for _ in range(6):
+        clock.now += drill_schedule.FIRST_DELAY_S / 2
+        await drills.step()
+    assert drills.status().failures + drills.status().successes == expected
 
 
 def test_process_prints_one_result_line(tmp_path: Path) -> None:
