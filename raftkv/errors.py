@@ -53,6 +53,8 @@ class RaftkvError(Exception):
         """Drops the traceback and chained exceptions. Call this before storing the error, or a reference
         cycle keeps its frames and their locals alive until the garbage collector runs.
         """
+        if isinstance(self.__context__, RaftkvError):  # Its frames lead to the same locals.
+            self.__context__.bare()
         self.__traceback__ = self.__cause__ = self.__context__ = None
         return self
 

@@ -157,7 +157,10 @@ def result_of(request: Request, applied: Applied, *, first: bool = True) -> Resu
     result = applied.result
     error = refusal(result) if result.failed else None
     if error is not None:
-        raise error
+        try:
+            raise error
+        finally:
+            error = None  # It refers to this frame, and that cycle would keep the request in memory.
     return result
 
 

@@ -37,7 +37,7 @@ from raftkv.service.writes.admission import Admission
 from raftkv.service.writes.dispatch import NODE_OWNER, GroupDone, Outcome, Writes
 from raftkv.service.writes.idempotency import IdempotencyKeys, OutcomeExpiry
 from raftkv.system.clock import Deadline, deadline_in
-from raftkv.system.futures import callback_for
+from raftkv.system.futures import outcome_of
 from raftkv.values.offload import NO_MARKS, Marks
 from raftkv.values.resolver import Resolver, has_cold_value
 from raftkv.values.store import ValueStore
@@ -149,12 +149,12 @@ class KVService:
     ) -> Applied:
         """Like `Writes.write_soon`, but raises the errors that `done` would get. A cancelled write may still
         be applied."""
-        future: asyncio.Future[Sequence[Applied]] = asyncio.get_running_loop().create_future()
-        done = callback_for(future)
-        self.writes.write_soon(
-            (command,), done, deadline=deadline, size_bytes=size_bytes, owner=owner, forward=forward
+        applied: Applied
+        (applied,) = await outcome_of(
+            lambda done: self.writes.write_soon(
+                (command,), done, deadline=deadline, size_bytes=size_bytes, owner=owner, forward=forward
+            )
         )
-        (applied,) = await future
         if self.machine.objects.count and has_cold_value(applied.result):
             return await self.resolver.committed(applied, deadline)
         return applied

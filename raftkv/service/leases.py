@@ -84,7 +84,10 @@ class Leases:
         for lease, batch in zip(ids, batches, strict=True):
             await batch.done.wait()
             if isinstance(batch.outcome, RaftkvError):
-                raise batch.outcome
+                try:
+                    raise batch.outcome
+                finally:
+                    del batch, batches  # The error refers to this frame, and a cycle would keep the request.
             ttls_ms.append(batch.outcome[lease])
         return ttls_ms
 

@@ -27,6 +27,16 @@ def callback_for(future: asyncio.Future[Any]) -> Callable[[Any], None]:
     return done
 
 
+async def outcome_of(start: Callable[[Callable[[Any], None]], object]) -> Any:
+    """Calls `start` with a callback, and returns what that gets, or raises it if it is an exception."""
+    future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    start(callback_for(future))
+    try:
+        return await future
+    finally:
+        del future  # Its error refers to this frame, and that cycle would keep the request in memory.
+
+
 def wake(waiter: asyncio.Future[None] | None) -> None:
     """Resolves the future, if there is one and it is not done."""
     if waiter is not None and not waiter.done():

@@ -8,16 +8,16 @@ demands a revision that the node has not applied yet. It can also limit the age 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 from raftkv.errors import NotReady, Overloaded, RaftkvError, TooStale
 from raftkv.service.consensus import Consensus
 from raftkv.service.shares import Shares
 from raftkv.system.clock import Deadline
-from raftkv.system.futures import callback_for
+from raftkv.system.futures import outcome_of
 
 Consistency = Literal["linearizable", "stale"]
 
@@ -56,9 +56,7 @@ class Reads:
         self._consensus.check_formed()
         if freshness.min_revision is not None:
             await self._wait_for_revision(freshness.min_revision, deadline, owner)
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.read_barrier_soon(freshness, callback_for(future), deadline=deadline, owner=owner)
-        await future
+        await outcome_of(partial(self.read_barrier_soon, freshness, deadline=deadline, owner=owner))
 
     def read_barrier_soon(
         self,
