@@ -103,6 +103,19 @@ async def test_short_grpc_calls_make_the_long_requests_of_others_yield(node: Nod
     assert node.api.last_client == token.record.id
 
 
+async def test_a_new_connection_of_the_same_token_is_no_other_caller(node: Node) -> None:
+    token = team(node, b"a/")
+    for _ in range(2):
+        reader, writer = await asyncio.open_connection(ADDRESS, node.api.port)
+        writer.write(
+            f"GET /v1/kv/a/1 HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token.text}\r\n\r\n".encode()
+        )
+        assert b" 404 " in await reader.readline()
+        writer.close()
+        await writer.wait_closed()
+    assert node.api.last_client == token.record.id
+
+
 async def test_native_watches_waiters_and_requests_are_counted(node: Node) -> None:
     token = team(node, b"a/")
     owner, headers = token.record.id, list(token.headers.items())
