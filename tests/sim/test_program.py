@@ -56,6 +56,10 @@ EXPECTED_VIOLATIONS = {
     "stalled-voter-is-spare": "tolerance",
     "stalled-voter-keeps-quorum": "membership",
     "cut-link-is-spare": "tolerance",
+    "closed-connections-stay": "lifetime",
+    "throttle-adds-up": "recovery",
+    "neighbour-stops-writes": "service",
+    "shortage-never-ends": "alarm",
     "garbage-ignores-backups": "dangling reference",
     "move-overwrites-a-newer-value": "response|write|watch",
 }
@@ -116,6 +120,13 @@ def test_what_the_cluster_says_about_its_members_holds(words: tuple[str, str]) -
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert f"1 {' and '.join(words).replace('_', ' ')}" in result.stdout
+
+
+def test_a_client_is_served_soon_after_its_burst() -> None:
+    result = simulate("--program", "--seed", str(first_seed(plot("lists", "alone"))))
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "2 recovery" in result.stdout
 
 
 def test_deleting_keys_is_enough_on_full_volumes() -> None:

@@ -30,6 +30,7 @@ The modules:
     unfit.py          nodes that are alive, but unfit
     claims.py         an operator who acts on what the cluster says about its health
     service.py        the oracles for service and readiness, for planned work and unfit nodes
+    aftermath.py      the oracle for recovery, with which every run ends, and clients that cause bursts
     faults.py         fault injection
     small_volumes.py  a client that fills the volumes, and deletes its keys again
     log.py            the log of changes, for the checker

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from raftkv import budget
+from raftkv.api import scheduler
 from raftkv.backup.restore import restore_plan
 from raftkv.backup.shipping import log_shipper
 from raftkv.disk import history_cut
@@ -470,6 +472,33 @@ MUTANTS: tuple[Mutant, ...] = (
         "the tolerance of failures ignores the links between followers",
         (Edit(records, "_failures_survived", "if not cut:", "if True:"),),
         exposed_by=plot("cut_link", "stop"),
+    ),
+    # --- protections that outlast their cause ---
+    Mutant(
+        "closed-connections-stay",
+        "a closed connection and its slot keep each other in memory",
+        (Edit(budget.Part, "release", "self.holder = _GONE", "pass"),),
+    ),
+    Mutant(
+        "throttle-adds-up",
+        "a caller's throttle grows without a bound, even while it is alone",
+        (
+            Edit(scheduler.Scheduler, "take", "self._throttled_until.pop(caller, None)", "pass"),
+            Edit(scheduler.Scheduler, "spent", "min(owed_s, PAUSE_S_MAX)", "owed_s"),
+        ),
+        exposed_by=plot("lists"),
+    ),
+    Mutant(
+        "neighbour-stops-writes",
+        "another program on one voter's machine stops the data from growing",
+        (Edit(capacity.Capacity, "read_majority", "if is_dispensable", "if False"),),
+        exposed_by=lambda shape: "low_memory" in shape.plot and "all" not in shape.plot,
+    ),
+    Mutant(
+        "shortage-never-ends",
+        "memory that was low once counts as low for good",
+        (Edit(capacity.Memory, "update", "self.is_low = ", "self.is_low |= "),),
+        exposed_by=lambda shape: "low_memory" in shape.plot and "all" not in shape.plot,
     ),
     # --- values in the store ---
     Mutant(

@@ -48,6 +48,7 @@ WRITE_BUFFER_BYTES = 64 << 10  # asyncio's default high-water mark.
 RETRANSMIT_S = (0.05, 0.8)  # From the healing of a path to the next retransmission.
 SYN_RETRANSMIT_S = 1.0  # The first SYN retransmission. The delay doubles each time.
 QUEUE_S = 0.1  # TCP keeps about this much waiting at a `Link`, and the rest at the sender.
+BUSY_S_MAX = 0.001  # How long one iteration of the loop takes on a busy host.
 
 NORMAL_SPEED = (1.0, math.inf)  # (delay factor, bytes per second)
 
@@ -110,6 +111,7 @@ class Host:
         self.data_memory_bytes: Callable[[], int] = lambda: 0  # What its node's data takes of that.
         self.reads_memory = True  # If False, the attempt raises an error that no code expects.
         self.busy = False  # Its processes take time for their work.
+        self.busy_s_max = BUSY_S_MAX
         self.volume_bytes = 1 << 36
         self.foreign_bytes = 0  # What other programs use of the volume.
         self.kernel_syncs = len(network.hosts) % 2 == 0  # Every other host has asynchronous syncs.
@@ -731,4 +733,5 @@ class End(asyncio.Transport):
             return
         self._closing = True
         self._protocol.connection_lost(error)
+        self._protocol = asyncio.Protocol()  # As in asyncio, a closed transport does not keep its protocol.
         self.close_socket()

@@ -46,7 +46,6 @@ JOB_MS = {
 HANG_POLL_S = 0.05  # A hang may be cured early.
 JOB_S_MAX = 3.0  # Slower jobs that began during the faults would outlast the settling period.
 CALLS_BEFORE_CRASH_MAX = 12
-BUSY_S_MAX = 0.001  # How long one iteration of the loop takes on a busy host.
 
 
 class Handle:
@@ -221,7 +220,7 @@ class Process(asyncio.BaseEventLoop):
                     if not self.alive:
                         return
                 if ready and self.host.busy and self._rng.random() < 0.5:
-                    self._busy_until = self.scheduler.now + self._rng.uniform(0.0, BUSY_S_MAX)
+                    self._busy_until = self.scheduler.now + self._rng.uniform(0.0, self.host.busy_s_max)
                     break
             else:
                 raise RuntimeError(f"{self.name} is in a busy loop at {self.scheduler.now:.3f} s")

@@ -32,8 +32,14 @@ SCENARIOS = {
     "partition": 0.5,  # A node with watchers is partitioned from its peers for a long time.
 }
 # These take a share of the seeds from the others, and run a plot: see `unfit.py`, `planned_work.py`,
-# `small_volumes.py` and `claims.py`.
-PLOTTED_SCENARIOS = {"unfit": 0.05, "planned work": 0.05, "small volumes": 0.02, "claims": 0.08}
+# `small_volumes.py`, `claims.py` and `aftermath.py`.
+PLOTTED_SCENARIOS = {
+    "unfit": 0.05,
+    "planned work": 0.05,
+    "small volumes": 0.02,
+    "claims": 0.08,
+    "bursts": 0.03,
+}
 AILMENTS = ("low_disk", "full_disk", "low_memory", "slow_disk", "no_store", "failing_job", "blocked_api")
 TASKS = (
     "hand_over",
@@ -127,10 +133,13 @@ class Shape:
             limits = replace(limits, history_changes_max=100_000)
         if "small_memory" in plot:
             limits = replace(limits, memory_available_bytes_min=20_000)
+        if scenario == "bursts":
+            limits = replace(limits, connections_max=30, writes_in_flight_max=8, reads_in_flight_max=16)
         return cls(
             scenario=scenario,
             archive_interval_s=rng.choice((0.1, 0.5)),
-            token=TOKEN if rng.random() < 0.15 else "",
+            # The clients share the token, and after a burst a node must be able to tell them apart.
+            token=TOKEN if rng.random() < 0.15 and scenario != "bursts" else "",
             election_timeout_ms=int(election_timeout_ms * pace),
             heartbeat_ms=int(heartbeat_ms * pace),
             snapshot_entries_max=rng.choice((10, 30, 100, 100_000)),
@@ -160,6 +169,11 @@ def _plot(rng: random.Random) -> tuple[str, tuple[str, ...]] | None:
             return "planned work", tuple(rng.sample(TASKS, 2))
         case "claims":
             return "claims", rng.choice(CLAIMS)
+        case "bursts":
+            return "bursts", (
+                rng.choice(("lists", "writes", "connections")),
+                rng.choice(("alone", "among_others")),
+            )
         case "small volumes":
             return "small volumes", ("fill", rng.choice(("power cut", "keep running")))
     return None

@@ -48,6 +48,7 @@ from tests.sim.invariants import Invariants
 from tests.sim.invariants import Violation as RaftViolation
 from tests.sim.program import system
 from tests.sim.program.administrator import Administrator
+from tests.sim.program.aftermath import Burster, Returner, ended_connections
 from tests.sim.program.claims import Sceptic
 from tests.sim.program.clients import Fleet, FormerHolder, Holder, LeasedWriter, ScopedClient, Waiter
 from tests.sim.program.faults import Faults, schedule
@@ -70,6 +71,7 @@ FORMED_S = 1.0  # No faults are injected before this time.
 QUIET_S = 3.0  # After this time, the effects of a fault are over.
 DISTANCE_S = 0.04  # One-way latency between members in the "distance" scenario.
 SETTLE_S = 40.0  # Far longer than the few elections that recovery may take.
+FREED_S = 6.0  # A request may keep its connection until its deadline.
 SPARES = 2  # Extra nodes for membership changes.
 STORE_LAG_S = 1.0  # How far the store may lag, on top of the archive interval.
 
@@ -154,6 +156,7 @@ class World:
                 return
             self._run_workload(0.5)
         self._heal()
+        quiet_at = self.scheduler.now + QUIET_S * self.pace
         self.start_client("auditor", Auditor)
         self._await(self._settled)
         if self.shape.values:
@@ -162,6 +165,7 @@ class World:
             self._await(self.committed_log.values.is_collected, extra_s=stall_s)
             self.committed_log.values.check_end()
         self._check_conservation()
+        self._check_recovery(quiet_at)
         check(self.history)
 
     def _run_workload(self, calm_s: float) -> None:
@@ -172,7 +176,7 @@ class World:
         values = self.shape.values
         roles: dict[str, tuple[Any, int]] = {
             "admin": (Administrator, scenario in ("members", "disaster", "handovers")),
-            "c": (KeyClient, 1 if lean else rng.randint(2, 3)),
+            "c": (KeyClient, int(scenario != "bursts") if lean else rng.randint(2, 3)),
             "watcher": (
                 Watcher,
                 int(scenario == "planned work") if lean else rng.randint(1, 2) + (scenario == "calm"),
@@ -188,6 +192,7 @@ class World:
             "affliction": (Affliction, scenario == "unfit"),
             "operator": (Operator, scenario == "planned work"),
             "sceptic": (Sceptic, scenario == "claims"),
+            "burster": (Burster, scenario == "bursts"),
             "filler": (Filler, scenario == "small volumes"),
             "holder": (Holder, scenario == "disaster"),
         }
@@ -237,6 +242,18 @@ class World:
         for process, budget in self.budgets:
             if process.alive and budget.taken:
                 raise Violation("conservation", f"{process.name} holds {budget.taken} of {budget.capacity}")
+
+    def _check_recovery(self, quiet_at: float) -> None:
+        """Runs the oracles of `aftermath.py`."""
+        self._until(quiet_at)
+        self.start_client("returner", Returner)
+        while self.clients:  # Each of its steps has a deadline.
+            self._until(self.scheduler.now + 0.1 * self.pace)
+        deadline = self.scheduler.now + FREED_S * self.pace
+        while kept := ended_connections():
+            if self.scheduler.now > deadline:
+                raise Violation("lifetime", f"connections have ended, but are still in memory: {dict(kept)}")
+            self._until(self.scheduler.now + self.pace)
 
     def _heal(self) -> None:
         self.log("heal")
