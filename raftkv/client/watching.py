@@ -190,7 +190,11 @@ class Watching(Mixin):
         if previous:
             query["previous"] = "true"
         position = replace(_Position.at(after), reports_progress=progress)
-        return _Changes(lambda: _watch(self._requests, query, position, initial=initial, timeout_s=timeout_s))
+        return _Changes(
+            lambda: _watch(self._requests, query, position, initial=initial, timeout_s=timeout_s),
+            # A watch that begins "now" would miss what happens until its next attempt.
+            can_start_over=lambda: not position.has_started and (initial or after is not None),
+        )
 
     async def changed(self, prefix: str, *, after: int, timeout_s: Duration) -> bool:
         """Waits until a key with the prefix changes after the revision `after`. Returns False if no change is
@@ -255,13 +259,20 @@ class _Changes:
     A task of its own waits for the next changes, and goes on if the caller is cancelled. If each timeout of
     the caller closed the stream instead, a watch that is polled would never finish a long listing, and would
     miss the progress messages that keep it ahead of compaction.
+
+    But a first timeout before any node has responded suggests a frozen one. If the watch `can_start_over`,
+    that timeout does cancel the request, so that the next call asks another node.
     """
 
-    def __init__(self, begin: Callable[[], AsyncGenerator[list[Change], None]]) -> None:
+    def __init__(
+        self, begin: Callable[[], AsyncGenerator[list[Change], None]], can_start_over: Callable[[], bool]
+    ) -> None:
         self._step: asyncio.Task[list[Change] | None] | None = None  # until a caller has taken its result
         self._begin = begin
         self._batches = begin()
         self._ready: deque[Change] = deque()
+        self._can_start_over = can_start_over
+        self._was_interrupted = False
         self._is_closed = False
 
     def __aiter__(self) -> Self:
@@ -280,6 +291,11 @@ class _Changes:
                 else:
                     await asyncio.wait([self._step])
             raise StopAsyncIteration
+        except asyncio.CancelledError:
+            is_first, self._was_interrupted = not self._was_interrupted, True
+            if is_first and self._can_start_over():
+                await self._cancel_step()
+            raise
         finally:
             del self  # A cancelled task keeps its traceback, which must not keep the watch open.
 
@@ -296,9 +312,12 @@ class _Changes:
 
     async def aclose(self) -> None:
         self._is_closed = True
+        await self._cancel_step()
+        await self._batches.aclose()
+
+    async def _cancel_step(self) -> None:
         if self._step is not None and self._step.cancel():
             await asyncio.wait([self._step])
-        await self._batches.aclose()
 
     def __del__(self) -> None:
         if self._step is not None:

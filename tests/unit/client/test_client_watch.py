@@ -120,6 +120,21 @@ async def test_timeouts_at_any_moment_lose_and_repeat_nothing(seed: int) -> None
     assert [change.cursor for change in received] == ["5:1", "5:2", "5:3", "7", "8"]
 
 
+@pytest.mark.parametrize(("after", "attempts"), [(None, 1), (7, 2)])
+async def test_timeouts_that_are_shorter_than_a_request_still_let_a_watch_start(after, attempts: int) -> None:
+    async def open_slowly(*_: object, **__: object) -> tuple[Stream, str]:
+        await responds.wait()
+        return Stream(7, deleted(8, "a")), "http://n1"
+
+    streams, responds = ScriptedClient(), asyncio.Event()
+    streams.open = AsyncMock(side_effect=open_slowly)
+    changes = streams.watch(after=after)
+    for _ in range(4):
+        await poll(changes, turns=3)
+    responds.set()
+    assert ((await anext(changes)).key, streams.open.call_count) == ("a", attempts)
+
+
 async def test_progress_counts_while_the_reader_is_away() -> None:
     """Otherwise a polled watch of quiet keys would fall behind the history."""
     streams = ScriptedClient(stream := Live(7), Stream(99, deleted(99, "a")))
