@@ -40,7 +40,7 @@ from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of, key_o
 from raftkv.client.pickles import loads_older_pickles
 from raftkv.client.reads import PAGE_ITEMS
 from raftkv.client.responses import Compacted, Item, Problem, Unavailable, deadline_exceeded, integer_of
-from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_lines
+from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_groups_of_lines, read_lines
 from raftkv.client.transport.limits import PageSize
 from raftkv.client.transport.requests import (
     ANSWER_SECONDS,
@@ -434,7 +434,7 @@ class _Position:
 async def _watch(
     requests: Requests, query: Query, position: _Position, *, initial: bool, timeout_s: Duration | None
 ) -> AsyncGenerator[list[Change], None]:
-    """Yields the changes of each message, from one node after another. All progress is recorded in
+    """Yields groups of changes, from one node after another. All progress is recorded in
     `position`, so that a new generator can continue where a failed one has stopped."""
     while True:
         try:
@@ -442,14 +442,8 @@ async def _watch(
             async with response:
                 async for changes in _rest_of_listing(requests, query, position, timeout_s):
                     yield changes
-                async for message in _messages(response):
-                    if message.get("code") == "compacted":
-                        raise Compacted(_problem(message))
-                    if "code" in message:  # for example an expired token; the next request sends the new one
-                        break
-                    if position.step_over_missing_revision(message):
-                        break
-                    yield position.take(message)
+                async for changes in _rest_of_stream(response, position):
+                    yield changes
             requests.nodes.skip_node(origin)
         except Unavailable as error:
             if timeout_s is not None or not position.has_started or not error.problem.retryable:
@@ -501,6 +495,25 @@ async def _rest_of_listing(
             position.resumes_at = None
             return
         listing["cursor"] = page["next_cursor"]
+
+
+async def _rest_of_stream(
+    response: aiohttp.ClientResponse, position: _Position
+) -> AsyncIterator[list[Change]]:
+    """Yields the changes that have arrived together, since each group costs a task. Raises Compacted. Any
+    other error only ends the stream: after an expired token, for example, the next request sends the new one.
+    """
+    with suppress(*TRANSPORT_ERRORS):
+        async for lines in read_groups_of_lines(response, SILENCE_S, bytes_max=math.inf):
+            changes: list[Change] = []
+            for message in [msgspec.json.decode(line) for line in lines]:
+                if "code" in message or position.step_over_missing_revision(message):
+                    yield changes
+                    if message.get("code") == "compacted":
+                        raise Compacted(_problem(message))
+                    return
+                changes += position.take(message)
+            yield changes
 
 
 async def follow(

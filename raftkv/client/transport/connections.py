@@ -357,6 +357,19 @@ async def read_lines(
 
     Silence is an error unless `is_idle`, because a host that loses power closes no connections.
     """
+    async for lines in read_groups_of_lines(response, silence_s, bytes_max=bytes_max, is_idle=is_idle):
+        for line in lines:
+            yield line
+
+
+async def read_groups_of_lines(
+    response: aiohttp.ClientResponse,
+    silence_s: float,
+    *,
+    bytes_max: float,
+    is_idle: Callable[[], bool] = lambda: False,
+) -> AsyncIterator[list[bytes]]:
+    """Like `read_lines`, but yields the lines that have arrived together as one list."""
     rest = b""
     while True:
         try:
@@ -371,8 +384,7 @@ async def read_lines(
                 raise aiohttp.ClientPayloadError("the last line is truncated")
             return
         *lines, rest = (rest + chunk).split(b"\n")
-        for line in lines:
-            yield line
+        yield lines
         if len(rest) > bytes_max:
             raise aiohttp.ClientPayloadError(f"a line of more than {bytes_max} bytes")
 

@@ -299,3 +299,12 @@ def test_a_stream_is_left_only_if_nothing_has_arrived_for_long_enough() -> None:
         watch.leave_if_stalled(now, silence_s=5)
         closed.append(body.closed)
     assert closed == [False, False, True]
+
+
+async def test_changes_that_arrive_together_with_an_error_are_delivered_first() -> None:
+    stream = Stream(7, deleted(8, "a"), deleted(9, "b"), {"code": "compacted"})
+    stream._remaining = [b"".join(stream._remaining)]
+    changes = ScriptedClient(stream).watch()
+    assert [(await anext(changes)).key for _ in range(2)] == ["a", "b"]
+    with pytest.raises(Compacted):
+        await anext(changes)
