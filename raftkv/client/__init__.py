@@ -36,9 +36,6 @@ error's `outcome` says whether the write may have been applied.
     pickles.py         loads results that an earlier release has pickled        PURE
     environment.py     finds the endpoints, the token and the certificates
     compat.py          lists the earlier behaviours that `RAFTKV_COMPAT` brings back
-
-The pickle of a result or an error names the module of its class, and other releases must be able to load it.
-So those classes stay in their modules, at the top of this package.
 """
 
 from importlib import import_module

@@ -1,4 +1,8 @@
-"""Loads the pickles of earlier releases, which may wait in a task queue during an upgrade. PURE."""
+"""Loads the pickles of earlier releases, which may wait in a task queue during an upgrade. PURE.
+
+The pickle of a result or an error names the module of its class, and other releases must be able to load it.
+So those classes stay in their modules, at the top of this package.
+"""
 
 from __future__ import annotations
 
