@@ -96,6 +96,7 @@ class FileImport:
         self._read = read
         self._connect = connect
         self._options = options
+        self._content_type_bytes_max: int | None = None  # the cluster's, once a record needs it
         self._counts = Counts()
         self._progress = Progress("import")
 
@@ -171,8 +172,7 @@ class FileImport:
 
     async def _is_one_transaction(self, client: Client, source: Source) -> bool:
         puts = await self._as_transaction(source) if source.repeatable else None
-        limits = {limit["name"]: limit["value"] for limit in (await client.limits())["limits"]}
-        return puts is not None and len(puts) <= limits["transaction_operations_max"]
+        return puts is not None and len(puts) <= await _limit_of(client, "transaction_operations_max")
 
     async def _read_keys(
         self,
@@ -346,7 +346,24 @@ class FileImport:
         groups = iter(source)
         while (group := await _next_in_thread(groups)) is not None:
             for record in group:
+                if record.type_is_inferred and ";" in record.operation.get("content_type", ""):
+                    record = await self._with_type_that_fits(record)
                 yield record.with_key(prefix + record.key) if prefix else record
+
+    async def _with_type_that_fits(self, record: Record) -> Record:
+        """Omits the parameters of an inferred content type if the cluster would reject them. They only help
+        an export to restore the file's spelling."""
+        if self._content_type_bytes_max is None:
+            async with self._connect() as client:
+                self._content_type_bytes_max = await _limit_of(client, "content_type_bytes_max")
+        content_type = record.operation["content_type"]
+        if len(content_type) <= self._content_type_bytes_max:
+            return record
+        return record._replace(operation=record.operation | {"content_type": content_type.partition(";")[0]})
+
+
+async def _limit_of(client: Client, name: str) -> int:
+    return next(int(limit["value"]) for limit in (await client.limits())["limits"] if limit["name"] == name)
 
 
 async def _put_file(client: Client, record: Record, path: Path) -> None:
