@@ -119,14 +119,29 @@ class Election:
         is_up_to_date = (message.last_log_term, message.last_log_index) >= (raft.last_term, raft.last_index)
         is_free = not raft.is_leader and not raft.timer.supports_someone(raft.clock())
         granted = message.term > raft.term and is_free and is_up_to_date
+        is_as_current = (message.last_log_term, message.last_log_index) == (raft.last_term, raft.last_index)
+        if granted and is_as_current and self._outranks(raft.name, peer):
+            self._overtake(peer)
         # If two pre-votes cross, both could succeed and split the vote. So only one goes ahead.
         peer_goes_first = self._pre_votes is None or self._precedes(peer, raft.name)
         if granted and peer_goes_first and peer in raft.connected:
             self._pre_votes = None
             raft.timer.give_way(raft.clock())
-        elif granted and raft.timer.state is TimerState.LEADER_GONE and self._outranks(raft.name, peer):
-            self._request_pre_vote(peer)  # It may have refused, because it had not yet missed the leader.
         raft.send(peer, PreVoteReply(message.term, granted, raft.term), AT_ONCE)
+
+    def _overtake(self, peer: str) -> None:
+        """Makes a lesser candidate give way, by a request that reaches it before this member's consent.
+
+        Members miss their leader at different moments, so this one may not have asked yet, or too early. It
+        insists only in the first election, because it may be unable to win.
+        """
+        timer = self._raft.timer
+        if not timer.had_leader_lately(self._raft.clock()):
+            return
+        if self._pre_votes is not None:
+            self._request_pre_vote(peer)
+        elif timer.state is TimerState.FOLLOWING:
+            self._on_timeout()
 
     def on_pre_vote_reply(self, peer: str, message: PreVoteReply) -> None:
         raft = self._raft

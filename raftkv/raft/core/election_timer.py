@@ -132,6 +132,11 @@ class ElectionTimer:
         is_recent = now < self._since + self._timing.election_timeout_s_min
         return (is_recent and self.state in (TimerState.FOLLOWING, TimerState.VOTED)) or self.is_promised(now)
 
+    def had_leader_lately(self, now: float) -> bool:
+        """Returns whether the first pre-vote of another voter may still be on its way."""
+        timing = self._timing
+        return now < self._leader_heard_at + timing.election_timeout_s_max + timing.election_timeout_s_min
+
     def is_promised(self, now: float) -> bool:
         """Returns whether a leader's read lease may rest on this member's not voting (thesis §6.4.1)."""
         return now < self._promised_until

@@ -85,6 +85,10 @@ class Favourites:
         """`able` are those that could take over now. Any other starts again from nothing."""
         self._steady_since = {name: self._steady_since.get(name, now) for name in able}
 
+    def reconnected(self, name: str) -> None:
+        """A connection can break and return between two observations."""
+        self._steady_since.pop(name, None)
+
     def due(self, now: float) -> list[str]:
         return [name for name, since in self._steady_since.items() if now - since >= self._wait_s(name, now)]
 

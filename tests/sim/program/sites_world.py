@@ -132,12 +132,14 @@ class SitesWorld(World):
         return self.priorities[name], name != self.distant or len(self.committed.voters) == 2
 
     def _judge_handover(self, transfer: Transfer, successor: str) -> None:
-        now, leader = self.scheduler.now, self.running_node.name
+        """Clocks drift, so the waits are measured on the leader's."""
+        leader, clock = self.running_node.name, self.running_node.host.clock
+        now = clock()
         earlier = self._handovers[transfer, successor]
         self.counts["handover"] += 1
         if self.rank(successor) <= self.rank(leader):
             self.violation = Violation("handover", f"{successor} is no better than {leader}")
-        elif now - self.disturbed_at[successor] < STEADY_S:
+        elif clock.virtual_time_of(now - STEADY_S) < self.disturbed_at[successor]:
             self.violation = Violation("handover", f"{successor} has not been steady")
         elif earlier and now - earlier[-1] < min(STEADY_S * 2 ** len(earlier), STEADY_S_MAX):
             self.violation = Violation("handover", f"{leader} tries {successor} again, after {earlier}")
@@ -265,7 +267,9 @@ class Operator:
             async with Client([copy.member.client_url, *world.endpoints]) as client:
                 await client.check_ready(copy.member.client_url, timeout_s=1.0)
                 copy.end(power_cut=False)
-                await client.list("witness/")  # The original serves a client that has seen the copy.
+                await client.get(
+                    f"witness/{world.leader.name}"
+                )  # The original serves a client that has seen the copy.
         await self._go_back(source, copy)
 
     async def _staging(self) -> None:
@@ -379,12 +383,12 @@ MUTANTS = (
     Mutant(
         "half-connected-takes-over",
         "a favourite needs only its link to the leader",
-        (Edit(preference, "could_serve_all", "are_linked(candidate, each)", "True"),),
+        (Edit(fitness_monitor.FitnessMonitor, "_able_favourites", "(each, self.records)", "(each, [each])"),),
     ),
     Mutant(
         "by-hand-is-undone",
         "a leader does not know that an operator chose it",
-        (Edit(preference, "displaces", "chosen_s_ago is None", "True"),),
+        (Edit(fitness_monitor.FitnessMonitor, "_able_favourites", "core.election.chosen_s_ago", "None"),),
     ),
     Mutant(
         "rehearsal-is-believed",

@@ -36,6 +36,15 @@ def test_the_favourite_wins_a_failover_without_delay_whoever_notices_first(favou
     assert (leaders([cluster.second, cluster.third]), cluster.elections) == ([getattr(cluster, favourite)], 1)
 
 
+@pytest.mark.parametrize(("favourite", "other"), [("second", "third"), ("third", "second")])
+def test_the_favourite_wins_even_if_only_the_other_has_seen_the_leader_die(favourite, other):
+    cluster = placed(**{favourite: 51})
+    getattr(cluster, favourite).engine.core.timer.deadline += 1
+    kill(cluster, cluster.leader, getattr(cluster, other))
+    cluster.wait(0.6)
+    assert (getattr(cluster, favourite).engine.core.is_leader, cluster.elections) == (True, 1)
+
+
 def test_the_lowest_priority_leads_if_it_alone_has_the_whole_log():
     cluster = placed(third=0)
     cluster.cut = {cluster.second.name}
@@ -55,6 +64,14 @@ def test_a_favourite_takes_over_only_once_it_has_been_fit_for_a_while(short_wait
     assert cluster.elections == 0
     cluster.wait(4)
     assert (cluster.elect(), cluster.elections) == (cluster.third, 1)
+
+
+def test_a_favourite_whose_connection_keeps_breaking_does_not_take_over(short_waits):
+    cluster = placed(third=100)
+    for _ in range(3):
+        cluster.reconnect()
+        cluster.wait(1.5)
+    assert cluster.elections == 0
 
 
 def test_priorities_wait_for_the_upgrade(short_waits):
