@@ -6,7 +6,9 @@ import json
 import subprocess
 import sys
 import tomllib
+from contextlib import nullcontext
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -218,3 +220,29 @@ def test_each_host_gets_its_own_placement_and_a_new_one_inherits_none() -> None:
     directory.write_joiner(*directory.plan().with_host("kv4.example.com"), model=Path("prod/kv3"))
     assert list(map(placement, ("kv1", "kv3", "kv4"))) == [("east", None), ("west", 0), (None, None)]
     assert "only to new hosts" in run("init", "--dir", "prod", "--renew", "--zone", "a").stderr
+
+
+@pytest.mark.parametrize(
+    ("role", "promoting", "flags", "votes"),
+    [
+        ("follower", False, (), True),
+        ("follower", False, ("--learner",), False),
+        ("learner", False, (), False),
+        ("learner", True, (), True),
+    ],
+)
+def test_a_replaced_host_keeps_its_role(role, promoting, flags, votes, monkeypatch) -> None:
+    run("init", *THREE)
+    client = mock.MagicMock()
+    lost = {
+        "name": "kv3",
+        "peer": f"{THREE[2]}:8401",
+        "reachable": False,
+        "role": role,
+        "promoting": promoting,
+    }
+    client.cluster.return_value = {"members": [lost]}
+    monkeypatch.setattr("cluster.commands.setup.init.connect", lambda *_: nullcontext(client))
+    result = run("init", "--replace", "kv3", "--zone", "west", *flags)
+    assert client.add_member.call_args.kwargs["auto_promote"] == ("will vote" in result.stdout) == votes
+    assert 'zone = "west"' in Path("raftkv-cluster/kv3/raftkv.toml").read_text()
