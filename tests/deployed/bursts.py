@@ -31,6 +31,7 @@ class Bursts:
         self._rng = rng
         self._scale = scale
         self._outcomes: list[str] = []
+        _ = cluster.neighbour  # A cluster that does not recover might refuse to add it later.
         self.team = cluster.add_team("jobs", roles=("read", "write", "admin"))
         with cluster.client(self.team) as client:
             client.put("jobs/large", rng.randbytes(LARGE_BYTES))

@@ -54,13 +54,13 @@ def check_recovery(cluster: DeployedCluster, teams: Sequence[Team], *, sick: Col
 
 
 def use_once(cluster: DeployedCluster, team: Team, node: str) -> None:
-    """Sends a request of each kind that some protection may refuse, and leaves nothing behind. Raises
-    NotServed."""
+    """Sends a request of each kind that some protection may refuse, and cleans up. Raises NotServed."""
     key = f"{team.prefixes[0]}probe/{secrets.token_hex(4)}"
-    with Caller(cluster, node, team.token) as caller, Caller(cluster, node, cluster.token) as other:
+    with Caller(cluster, node, team.token) as caller, Caller(cluster, node, cluster.neighbour.token) as other:
+        other("PUT", "/v1/kv/neighbour/probe", b"")
 
         def call(*request: Any) -> Any:
-            other("GET", "/v1/tokens/self")  # Some protections act only while another client is active.
+            other("GET", "/v1/kv/neighbour/probe")  # Some protections act only while others are active.
             return caller(*request)
 
         call("GET", f"/v1/kv?prefix={key}")
