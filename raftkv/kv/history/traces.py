@@ -143,10 +143,8 @@ class Traces:
             self._store(zone, trace)
 
     def _store(self, zone: int, trace: Trace) -> None:
-        # In order of the keys, so that a row is the same however the changes were split into segments.
-        ordered = Trace(trace.floor, {key: trace.latest[key] for key in sorted(trace.latest)})
-        self._traces[zone] = ordered
-        self._table.set(_ROW + self._starts[zone], msgspec.msgpack.encode(ordered))
+        self._traces[zone] = trace
+        self._table.set(_ROW + self._starts[zone], msgspec.msgpack.encode(trace))
 
 
 def _trimmed(floor: int, latest: dict[Key, int], keys_max: int) -> Trace:
@@ -155,4 +153,5 @@ def _trimmed(floor: int, latest: dict[Key, int], keys_max: int) -> Trace:
     fitting = bisect_right(list(accumulate(map(len, keys[:keys_max]))), keys_max * BYTES_PER_KEY)
     if fitting < len(keys):
         floor = max(floor, latest[keys[fitting]])
-    return Trace(floor, {key: latest[key] for key in keys[:fitting] if latest[key] > floor})
+    # In order of the keys, so that a row is the same however the changes were split into segments.
+    return Trace(floor, {key: last for key in sorted(keys[:fitting]) if (last := latest[key]) > floor})
