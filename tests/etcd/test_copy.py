@@ -9,7 +9,7 @@ from aiohttp.test_utils import TestServer
 from cluster.migration import copy
 from cluster.migration.copy import Copy
 from cluster.migration.etcd import Etcd, EtcdFailed, Page, Pair
-from raftkv.client import Client
+from raftkv.client import Client, OverQuota
 from raftkv.config.limits import Limits
 from tests.contract.conftest import start_node
 
@@ -51,6 +51,17 @@ async def client():
 async def copied(etcd, client):
     await Copy(etcd, client, b"", None, lambda message: None).run(once=True)
     return {item.key: item.value async for item in client.list()}
+
+
+async def test_a_copy_frees_room_first_or_changes_nothing(client):
+    for key in ("x", "y"):
+        await client.put(key, "extra")
+    await client.set_prefix_quota("", keys_max=1)
+    with pytest.raises(OverQuota, match="room for 1 more keys"):
+        await copied(TwoPages(), client)
+    assert [item.key async for item in client.list()] == ["x", "y"]
+    await client.set_prefix_quota("", keys_max=2)
+    assert await copied(TwoPages(), client) == {"a": b"1", "z": b"2"}
 
 
 async def test_leases_are_renewed_during_a_comparison(client, monkeypatch):

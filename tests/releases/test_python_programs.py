@@ -79,3 +79,26 @@ def test_both_releases_share_a_log_and_a_queue(raftkv_node) -> None:
             new("put b")
             assert old("take -") == "b"
     assert [item.key for item in raftkv_node.client.list("mail/")] == ["mail/last"]
+
+
+@pytest.mark.needs("git history")
+def test_the_last_release_follows_a_swap_and_respects_a_borrowed_claim(raftkv_node) -> None:
+    client, earlier = raftkv_node.client, checkout(RELEASES[-1])
+    queue = client.queue("mail")
+    with running(earlier, raftkv_node.url) as old:
+        for job in "ab":
+            queue.put(job)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("raftkv.objects.replica.SEGMENT_ENTRIES_MAX", 8)
+            patch.setattr("raftkv.objects.replication.player.Player.is_checkpoint_due", False)
+            with Replica(client, "app", mine := objects(), types=[Order], version=1):
+                for number in range(12):
+                    if number == 11:
+                        client.set_prefix_quota("", keys_max=0)
+                    mine["shop"].add(Order(str(number)), sync=True, timeout=60)
+        assert list(client.list("app/checkpoints/"))
+        with running(earlier, raftkv_node.url) as joined:
+            assert old("show -") == joined("show -") == summary(*mine.values())
+        with queue.take():
+            client.delete_prefix_quota("")
+            assert old("take -") == "b"
