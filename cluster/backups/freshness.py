@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftkv.client import ClientError, SyncClient
+from raftkv.raft.core.quorum import majority
 
 NODE_S: Final = 5.0  # for each node; long enough for an election
 
@@ -43,8 +44,8 @@ def describe_staleness(status: Mapping[str, Any]) -> str:
     silences_ms = (0 if peer["name"] == name else peer["last_contact_ms"] for peer in voters)
     heard_ms = sorted(each for each in silences_ms if each is not None)
     cause = f"it was copied from {name}, which could not confirm with a quorum that it was current"
-    majority = len(voters) // 2 + 1
-    if len(heard_ms) < majority or not (seconds := round(heard_ms[majority - 1] / 1000)):
+    needed = majority(len(voters))
+    if len(heard_ms) < needed or not (seconds := round(heard_ms[needed - 1] / 1000)):
         return f"{cause}, so its data may be of any age"
     return (
         f"{cause}. It may lack the writes of the {seconds} s before that, in which {name} heard from no "

@@ -300,4 +300,4 @@ def test_pods_follow_the_monitors_that_rook_lists(namespace: Namespace) -> None:
         assert "ceph_conf_outdated" not in namespace.log(0)
         namespace.delete_pod(0)
         namespace.wait_ready()
-        back_up("in a new pod", 1)
+        back_up("restarted", 1)

@@ -5,7 +5,8 @@ replace it. A *register* changes only by compare-and-swap, so writers can't undo
 delayed write is rejected. The wrappers below each add one behaviour to a bucket, as `encrypted.py` does.
 
 After StoreUnavailable with the reason "timed_out", a write may have happened, or may still happen. Every
-write is safe to repeat.
+write is safe to repeat. Two conditional writes of the same bytes may both report success, so a writer that
+needs to be the only one includes its own id.
 """
 
 from __future__ import annotations

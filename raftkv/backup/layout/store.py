@@ -79,6 +79,7 @@ class BackupStore:
         self._clock = clock
         self.guarded = bucket if isinstance(bucket, ObjectErrors) else ObjectErrors(bucket, clock)
         self._has_record = False  # whether a record was seen, after which the store never has format 1 again
+        self._created_empty: StoreRecord | None = None  # by this object, until it has seen a catalogue
         self._unrecorded = _Findings(dict) if unrecorded is None else unrecorded  # shared with the views
 
     @property
@@ -200,6 +201,7 @@ class BackupStore:
             self.bucket.load(f"{cluster}.catalogue")
         if not self.save(RECORD, created, version):
             return self.create(store_id, awaits_leader=awaits_leader)  # Returns the record that came first.
+        self._created_empty = None if clusters else created
         if converted_index is not None:  # Its entries are needed until the record exists.
             self.bucket.swap_format_1(format_1.CONVERTED, converted_index)
         return created
@@ -245,13 +247,13 @@ class BackupStore:
     def _load_catalogue(self, cluster: str) -> Loaded[Catalogue]:
         """Reads the register, or else the index of format 1. If neither has a catalogue, it is rebuilt."""
         catalogue, version = self.load_as(f"{cluster}.catalogue", decode)
-        if version is None:
-            record, record_version = self.load(RECORD, StoreRecord)
-            if record_version is None:
-                catalogue = format_1.read_catalogues(self.bucket).get(cluster)
-            elif record is not None and cluster not in record.clusters:
-                # It never had a catalogue here, so a listing, which may take long, would find nothing.
-                catalogue = Catalogue(cluster=cluster, rebuilt=True)
+        if version is not None:
+            self._created_empty = None
+        elif (record := self.load(RECORD, StoreRecord)).version is None:
+            catalogue = format_1.read_catalogues(self.bucket).get(cluster)
+        elif self._created_empty is not None and record.document == self._created_empty:
+            # No cluster has come since the listing in `create`, and another one may take long.
+            catalogue = Catalogue(cluster=cluster, rebuilt=True)
         return Loaded(catalogue or rebuild_catalogue(self.bucket, cluster, self.now_ms()), version)
 
     def change(self, cluster: str, decide: Decision, *, flushes: bool = False) -> Catalogue:

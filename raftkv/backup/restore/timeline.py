@@ -48,9 +48,7 @@ class Timeline:
         self.log = LogReader(self.store, cluster)
         held = Holdings.read(self.store, cluster)
         self.newest, self.catalogue, self.last_index = held.newest, held.catalogue, held.last_index
-        self.unreadable: set[int] = (
-            set()
-        )  # the indexes of the snapshots and entries that a read has failed on
+        self.unreadable: set[int] = set()  # the indexes of the snapshots and entries that failed a read
 
     @property
     def as_of_ms(self) -> int:

@@ -178,7 +178,7 @@ def test_a_snapshot_without_a_manifest_is_listed_with_what_the_catalogue_knows(s
     assert [getattr(listed.manifest, name) for name in known] == [getattr(manifest, name) for name in known]
     unknown = ("sequence", "keys", "data_bytes", "idempotency_records", "raw_bytes", "sha256", "chunks")
     assert [getattr(listed.manifest, name) for name in unknown] == [0, 0, 0, 0, 0, "", ()]
-    assert (listed.manifest.time_ms, listed.manifest.membership.cluster) == (source.store.now_ms(), CLUSTER)
+    assert (listed.manifest.time_ms, listed.manifest.membership.cluster) == (wall_ms(8), CLUSTER)
     assert f"{upload.manifest_object} in memory://store" in listed.damage
 
 
@@ -466,3 +466,18 @@ def test_the_sections_of_a_pruned_log_begin_where_it_does(first: int, kept: list
     (chain,) = catalogue.drop_log(Catalogue(cluster=CLUSTER, log=(Chain(0, sections),)), first).log
 
     assert [each.first for each in chain.sections] == kept
+
+
+def test_only_a_store_that_was_just_found_empty_is_not_listed_for_its_catalogue(tmp_path: Path) -> None:
+    source = Source(tmp_path, count=5)
+    without_clusters = source.memory.objects["store"]
+    source.memory.names = Mock(wraps=source.memory.names)
+    source.archive(4)
+    name = source.publish(4).id
+    assert not source.memory.names.called
+
+    source.memory.objects["store"] = without_clusters
+    source.memory.remove([f"{CLUSTER}.catalogue"])
+
+    for opened in (source.store, store.BackupStore(source.memory)):
+        assert opened.catalogue(CLUSTER).snapshot(name)
