@@ -20,7 +20,7 @@ from raftkv.net import addresses
 
 MEMBERS_MAX: Final = 9  # More than five voters only add latency. Nine leaves room for learners.
 
-_SIZE: Final = re.compile(r"(\d{1,18})\s*(B|KiB|MiB|GiB)?")
+_SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d{1,18})?)\s*(?:B|([kKMGT])(i?)B)?")
 _SIZE_UNITS: Final = {"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10}
 _DURATION_PATTERN: Final = r"^([0-9]+(\.[0-9]+)? *(ms|s|m|h|d)? *)+$"
 
@@ -104,19 +104,22 @@ def integer(minimum: int, maximum: int) -> Kind:
 
 
 def size(minimum: int, maximum: int) -> Kind:
-    """A size in bytes, such as 1048576, 1024KiB or 1MiB."""
+    """A size in bytes, such as 1048576, 1024KiB or 1.5GB. A GB has 1000³ bytes, and a GiB 1024³."""
 
     def parse(text: str) -> int:
         match = _SIZE.fullmatch(text)
         if match is None:
             raise ValueError
-        number, unit = match.groups()
-        value = int(number) * _SIZE_UNITS.get(unit, 1)
+        number, letter, is_binary = match.groups()
+        _require(letter is not None or "." not in number)
+        power = 1 + "KMGT".index(letter.upper()) if letter else 0
+        whole, _, decimals = number.partition(".")
+        value: int = int(whole + decimals) * (1024 if is_binary else 1000) ** power // 10 ** len(decimals)
         _require(minimum <= value <= maximum)
         return value
 
     expected = f"a size from {format_size(minimum)} to {format_size(maximum)}"
-    schema = _number_schema("integer", minimum, maximum, "^[0-9]+ *(B|KiB|MiB|GiB)?$")
+    schema = _number_schema("integer", minimum, maximum, r"^[0-9]+( *B?|(\.[0-9]+)? *[kKMGT]i?B)$")
     return Kind("SIZE", expected, format_size(minimum), parse, format_size, schema)
 
 

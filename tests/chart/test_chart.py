@@ -232,7 +232,7 @@ def test_chart_version_matches_the_release() -> None:
         ({"config": {"data_dir": "/elsewhere"}}, "additional properties 'data_dir' not allowed"),
         ({"config": {"log_formt": "json"}}, "additional properties 'log_formt' not allowed"),
         ({"config": {"log_format": "jsn"}}, "'/config/log_format': value must be one of 'text', 'json'"),
-        ({"config": {"value_bytes_max": "9 GB"}}, "'/config/value_bytes_max': '9 GB' does not match"),
+        ({"config": {"value_bytes_max": "9 XB"}}, "'/config/value_bytes_max': '9 XB' does not match"),
         ({"config": {"value_bytes_max": 1 << 40}}, "'/config/value_bytes_max': maximum"),
         ({"config": {"archive_interval": "often"}}, "'/config/archive_interval': 'often' does not match"),
         ({"tls": {"enabled": "yes"}}, "'/tls/enabled': got string, want boolean"),

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import base64
-import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from fractions import Fraction
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -20,9 +18,9 @@ from cluster.commands.group import Group
 from cluster.commands.output import output_option, print_done, print_json, print_table, size
 from raftkv.client import ClientError, SyncClient
 from raftkv.client.encoding import fields_of_key, key_text
+from raftkv.config import kinds
 
-_SIZE = re.compile(r"(\d{1,18}(?:\.\d{1,18})?)\s*(?:B|([KMGT])(i?)B)?", re.IGNORECASE | re.ASCII)
-_BYTES_MAX = 1 << 56
+_SIZE = kinds.size(0, 1 << 56)
 _PREFIX = click.argument("prefix", required=False)
 _TOKEN = click.option("--token", metavar="ID|NAME", help="The token, instead of a PREFIX.")
 
@@ -42,16 +40,10 @@ def quota() -> None:
 
 
 def _parse_size(ctx: click.Context, option: click.Parameter, text: str | None) -> int | None:
-    """A GB has 1000³ bytes, and a GiB 1024³. A fraction needs such a unit."""
-    if text is None:
-        return None
-    if match := _SIZE.fullmatch(text):
-        number, letter, is_binary = match.groups()
-        power = 1 + "KMGT".index(letter.upper()) if letter else 0
-        amount = Fraction(number) * (1024 if is_binary else 1000) ** power
-        if amount <= _BYTES_MAX and (power or amount.denominator == 1):
-            return int(amount)
-    raise click.BadParameter(f"{text!r} is not a size, such as 4096, 500MB or 1.5GiB")
+    try:
+        return None if text is None else int(_SIZE.parse(text))
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not a size, such as 4096, 500MB or 1.5GiB") from None
 
 
 @quota.command(

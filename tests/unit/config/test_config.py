@@ -383,10 +383,11 @@ def test_limits_must_be_consistent() -> None:
         configured({"timeout_seconds": "20", "timeout_seconds_max": "10"})
 
 
-def test_sizes_take_binary_units() -> None:
+def test_sizes_take_binary_and_decimal_units() -> None:
     parse = Setting("bytes", size(1, 1 << 30), "").parse
     assert [parse(text) for text in ("1", "1B", "2KiB", "3 MiB", "1GiB")] == [1, 1, 2048, 3 << 20, 1 << 30]
-    for text in ("0", "2GiB", "1MB", "1.5MiB", "-1", "", "9" * 30):
+    assert [parse(text) for text in ("1GB", "1.5MiB", "1.001 kB", "0.001TB")] == [10**9, 3 << 19, 1001, 10**9]
+    for text in ("0", "2GiB", "1M", "1.5", "1.5B", "1Mb", "-1", "", "9" * 30):
         with pytest.raises(ConfigError, match="must be a size from 1 to 1GiB"):
             parse(text)
 
