@@ -13,7 +13,6 @@ from tests.contract.conftest import Node
 
 
 def run(node: Node, *commands: Command) -> None:
-    node.consensus.keep_history(level=9)
     machine = node.service.machine
     for command in commands:
         assert not machine.apply(machine.applied_index + 1, 0, command).result.failed

@@ -26,8 +26,6 @@ BYTES_MAX = 20_000
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
     node = await start_node(Limits(idempotency_bytes_max=BYTES_MAX), security=Security(auth="tokens"))
-    node.consensus.keep_history(level=9)
-    node.consensus.leadership = replace(node.consensus.leadership, level=9)
     yield node
     await node.close()
 
@@ -128,8 +126,19 @@ async def test_low_memory_refuses_a_new_long_lived_key_like_other_new_data(node:
     await count(http, "first")
     node.service.capacity.memory_available_bytes_min = 1 << 20
     node.service.capacity.read(Reading(memory_available=0))
-    assert (await count(http, "second")).json["code"] == "memory_low"
+    refused = (await http("DELETE", "/v1/kv/n?idempotency_ttl=1d", b"", {"Idempotency-Key": "d"})).json
+    assert (refused["code"], "omit idempotency_ttl" in refused["detail"]) == ("memory_low", True)
     assert [(await count(http, "first")).status, (await count(http, "second", "")).status] == [200, 200]
+
+
+async def test_the_values_in_a_response_count_at_their_size(node: Node, http: Http) -> None:
+    await http("PUT", "/v1/kv/k", bytes(6_000))
+    swap = await http("PUT", "/v1/kv/k?prev&idempotency_ttl=1d", bytes(6_000), {"Idempotency-Key": "a"})
+    assert (swap.status, node.service.machine.idempotency.long_lived.memory_bytes // 1_000) == (200, 6)
+    body = b'{"success": [{"get": {"key": "k"}}, {"incr": {"key": "n"}}]}'
+    refused = await http("POST", "/v1/txn?idempotency_ttl=1d", body, {"Idempotency-Key": "b"})
+    assert "Write without idempotency_ttl" in refused.json["detail"]
+    assert (await count(http, "small")).status == 200
 
 
 async def test_a_refusal_by_a_quota_does_not_last_for_days(node: Node, http: Http) -> None:

@@ -328,9 +328,8 @@ def _delete_prefix(client: SyncClient, prefix: str, lock: HeldLock | None, retry
     """One request deletes only so many keys, so this is not atomic. A failure says how far it got."""
     count, key = 0, retry["idempotency_key"]
     while True:
-        if (
-            key is not None and count
-        ):  # Each request has a key of its own, which a repeated command finds again.
+        if key is not None and count:
+            # Each request has a key of its own, which a repeated command finds again.
             retry["idempotency_key"] = f"{hashlib.sha256(key.encode()).hexdigest()}-{count}"
         try:
             done = client.delete_prefix(prefix, all=prefix == "", lock=lock, **retry)

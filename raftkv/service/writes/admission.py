@@ -28,7 +28,7 @@ from itertools import takewhile
 
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.kv.operations import Command, Idempotency, Put, RangeTransaction, RenewLeases
-from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
+from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming, Sizes
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
 from raftkv.levels import WITH_UNLIMITED_KEYS
 from raftkv.model import Applied
@@ -158,9 +158,12 @@ class Admission:
         machine = self._consensus.machine
         count = capacity.fits(commands, machine, self.bytes_in_flight, size_bytes)
         if not count:
-            raise capacity.reject(
+            error = capacity.reject(
                 commands[0], machine, self.bytes_in_flight, values_leave=self._expects_room()
             )
+            if is_long_lived(commands[0]) and commands[0].growth(Sizes(machine)) <= 0:
+                error.args = (f"{error}. A long-lived key counts as data, so omit idempotency_ttl for now",)
+            raise error
         return count
 
     def _count_with_slots(self, count: int, size_bytes: int, owner: str) -> int:

@@ -22,7 +22,7 @@ from raftkv.service.consensus import Consensus
 
 OUTCOME_BYTES: Final = 330  # of an outcome without values
 STEP_BYTES: Final = 16  # what each step of a transaction adds to that
-EXPIRED_AT_ONCE: Final = 256  # This takes about a millisecond.
+EXPIRED_AT_ONCE: Final = 256  # Among a million outcomes, this takes 2 to 3 ms.
 
 
 def is_long_lived(command: Command) -> bool:
