@@ -6,9 +6,15 @@ import pytest
 
 from tests.sim import mutants
 from tests.sim.program import mutants as program_mutants
-from tests.sim.program import recovery_world, sites_world
+from tests.sim.program import recovery_world, retry_world, sites_world
 
-ALL = (*mutants.MUTANTS, *program_mutants.MUTANTS, *recovery_world.MUTANTS, *sites_world.MUTANTS)
+ALL = (
+    *mutants.MUTANTS,
+    *program_mutants.MUTANTS,
+    *recovery_world.MUTANTS,
+    *retry_world.MUTANTS,
+    *sites_world.MUTANTS,
+)
 
 
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)

@@ -164,6 +164,21 @@ def test_every_bug_can_be_planted(mutant) -> None:
         assert any(map(mutant.can_show, range(500)))
 
 
+def test_long_lived_keys_apply_once_through_days_and_a_restore() -> None:
+    result = simulate("--program", "--retries", "--seeds", "2")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    for reached in ("replay across the restore", "replay after a day"):
+        assert re.search(rf"[1-9][0-9]* {reached}", result.stdout), result.stdout
+
+
+@pytest.mark.soak
+def test_the_planted_bugs_of_long_lived_keys_are_found() -> None:
+    result = simulate("--program", "--retries", "--mutant", "all")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 @pytest.mark.soak
 def test_the_planted_bugs_of_a_recovery_are_found() -> None:
     result = simulate("--program", "--recovery", "--mutant", "all")

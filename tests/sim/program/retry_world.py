@@ -27,7 +27,7 @@ from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.log import CLOCK_RATE_MAX
 from tests.sim.program.recovery_world import Mutant, Unobserved
 from tests.sim.program.shape import Shape
-from tests.sim.program.world import STORE_LAG_S, World, run_program
+from tests.sim.program.world import SETTLE_S, STORE_LAG_S, World, run_program
 from tests.sim.world import Result
 
 HOUR_S, DAY_S = 3_600, 86_400
@@ -103,25 +103,28 @@ class RetryWorld(World):
             self._until(self.scheduler.now + rng.uniform(0.0, 1.0))
         self._serve()
         self.stopping = True
-        self._await(lambda: not self.clients)
+        self._expect("the clients to end", lambda: not self.clients)
         self._until(self.scheduler.now + 5.0)  # Until then, an abandoned write may still commit.
         self._leap(7 * DAY_S)
-        self._await(
-            lambda: not any(node.raft.machine.idempotency.long_lived.holdings for node in self.nodes.values())
+        self._expect(
+            "all keys to expire",
+            lambda: (
+                not any(node.raft.machine.idempotency.long_lived.holdings for node in self.nodes.values())
+            ),
         )
 
     def _serve(self) -> None:
         for node in self.nodes.values():
             node.start()
         enough = self.operations + 5
-        self._await(lambda: self.operations >= enough)
+        self._expect("responses", lambda: self.operations >= enough)
 
     def _leaders(self) -> list:
         engines = [node.raft.engine for node in self.nodes.values() if node.formed]
         return [engine for engine in engines if engine.core.leading]
 
     def _leap(self, seconds: int) -> None:
-        self._await(lambda: bool(self._leaders()))
+        self._expect("a leader", lambda: bool(self._leaders()))
         self._leapt_s += seconds
         self.history.clock_jumps_s += seconds
         for engine in self._leaders():
@@ -137,8 +140,12 @@ class RetryWorld(World):
             self.restore(node)
         self.restored_s = self.elapsed_s
 
-    def _describe(self) -> str:
-        return f"{self.operations} responses, and {len(self._leaders())} leaders"
+    def _expect(self, what: str, condition: Callable[[], bool]) -> None:
+        deadline = self.scheduler.now + SETTLE_S
+        while not condition():
+            if self.scheduler.now > deadline:
+                raise Violation("no progress", f"waited {SETTLE_S:g} s for {what}")
+            self._until(self.scheduler.now + 0.1)
 
 
 def run_retries(seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> Result:
