@@ -210,7 +210,7 @@ def campaigns() -> list[Campaign]:
         *(Campaign(name, 0.005, suite(name)) for name in ("kubernetes", "npm", "python", "jetcd")),
         Campaign("etcd-suite", 0.005, suite("etcd"), overrun_s=2 * 3600),
         Campaign("etcd", 0.01, pytest("-m", "soak", "tests/etcd")),
-        Campaign("cluster", 0.05, pytest("-m", "soak", "tests/cluster"), overrun_s=3 * 3600),
+        Campaign("cluster", 0.05, pytest("-m", "soak", "tests/cluster", "tests/chart"), overrun_s=3 * 3600),
         Campaign("objects", 0.01, pytest("-m", "soak", "tests/embedded")),
         Campaign("releases", 0.01, pytest("-m", "soak", "tests/releases"), overrun_s=2 * 3600),
         Campaign("dependencies", 0.005, pytest("-m", "soak", "tests/campaigns/test_dependencies.py")),

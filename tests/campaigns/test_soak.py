@@ -10,8 +10,8 @@ from tests.campaigns.soak import ROOT, campaigns
 
 CAMPAIGNS = {campaign.name: campaign for campaign in campaigns()}
 
-# These first build large Go programs, or need Java and download its libraries.
-LONG_BUILDS = {"robustness", "kubernetes", "etcd-suite", "planned-work", "jetcd"}
+# These first build large Go programs or a Debian system, or need Java and download its libraries.
+LONG_BUILDS = {"robustness", "kubernetes", "etcd-suite", "planned-work", "jetcd", "ceph-18"}
 
 
 def moment(name, arguments, *needs):
@@ -23,6 +23,7 @@ MOMENTS = [
     moment("simulation", "--seeds 2"),
     moment("planted-bugs", "-k half-a-revision"),
     moment("backups", "--seeds 1 --jobs 1"),
+    moment("checks", "--seeds 1"),
     moment("load", "--seconds 2 --mib-per-second 1 --round-trip 60"),
     moment("nemesis", "--minutes 0.05", "namespaces"),
     moment("endurance", "--only writes --scale 0.01", "linux"),

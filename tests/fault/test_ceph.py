@@ -376,6 +376,7 @@ def test_abandoned_handles_are_closed(ceph: Ceph, location: Location) -> None:
     for _ in range(6):
         with pytest.raises(StoreUnavailable):
             bucket.load("store")
+    bucket.close()  # This closes only the last one, which is kept because it knows the monitors.
     until(lambda: len(os.listdir("/proc/self/task")) <= before + 2)
 
 
