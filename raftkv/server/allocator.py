@@ -6,7 +6,6 @@ All of this affects the whole process, so `raftkv serve` uses it and an embedded
 from __future__ import annotations
 
 import ctypes
-import gc
 import threading
 import time
 from collections.abc import Callable
@@ -43,13 +42,14 @@ def configure() -> None:
 class Trimmer:
     """Returns the free pages in the middle of the heap, which glibc would otherwise keep forever.
 
-    When memory is low, it first collects reference cycles. Python does that only after many allocations, so
-    garbage could otherwise keep an idle node rejecting writes.
+    When memory is low, it also calls `collect`. Python collects reference cycles only after many allocations,
+    so garbage could otherwise keep an idle node rejecting writes.
 
-    After `start`, only its own thread uses it. That thread also calls `memory_is_low`.
+    After `start`, only its own thread uses it. That thread also runs both callbacks.
     """
 
-    def __init__(self, memory_is_low: Callable[[], bool]) -> None:
+    def __init__(self, memory_is_low: Callable[[], bool], collect: Callable[[], None] = lambda: None) -> None:
+        self._collect = collect
         self._memory_is_low = memory_is_low
         self._least_free_bytes = _free_heap_bytes()  # since the last trim
         self._polls_until_collection = 0
@@ -63,7 +63,7 @@ class Trimmer:
         self._polls_until_collection -= 1
         if is_low and self._polls_until_collection <= 0:
             self._polls_until_collection = POLLS_PER_COLLECTION
-            gc.collect()
+            self._collect()
         free_bytes = _free_heap_bytes()
         self._least_free_bytes = min(self._least_free_bytes, free_bytes)
         if free_bytes - self._least_free_bytes >= TRIM_AFTER_BYTES or is_low:

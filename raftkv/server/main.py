@@ -9,10 +9,12 @@ trust its data logs the reason and exits with 1 at once. One whose settings don'
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import os
 import signal
 import sys
+from contextlib import suppress
 from functools import partial
 from urllib.parse import urlsplit
 
@@ -49,7 +51,6 @@ def run(config: Config) -> int:
     """Runs a node until a signal or a fatal error, and returns the exit code."""
     sys.setswitchinterval(SWITCH_S)
     allocator.configure()
-    allocator.Trimmer(partial(_memory_is_low, config)).start()
     configure_log(config.log_format, config.log_level, config.name, sys.stderr, secrets_of(config))
     non_blocking(sys.stdout)
     logging.captureWarnings(True)  # or a library's warning would write to stderr directly
@@ -57,6 +58,8 @@ def run(config: Config) -> int:
         log.warning("config_warning %s", warning)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            collect = partial(_collect_garbage, config, runner.get_loop())
+            allocator.Trimmer(partial(_memory_is_low, config), collect).start()
             return runner.run(serve(config))
     except ConfigError as error:  # The settings are valid in themselves, but don't fit this host.
         return _report(config, error, exit_code_for_retry())
@@ -67,11 +70,19 @@ def run(config: Config) -> int:
         return EXIT_FATAL
 
 
-def _memory_is_low(config: Config) -> bool:
+def _collect_garbage(config: Config, loop: asyncio.AbstractEventLoop) -> None:
+    """Finalizers belong on the event loop. Stalling that is of no use against a neighbour."""
+    if _memory_is_low(config, only_own=True):
+        with suppress(RuntimeError):  # The loop is closed.
+            loop.call_soon_threadsafe(gc.collect)
+
+
+def _memory_is_low(config: Config, *, only_own: bool = False) -> bool:
     """Whether the node is close to rejecting writes for lack of memory."""
     limits = config.limits
-    available = resources.read(config.data_dir, memory_bytes_max=limits.memory_bytes_max).memory_available
-    return available is not None and available < 2 * limits.memory_available_bytes_min
+    reading = resources.read(config.data_dir, memory_bytes_max=limits.memory_bytes_max)
+    available, excused = reading.memory_available, reading.memory_crowded_out if only_own else 0
+    return available is not None and available + excused < 2 * limits.memory_available_bytes_min
 
 
 async def serve(config: Config) -> int:

@@ -8,12 +8,15 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from cluster.local import find_base_port, ports_of
-from raftkv.server import allocator
+from raftkv.config.limits import Limits
+from raftkv.server import allocator, main
 from raftkv.server.main import listening_urls
+from raftkv.service import resources
 
 
 @pytest.mark.slow
@@ -122,13 +125,19 @@ asyncio.run(main())
 
 
 @pytest.mark.needs("glibc")
-@pytest.mark.parametrize(("memory_is_low", "expected"), [(True, 2), (False, 0)])
-def test_garbage_is_collected_as_soon_as_memory_is_low_and_then_seldom(
-    monkeypatch, memory_is_low, expected
+@pytest.mark.parametrize(
+    ("available", "crowded_out", "expected"), [(0, 0, 2), (0, 1 << 30, 0), (1 << 30, 0, 0)]
+)
+def test_garbage_is_collected_when_a_nodes_own_memory_is_low_and_then_seldom(
+    monkeypatch, available, crowded_out, expected
 ) -> None:
-    collections = []
-    monkeypatch.setattr(allocator.gc, "collect", lambda: collections.append(None))
-    trimmer = allocator.Trimmer(lambda: memory_is_low)
+    reading = resources.Reading(memory_available=available, memory_crowded_out=crowded_out)
+    monkeypatch.setattr(resources, "read", lambda *_, **__: reading)
+    config, collections = SimpleNamespace(limits=Limits(), data_dir=None), []
+    loop = SimpleNamespace(call_soon_threadsafe=collections.append)
+    trimmer = allocator.Trimmer(
+        lambda: main._memory_is_low(config), lambda: main._collect_garbage(config, loop)
+    )
     for _ in range(allocator.POLLS_PER_COLLECTION + 1):
         trimmer.trim_if_due()
     assert len(collections) == expected
