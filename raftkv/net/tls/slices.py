@@ -19,7 +19,7 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
     """Stands between a TLS transport and `protocol`, and plays each of them for the other.
 
     Flow control is that of asyncio's TLS: the write that fills the socket is taken whole, and only those that
-    queue behind it count as buffered, and can pause the protocol.
+    queue behind it count as buffered, and can pause the protocol. `http/http1.py` charges for the former.
     """
 
     _transport: asyncio.Transport  # from `connection_made` on
@@ -40,15 +40,16 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
         self._protocol.connection_made(self)
 
     def write(self, data: Any) -> None:
+        """A buffer that is kept is copied, unless it is `bytes`, because the caller may reuse it."""
         if self._is_full:
-            self._unsent.append(memoryview(data))
+            self._unsent.append(memoryview(bytes(data)))
             self._queued_bytes += len(data)
             if self._queued_bytes - len(data) < QUEUED_BYTES_MAX <= self._queued_bytes:
                 self._protocol.pause_writing()
         elif len(data) <= SLICE_BYTES:
             self._transport.write(data)
         else:
-            self._unsent.append(memoryview(data))
+            self._unsent.append(memoryview(bytes(data)))
             self._write_slices()
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
