@@ -31,8 +31,6 @@ from raftkv.errors import NoLeader, NotReady, RaftkvError
 from raftkv.raft.core.core import Core
 from raftkv.raft.messages import AT_ONCE, NO_READ_INDEX, ReadIndexReply, ReadIndexRequest
 
-# Each pending read takes about 200 bytes, so this limits their memory to 20 MB.
-
 EXPIRE_S = 0.05  # how late a caller may learn that its deadline has passed
 FIRST_REQUEST_ID_BITS = 48  # This leaves ample room to count up within the 63 bits of a message.
 BACKOFF_MAX = 2  # A request is tiny, so the pause between two repeats grows only this much.
