@@ -18,6 +18,7 @@ from pysyncobj.batteries import ReplCounter
 from cluster.cli import cli
 from raftkv.client import BadRequest, Client, Compare, Get, QueueEmpty
 from raftkv.objects import Replica, replica
+from tests.deployed.cluster import LIMITS
 from tests.deployed.plugin import TeamRun
 from tests.waiting import HANG_S
 
@@ -116,3 +117,24 @@ def test_commands(raftkv_node, tmp_path: Path) -> None:
     assert "ready" in run("queue", "list", "team/mail")
     run("queue", "work", "team/mail", "--count", "1", "--", "true")
     run("status")
+
+
+@pytest.mark.soak
+def test_more_keys_than_a_page_a_batch_or_a_delete_may_have(raftkv_node) -> None:
+    def run(*words: str, stdin: str | None = None) -> str:
+        result = CliRunner().invoke(cli, words, stdin)
+        assert result.exit_code == 0, result.output
+        return result.stdout
+
+    count = LIMITS["delete_keys_max"] + 1
+    run("kv", "import", "-", stdin="".join(f'{{"key": "team/row{n}", "value": ""}}\n' for n in range(count)))
+    for line in (
+        "kv list team/",
+        "kv export --prefix team/",
+        f"watch --prefix team/ --initial --count {count}",
+    ):
+        assert run(*line.split()).count("team/row") == count, line
+    with raftkv_node.client.mirror("team/") as mirror:
+        assert len(mirror.current) == count
+    run("kv", "del", "--prefix", "team/", "--yes")
+    assert list(raftkv_node.client.list("team/")) == []
