@@ -17,7 +17,7 @@ PAUSE_S = 0.1  # between two requests. It only saves CPU time.
 
 @contextmanager
 def busy_neighbour(
-    cluster: DeployedCluster, *, under_faults: bool = False, writes: bool = True, pause_s: float = PAUSE_S
+    cluster: DeployedCluster, *, under_faults: bool = False, writes: bool = True
 ) -> Iterator[None]:
     """During the block, another team writes, reads and lists at each node in turn. The block raises
     NotServed at its end if one of those requests failed, unless it runs `under_faults`."""
@@ -41,7 +41,7 @@ def busy_neighbour(
                 if not under_faults:
                     raise
 
-        with repeating(work, pause_s):
+        with repeating(work, PAUSE_S):
             yield
 
 
