@@ -147,6 +147,7 @@ def use_coordination(client: SyncClient) -> None:
     assert client.end_lease(lease) == 1
     with client.lock("shop/1") as lock, client.election("db", "me"):
         assert (client.lock_holder("shop/1")["token"], client.leader_of("db")) == (lock.token, "me")
+        assert [each["name"] for each in client.locks("shop/")] == ["shop/1"]
     client.queue("mail").put("a letter")
     with client.queue("mail").take() as job:
         assert job.value == b"a letter"
@@ -163,11 +164,15 @@ def use_administration(client: SyncClient, url: str) -> None:
         "dry_run"
     ]
     assert refusal(client.promote_member, "n2") == refusal(client.remove_member, "n2") == "no_such_member"
+    assert refusal(client.demote_member, "n2") == "no_such_member"
+    assert refusal(client.replace_member, "n2", by="n3") == "no_such_member"
     assert refusal(client.transfer_leadership, "n2") == "no_such_member"
 
     client.set_role("reader", [("read", "a")])
     token = client.create_token("ci", [("write", "builds/")])
     assert [each["name"] for each in (*client.roles(), *client.tokens())] == ["reader", "ci"]
+    assert client.own_token()["grants"]
+    assert refusal(client.hand_over_tokens, "ci", "nobody") == "token_not_found"
     assert client.set_token_quota(token["id"], leases_max=1) <= client.set_prefix_quota("builds/", keys_max=1)
     assert client.quotas()["prefixes"][0]["keys_max"] == 1
     assert client.delete_token_quota(token["id"]) <= client.delete_prefix_quota("builds/")
@@ -235,6 +240,18 @@ def test_every_command(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     )
     assert f"{len(ROWS)} exported" in run("kv export --prefix rows/")
     snapshot = run_json("snapshot create --wait")["id"]
+    # These ask a node only where its store is. Some then refuse, as `rekey` does without a key.
+    for line in (
+        "changes rows/000",
+        "diff --from revision:601",
+        "export rows/000",
+        "pin latest",
+        "unpin latest",
+        "drill --id missing",
+        "rekey",
+        "remove-cluster 0123456789 --yes",
+    ):
+        assert f"sends its backups to file://{tmp_path}/store" in invoke(f"backup {line}").output, line
     run("kv del --prefix rows/ --yes")
     run(f"backup revert --prefix rows/ --from file://{tmp_path}/store --id {snapshot} --yes")
     assert len(run("kv list rows/ --keys-only").splitlines()) >= len(ROWS)
@@ -251,6 +268,7 @@ def test_every_command(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     run(f"lease end {lease} --yes")
     run(f"lease keep {lease}", code=3)
     run("lock jobs -- true")
+    run("locks")
     run("elect db me -- true")
     run("queue put mail 'a letter'")
     run("queue work mail --attempts 1 --count 1 -- false")
@@ -262,6 +280,7 @@ def test_every_command(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     token = run_json("token create ci --role reader")["id"]
     assert token in run("token list")
     assert "reader" in run("role list")
+    run("token hand-over ci nobody", code=3)
     run(f"token revoke {token} --yes")
     run("role delete reader --yes")
     run("quota set builds/ --keys 1")
@@ -275,6 +294,7 @@ def test_every_command(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     run("member add n2 --peer 127.0.0.1:1 --client-url http://127.0.0.1:2 --dry-run")
     for line in ("member promote n2", "member remove n2 --yes", "member replace n2 --yes"):
         assert "n2" in run(line, code=3)
+    run("member demote n2 --dry-run", code=3)
     run("member transfer-leader --to n2", code=3)
     with SyncClient(url) as client:
         peer = client.cluster()["members"][0]["peer"]
