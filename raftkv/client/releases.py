@@ -45,8 +45,6 @@ _FEATURES: Final = (
         r"|line: .* unknown field `ttl`; allowed: .* (by|value),",  # Only its fields reveal the operation.
     ),
     _Feature("handing over tokens", "0.6.0", _route("/v1/tokens/[^/]+/handover'")),
-    _Feature("demoting a member", "0.6.0", _route("/v1/cluster/members/[^/]+/demote'")),
-    _Feature("replacing a member by a learner", "0.6.0", _route("/v1/cluster/members/[^/]+/replace'")),
     _Feature("a count of leased keys", "0.6.0", _parameter("leased")),
     _Feature("the list of locks", "0.6.0", _route("/v1/locks'")),
     _Feature("a demotion", "0.6.0", _route("/v1/cluster/members/[^/]+/demote")),
