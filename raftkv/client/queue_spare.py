@@ -13,12 +13,10 @@ the worker dies, the room is free for the next one, because no producer adds a j
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from raftkv.client.encoding import Json, fields_of_key
+from raftkv.client.encoding import Json, fields_of_key, fields_of_keys
 from raftkv.client.queue_backlog import Backlogs
 from raftkv.client.responses import ClientError
 from raftkv.client.transactions import Compare, Delete, Get, Operation, Put, nested
@@ -54,18 +52,17 @@ class Spare:
         following = f"{self._jobs}{int(number) + 1 if number.isdecimal() else 0:012}"
         return nested([self.exists, Compare(following, "exists", "==", False)], [], [])
 
-    async def remove_if_needless(self, responses: Sequence[Json], *, was_borrowed: bool = False) -> None:
-        """Takes the responses of a transaction that ended with a `probe`. An empty queue keeps no room."""
-        if was_borrowed or (responses and responses[-1].get("succeeded")):
-            with suppress(ClientError):
-                if not [job async for job in self._client.list(self._jobs, keys_only=True, limit=1)]:
-                    no_job = {
-                        **fields_of_key(self._jobs, "prefix"),
-                        "target": "version",
-                        "op": "==",
-                        "value": 0,
-                    }
-                    await self._client.txn([no_job], self.deletes())
+    async def removal(self, job: str) -> list[Json]:
+        """Returns the operations that remove the spare keys if the queue has no job other than this key. An
+        empty queue keeps no room. It looks first, because comparing a long queue would be slow."""
+        if [each async for each in self._client.list(self._jobs, keys_only=True, limit=2) if each.key != job]:
+            return []
+        others = (
+            fields_of_keys(start=self._jobs, end=job),
+            fields_of_keys(start=job + "\0", end=f"{self._queue}/jobs0"),
+        )
+        are_empty = [{**keys, "target": "version", "op": "==", "value": 0} for keys in others]
+        return [nested(are_empty, self.deletes(), [])]
 
     async def next_job(self, oldest: str) -> tuple[str, str]:
         """Returns the job to try, and the last one that failed. There may be no room to delay a failed job,

@@ -279,11 +279,10 @@ class Queue:
         keys = self._keys(id)
         job_keys = (keys.job, keys.dead, keys.claim, keys.attempts, keys.error)
         fences = {"delete": fields_of_key(keys.fence_prefix, "prefix")}
-        result = await self._client.txn(
-            success=[*map(Delete, job_keys), fences, self._spare.probe(keys.number)]
-        )
-        await self._spare.remove_if_needless(result.responses)
-        job, dead, *_ = result.responses
+        spare: list[Json] = []
+        with suppress(BadRequest):  # The token may only write.
+            spare = await self._spare.removal(keys.job)
+        job, dead, *_ = (await self._client.txn(success=[*map(Delete, job_keys), fences, *spare])).responses
         if not job["deleted"] and not dead["deleted"]:
             raise self._not_found(f"job {id}")
 
@@ -773,5 +772,9 @@ class _Outcomes:
             if len(choices) == 1:  # The claim is gone, or the disk takes nothing but deletes by now.
                 return await self._end_attempt(claim._replace(borrowed=None), *choices)
             return await self._end_attempt(claim, *choices[1:])
-        await spare.remove_if_needless(result.responses, was_borrowed=bool(returned))
+        may_be_empty = returned or (result.responses and result.responses[-1]["succeeded"])
+        if may_be_empty and result.succeeded and Delete(keys.job) in operations:
+            with suppress(ClientError):
+                if removal := await spare.removal(keys.job):
+                    await self._client.txn(success=removal)
         return result.succeeded

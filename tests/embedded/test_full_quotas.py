@@ -61,6 +61,14 @@ async def test_a_producer_leaves_the_room_of_a_dead_worker_to_the_next(client: C
     assert await take_all(queue) == ids
 
 
+async def test_the_spare_keys_go_with_the_last_job(client: Client) -> None:
+    queue = client.queue("mail")
+    for id in [await queue.put("") for _ in range(2)]:
+        assert "mail/spare/claim" in await keys(client)
+        await queue.delete(id)
+    assert await keys(client) == ["mail/last"]
+
+
 async def test_a_dead_letter_needs_no_room_for_its_reason(client: Client) -> None:
     queue = client.queue("mail", attempts_max=1)
     await queue.put("poison")
