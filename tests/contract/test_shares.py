@@ -62,6 +62,17 @@ async def test_a_flood_of_writes(limits: dict[str, int], target: str, size: int)
         assert {(await write).status for write in writes} == {200}
 
 
+async def test_without_tokens_reads_that_wait_for_a_revision_get_nobody_refused() -> None:
+    node = await start_node(Limits(reads_in_flight_max=1))
+    future = f"/v1/kv/k?min_revision={node.service.machine.revision + 1}&timeout=50s"
+    waiting = asyncio.create_task(node.http("GET", future))
+    await until(lambda: node.service.reads.in_flight == 1)
+    assert (await node.http("GET", "/v1/kv/k")).status == 404
+    await node.http("PUT", "/v1/kv/k", b"")
+    assert (await waiting).status == 200
+    await node.close()
+
+
 async def test_a_flood_of_reads() -> None:
     async with two_teams(reads_in_flight_max=LIMIT) as (node, noisy, quiet):
         machine = node.service.machine

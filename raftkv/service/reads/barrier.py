@@ -43,10 +43,14 @@ class Reads:
 
     `in_flight` counts the reads that are waiting for this node's state to be fresh enough. Its limit is
     shared by `owner`: the id of the caller's token, empty without one, or the node's `NODE_OWNER`.
+
+    Reads without an owner that wait for a revision are exempt from the limit. They may wait long, even after
+    their client has left, and without shares they would get everyone refused. Their connections bound them.
     """
 
     def __init__(self, consensus: Consensus, *, in_flight_max: int) -> None:
         self.in_flight = 0
+        self._exempt = 0  # of those in flight
         self._consensus = consensus
         self._shares = Shares(in_flight_max)
 
@@ -95,7 +99,7 @@ class Reads:
     def _admit(self, owner: str) -> None:
         """Counts a read that has to wait. Raises Overloaded."""
         shares = self._shares
-        if self.in_flight >= shares.limit and shares.room(owner, self.in_flight) <= 0:
+        if self.in_flight >= shares.limit and shares.room(owner, self.in_flight - self._exempt) <= 0:
             raise Overloaded(
                 f"{self.in_flight} reads are already waiting (--reads-in-flight-max {shares.limit}); "
                 "try again shortly"
@@ -114,6 +118,8 @@ class Reads:
         if machine.revision >= revision:
             return
         self._admit(owner)
+        exempt = 0 if owner else 1
+        self._exempt += exempt
         try:
             await self._consensus.wait_revision(revision, deadline=deadline)
         except TimeoutError as error:
@@ -122,6 +128,7 @@ class Reads:
                 f"min_revision={revision} was requested"
             ) from error
         finally:
+            self._exempt -= exempt
             self._release(owner)
 
     def _check_staleness(self, freshness: Freshness) -> None:

@@ -357,17 +357,19 @@ async def test_a_node_that_requires_a_token_is_ready_once_one_exists() -> None:
 
 async def test_reads_respect_their_freshness_requirements() -> None:
     consensus, service = make_service(reads_in_flight_max=1)
-    await service.read_barrier(Freshness("stale"), deadline=deadline_in(5))
+    await service.read_barrier(Freshness("stale"), deadline=deadline_in(5), owner="a")
     consensus.staleness = 100
-    await service.read_barrier(Freshness("stale", None, 100), deadline=deadline_in(5))
+    await service.read_barrier(Freshness("stale", None, 100), deadline=deadline_in(5), owner="a")
     with pytest.raises(TooStale):
-        await service.read_barrier(Freshness("stale", None, 99), deadline=deadline_in(5))
-    waiting = asyncio.create_task(service.read_barrier(Freshness("stale", 2), deadline=deadline_in(5)))
+        await service.read_barrier(Freshness("stale", None, 99), deadline=deadline_in(5), owner="a")
+    waiting = asyncio.create_task(
+        service.read_barrier(Freshness("stale", 2), deadline=deadline_in(5), owner="a")
+    )
     while not service.reads.in_flight:  # noqa: ASYNC110  # until it has begun
         await asyncio.sleep(0)
     with pytest.raises(Overloaded, match="--reads-in-flight-max"):
-        await service.read_barrier(Freshness(), deadline=deadline_in(5))
-    await service.write(PUT, deadline=deadline_in(5))
+        await service.read_barrier(Freshness(), deadline=deadline_in(5), owner="a")
+    await service.write(PUT, deadline=deadline_in(5), owner="a")
     await waiting
     assert service.reads.in_flight == 0
 
