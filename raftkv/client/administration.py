@@ -15,10 +15,10 @@ from urllib.parse import quote
 
 from yarl import URL
 
-from raftkv.client.durations import Duration, seconds, seconds_text, whole_seconds
+from raftkv.client.durations import Duration, seconds, whole_seconds
 from raftkv.client.encoding import Json
 from raftkv.client.responses import Unavailable, integer_of, transient
-from raftkv.client.transport.requests import TIMEOUT_SECONDS_MIN, Mixin, Request, json_request
+from raftkv.client.transport.requests import Mixin, Request, json_request
 
 OPERATION_POLL_SECONDS: Final = 0.1
 _AS_STORED: Final = {"Raftkv-Snapshot-Format": "8"}  # the newest format of this release
@@ -68,7 +68,7 @@ class Administration(Mixin):
 
         >>> await client.check_ready("http://127.0.0.1:8400", timeout_s=5)
         """
-        query = {"timeout": seconds_text(max(TIMEOUT_SECONDS_MIN, seconds(timeout_s)))}
+        query = {"timeout": f"{max(1, int(seconds(timeout_s) * 1000))}ms"}
         await self._requests.read("/readyz", query, only=endpoint, timeout_s=timeout_s)
 
     async def _get_document(

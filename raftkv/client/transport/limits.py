@@ -42,12 +42,12 @@ class NodeLimits:
         self._known_until = now + KEPT_S
 
     def fit(self, fields: Mapping[str, Any]) -> dict[str, Any]:
-        """Lowers the amounts in a query or a JSON body. A wait must come from `seconds_text`."""
+        """Lowers the amounts in a query or a JSON body. A wait is 0, or ends with "s" or "ms"."""
         fitted = dict(fields)
         for name, value in fields.items():
             if isinstance(value, PageSize):
                 fitted[name] = min(value, self._lowest.get("list_items_max", value))
             elif name in _WAITS and value:
-                wait_s = float(value.removesuffix("s"))
+                wait_s = float(value.rstrip("ms")) / (1000 if value.endswith("ms") else 1)
                 fitted[name] = seconds_text(min(wait_s, self._lowest.get("timeout_seconds_max", wait_s)))
         return fitted

@@ -171,7 +171,7 @@ def test_arguments_take_precedence_over_the_environment(monkeypatch: pytest.Monk
         (lambda client: client.get("a", max_staleness_ms=5), {}),
         (lambda client: client.get("a", stale=True, max_staleness_ms=5), {"max_staleness_ms": "5"}),
         (lambda client: anext(client.list(keys_only=True), None), {"keys_only": "true"}),
-        (lambda client: client.check_ready(N1, timeout_s=2), {"timeout": "2.000s"}),
+        (lambda client: client.check_ready(N1, timeout_s=2), {"timeout": "2000ms"}),
         (lambda client: client.delete_prefix("", all=True, limit=5), {"all": "true", "limit": "5"}),
     ],
 )
