@@ -152,7 +152,7 @@ class Ceph:
         ]
         user = ["user", "create", "--uid=test", "--display-name=test", "--access-key=test", "--secret=secret"]
         if not has_run:
-            subprocess.run(["radosgw-admin", *options, *user], check=True, capture_output=True)
+            subprocess.run(["radosgw-admin", *options, *user], check=True, stdout=subprocess.DEVNULL)
         frontend = f"beast ssl_endpoint=127.0.0.1:{port} ssl_certificate={certificate} ssl_private_key={key}"
         serve = ["radosgw", "-f", f"--rgw-frontends={frontend}", "--rgw-thread-pool-size=8"]
         files = [f"--log-file={self.directory}/log/gateway.log", f"--rgw-data={self.directory}/run"]
