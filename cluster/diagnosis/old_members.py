@@ -10,11 +10,14 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
+from contextlib import suppress
 from dataclasses import dataclass, field
+from urllib.parse import urlsplit
 
 from raftkv.client import Client, ClientError, tls_context
 from raftkv.client.transport.requests import requests_of
 from raftkv.model import Member
+from raftkv.net.addresses import port_of
 from raftkv.node.copies import Original
 
 ASK_SECONDS = 6.0  # This outlasts a slow name server, and the election after the operator stopped a leader.
@@ -23,8 +26,9 @@ RETRY_SECONDS = 0.5
 
 @dataclass(slots=True)
 class Answers:
-    serving: list[str] = field(default_factory=list)  # A majority has confirmed a read for these members.
-    failures: dict[str, str] = field(default_factory=dict)  # why each of the others proves nothing
+    serving: list[str] = field(default_factory=list)  # These members still have a leader.
+    unclear: dict[str, str] = field(default_factory=dict)  # why each of these, which run, did not say
+    failures: dict[str, str] = field(default_factory=dict)  # how the others are gone, or without a leader
 
 
 async def ask_old_members(old: Original, tls: ssl.SSLContext | None = None) -> Answers:
@@ -33,17 +37,12 @@ async def ask_old_members(old: Original, tls: ssl.SSLContext | None = None) -> A
     if any(member.client_url.startswith("https:") for member in members):
         tls = tls or tls_context()
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-    failures = await asyncio.gather(*(_why_not_serving(member, old.cluster, tls) for member in members))
-    for member, failure in zip(members, failures, strict=True):
-        if failure:
-            answers.failures[member.name] = failure
-        else:
-            answers.serving.append(member.name)
+    await asyncio.gather(*(_ask(member, old.cluster, tls, answers) for member in members))
     return answers
 
 
-async def _why_not_serving(member: Member, cluster: str, tls: ssl.SSLContext | None) -> str:
-    url = member.client_url
+async def _ask(member: Member, cluster: str, tls: ssl.SSLContext | None, answers: Answers) -> None:
+    name, url = member.name, member.client_url
     tls = tls if url.startswith("https:") else None
     async with Client([url], timeout_s=ASK_SECONDS, patient=False, tls=tls) as client:
         requests = requests_of(client)
@@ -51,16 +50,40 @@ async def _why_not_serving(member: Member, cluster: str, tls: ssl.SSLContext | N
         try:
             alive = await requests.read("/livez", {"verbose": "true"}, only=url)
         except ClientError as error:
-            return str(error)
+            # A proxy whose node is gone responds too, but with a status of its own.
+            is_guarded = tls is not None and not error.problem.status and await _speaks_tls(url, tls)
+            (answers.unclear if is_guarded else answers.failures)[name] = str(error)
+            return
         if cluster.encode() not in alive.body:
-            return f"what responds at {url} is not of this cluster"
-        deadline = time.monotonic() + ASK_SECONDS
-        while True:
-            try:
-                await client.check_ready(url, timeout_s=ASK_SECONDS)
-            except ClientError as error:
-                if time.monotonic() >= deadline:
-                    return f"it runs, but is not ready: {error}"
+            answers.failures[name] = f"what responds at {url} is not of this cluster"
+            return
+        try:
+            if await _has_leader(client, url):
+                answers.serving.append(name)
             else:
-                return ""
-            await asyncio.sleep(RETRY_SECONDS)
+                answers.failures[name] = "it runs, but has no leader"
+        except ClientError as error:
+            answers.unclear[name] = str(error)
+
+
+async def _has_leader(client: Client, url: str) -> bool:
+    """A read proves it at once. A node that is too slow for one is believed if it names a leader at the end,
+    when it would have missed a dead one. Raises ClientError."""
+    deadline = time.monotonic() + ASK_SECONDS
+    while time.monotonic() < deadline:
+        with suppress(ClientError):
+            await client.check_ready(url, timeout_s=ASK_SECONDS)
+            return True
+        await asyncio.sleep(RETRY_SECONDS)
+    return "raftkv-leader" in (await requests_of(client).read("/livez", only=url)).headers
+
+
+async def _speaks_tls(url: str, tls: ssl.SSLContext) -> bool:
+    """A node that wants a client certificate sends an alert, or hangs up only after the handshake."""
+    try:
+        async with asyncio.timeout(ASK_SECONDS):
+            _, writer = await asyncio.open_connection(urlsplit(url).hostname, port_of(url), ssl=tls)
+    except OSError as error:
+        return isinstance(error, ssl.SSLError) and "ALERT" in str(error)
+    writer.transport.abort()
+    return True

@@ -64,6 +64,7 @@ SIMULATIONS = (
     ("--program", "--nodes", "5"),
     ("--program", "--stores"),
     ("--program", "--recovery"),
+    ("--program", "--sites"),
     ("--program", "--retries"),
     ("--program", "--slow"),
     ("--program", "--slow", "--read-lease", "--nodes", "5"),

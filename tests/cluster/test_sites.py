@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from cluster.local import find_base_port
-from tests.deployed.cluster import STEADY, DeployedCluster
+from tests.deployed.cluster import STEADY, DeployedCluster, deployed
 from tests.waiting import wait_settled, wait_until
 
 PAGE = Path(__file__).parents[2] / "docs/sites.md"
@@ -126,3 +126,23 @@ def go_back(sites):
     wait_settled(sites)
     sites.follow()
     wait_until(lambda: sites.roles(at="n4") == (MAIN_SITE, ("n4",)))
+
+
+def test_a_cluster_that_wants_a_client_certificate_is_not_taken_for_lost(tmp_path):
+    with deployed(tmp_path, nodes=1) as cluster:
+        cluster.stop("n1")
+        disk = shutil.copytree(cluster.node_dir("n1"), tmp_path / "disk")
+        cluster.settings["tls_client_ca"] = cluster.tls_dir / "ca.pem"
+        cluster.start("n1")
+        certificate = ("--cert-file", cluster.tls_dir / "n1.pem", "--key-file", cluster.tls_dir / "n1.key")
+        wait_until(lambda: cluster.run("status", *certificate).returncode == 0)
+
+        def recover(into, *flags):
+            member = f"--member=n1={cluster.raft_address('n1')},{cluster.api_url('n1')}"
+            words = ("--unsafe", f"--from={disk}", f"--data-dir={tmp_path / into}", member, *flags)
+            return cluster.run("cluster", "recover", *words)
+
+        assert "give --cert-file" in recover("refused").stderr
+        assert not (tmp_path / "refused").exists()
+        assert "It is a copy" in recover("copy", *certificate).stdout
+        assert "will stop those" in recover("successor", "--assume-lost").stderr

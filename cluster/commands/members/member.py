@@ -9,7 +9,6 @@ from __future__ import annotations
 import shlex
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import click
@@ -238,12 +237,14 @@ def replace(
     client: SyncClient,
 ) -> None:
     """Remove a member whose node or disk is lost, and add a new one. Asks first on a terminal."""
-    members = _members(client)
+    listed = {member["name"]: member for member in client.cluster()["members"]}
+    members = {key: Member(key, each["peer"], each["client_url"]) for key, each in listed.items()}
+    learners = {key for key, each in listed.items() if each.get("role") == "learner"}
     old = members.get(name)
     if old is None:
         click.echo(f"raftkv: no member {name}; the members are {', '.join(members)}", err=True)
         sys.exit(EXIT_NOT_FOUND)
-    if by and by != name and isinstance(members.get(by), _Learner) and peer is None and client_url is None:
+    if by is not None and by in learners - {name} and peer is None and client_url is None:
         change = client.replace_member(name, by=by, dry_run=True)
         if not dry_run:
             _confirm_removal(name, yes=yes)
@@ -252,7 +253,7 @@ def replace(
         return
     new = Member(by or name, peer or old.peer, client_url or old.client_url)
     _check_can_be_added(new, [member for member in members.values() if member is not old])
-    was_learner = isinstance(old, _Learner) and not old.promoting
+    was_learner = name in learners and not listed[name].get("promoting")
     gains_vote = was_learner and not keep_role
     if gains_vote:
         click.echo(
@@ -302,20 +303,6 @@ def _add_replacement(client: SyncClient, new: Member, *, votes: bool) -> dict[st
         advice = f"if `raftkv member list` lacks {new.name}, add it through another member: {command}"
         click.echo(f"raftkv: {advice}", err=True)
         raise
-
-
-@dataclass(frozen=True, slots=True)
-class _Learner(Member):
-    promoting: bool
-
-
-def _members(client: SyncClient) -> dict[str, Member]:
-    def member_of(listed: dict[str, Any]) -> Member:
-        fields = listed["name"], listed["peer"], listed["client_url"]
-        is_learner = listed.get("role") == "learner"
-        return _Learner(*fields, listed.get("promoting", False)) if is_learner else Member(*fields)
-
-    return {listed["name"]: member_of(listed) for listed in client.cluster()["members"]}
 
 
 def _check_can_be_added(member: Member, others: Sequence[Member]) -> None:

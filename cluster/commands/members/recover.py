@@ -66,6 +66,9 @@ A rehearsal, on a stopped learner's machine and on other ports:
 )
 @copy_option
 @click.option(
+    "--assume-lost", is_flag=True, help="Go on even if something runs at an old address, and can't be asked."
+)
+@click.option(
     "--from",
     "sources",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
@@ -100,6 +103,7 @@ A rehearsal, on a stopped learner's machine and on other ports:
 def recover(
     unsafe: bool,
     copy: bool,
+    assume_lost: bool,
     sources: tuple[Path, ...],
     data_dir: Path,
     members: tuple[Member, ...],
@@ -129,7 +133,7 @@ def recover(
         best = _choose_disk([read_salvaged(source, keys) for source in sources])
         machine = best.recovered.machine
         old = Original(best.recovered.cluster, best.recovered.source_members)
-        copy = copy or _still_serves(old)
+        copy = copy or _still_serves(old, assume_lost=assume_lost)
         values = Destination(snapshots, skip_lost)
         cluster = draw_id()
         if has_values(machine):
@@ -161,18 +165,24 @@ def recover(
         click.echo("Keep the old data directories until you have checked the new cluster.")
 
 
-def _still_serves(old: Original) -> bool:
-    """Asks the old members, and prints what follows from their answers."""
+def _still_serves(old: Original, *, assume_lost: bool) -> bool:
+    """Asks the old members, and prints what follows. Raises BadRequest if their answers leave it open."""
     answers = _ask(old)
     if answers.serving:
         click.echo(
-            f"raftkv: warning: the majority is not lost: {', '.join(answers.serving)} still have a leader. "
-            "So this makes only a copy. To replace that cluster, stop its nodes and recover again",
+            f"raftkv: warning: the majority is not lost: {', '.join(sorted(answers.serving))} still have "
+            "a leader. So this makes only a copy. To replace that cluster, stop its nodes and recover again",
             err=True,
         )
         return True
-    for name, failure in answers.failures.items():
+    for name, failure in sorted((answers.failures | answers.unclear).items()):
         click.echo(f"asked {name}: {failure}", err=True)
+    if answers.unclear and not assume_lost:
+        raise BadRequest(
+            f"something runs at the address of {', '.join(sorted(answers.unclear))}, but doesn't say whether "
+            "the old cluster serves. If it needs a client certificate, give --cert-file. To rehearse, add "
+            "--copy. To replace that cluster, stop its nodes, or add --assume-lost"
+        )
     click.echo(
         "raftkv: warning: no old member was found to serve, so the new cluster will stop those that reach "
         "it. If this is a rehearsal, don't start it: recover again with --copy",

@@ -2,6 +2,8 @@
 
 import json
 from dataclasses import asdict, replace
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
@@ -93,6 +95,21 @@ async def test_only_the_old_cluster_proves_that_it_serves_even_after_an_election
     async with FakeNode(alive, problem(503, "no_leader"), Reply()) as fake:
         answers = await old_members.ask_old_members(Original("a" * 32, (Member("n1", "", fake.url),)))
     assert answers.serving == serving
+
+
+@pytest.mark.parametrize(
+    ("last", "answer"),
+    [
+        (Reply(headers={"Raftkv-Leader": "http://h2"}), "serving"),
+        (Reply(), "failures"),
+        (Reply(500), "unclear"),
+    ],
+)
+async def test_a_member_that_is_not_ready_in_time_is_not_taken_for_lost(monkeypatch, last, answer):
+    monkeypatch.setattr(old_members, "time", SimpleNamespace(monotonic=count(step=100).__next__))
+    async with FakeNode(reply("a" * 32), last) as fake:
+        answers = await old_members.ask_old_members(Original("a" * 32, (Member("n1", "", fake.url),)))
+    assert [kind for kind, names in asdict(answers).items() if names] == [answer]
 
 
 @pytest.mark.parametrize(

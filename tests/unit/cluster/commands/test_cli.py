@@ -24,7 +24,6 @@ from cluster.cli import cli
 from cluster.commands import failures
 from cluster.commands.output import preview
 from raftkv.client import Client
-from raftkv.model import Member
 from raftkv.wire.problems import TABLE
 from tests.unit.fake_node import Drop, FakeNode, Reply, Request, Word, problem, written
 
@@ -254,9 +253,9 @@ def test_no_member_is_removed_if_its_replacement_cannot_be_added(
 
 def test_a_member_is_not_replaced_through_itself_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     def members(client):
-        return {"n2": Member("n2", "10.0.0.2:8401", client.endpoints[0])}
+        return {"members": [{"name": "n2", "peer": "10.0.0.2:8401", "client_url": client.endpoints[0]}]}
 
-    monkeypatch.setattr("cluster.commands.members.member._members", members)
+    monkeypatch.setattr("raftkv.client.SyncClient.cluster", members)
     with node() as fake:
         result = run_against(fake, "member", "replace", "n2")
     assert (result.exit_code, "give another member" in result.stderr, fake.requests) == (2, True, [])
