@@ -16,7 +16,6 @@ FIRST_LEVEL: Final = 1
 
 # The release that brought each level, for messages. The lower levels are from builds of 0.1.0.
 RELEASE_OF_LEVEL: Final = {5: "0.2.0", 6: "0.3.0", 7: "0.4.0", 8: "0.5.0", 9: "0.6.0"}
-WITH_RELEASE_0_6: Final = 9  # keeps the level open until its first feature has a name
 
 WITH_HISTORY: Final = 2  # the history of changes (`kv.history`), and the watches that read it
 WITH_LEASES: Final = 2  # leases, and writes that are fenced by one (`kv.leases`)

@@ -27,14 +27,16 @@ from raftkv.errors import (
     TransferFailed,
 )
 from raftkv.kv.command import decode_entry, encode, encode_entry
+from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import BeginTerm, Command, KeepHistory
-from raftkv.levels import WITH_HASHED_RANGES, WITH_HISTORY
+from raftkv.kv.operations import Adopt, Command
+from raftkv.levels import WITH_HISTORY
 from raftkv.model import Applied, Member, Membership
 from raftkv.peers.tunnel import Tunnel
 from raftkv.raft.health.records import MemberRecord, quorum_of
 from raftkv.raft.membership import Change, MembershipPlan, Promote, changed, check_quorum
 from raftkv.raft.protocol import PROTOCOL
+from raftkv.raft.requests.first_commands import first_command
 from raftkv.raft.requests.lease_deadlines import Deadlines
 from raftkv.raft.requests.proposals import Done
 from raftkv.raft.status import (
@@ -107,14 +109,12 @@ class LocalConsensus:
             self.keep_history()
 
     def keep_history(self, bytes_max: int = 1 << 20, *, level: int = 0) -> None:
-        """Applies a leader's first command, which sets the size of the history."""
-        level, arguments = self.leadership.level, (1_000, bytes_max, 3_600_000, 1_767_225_600_000)
-        if level >= BeginTerm.since:
-            cluster = self.membership.cluster if level >= WITH_HASHED_RANGES else ""
-            command = BeginTerm(*arguments, hashes_ranges_in=cluster)
-        else:
-            command = KeepHistory(*arguments)
-        self.machine.apply(self.machine.applied_index + 1, self.log_time_ms, command)
+        """Applies a leader's first commands, which set the size of the history."""
+        cluster, index = self.membership.cluster, self.machine.applied_index + 1
+        window = Window(1_000, bytes_max, 3_600_000)
+        first = first_command(self.leadership.level, cluster, 1_767_225_600_000, window, None)
+        for command in (first, Adopt(cluster, 0)):
+            self.machine.apply(index, self.log_time_ms, command)
         self.deadlines.entries_applied()
 
     def forget_state(self) -> None:

@@ -271,7 +271,7 @@ async def test_a_restored_store_can_be_compacted_at_its_current_revision(
 ) -> None:
     await fill(node, 3)
     commands = [] if has_history else [Compact(node.service.machine.revision)]
-    for command in commands + [Adopt("old", 1), Adopt("new", 1)] * jumps:
+    for command in commands + [Adopt("new", 1)] * jumps:
         await node.service.write(command, deadline=deadline_in(20))
     current = node.service.machine.revision
     done = await client.call(

@@ -22,7 +22,7 @@ from raftkv.etcd.errors import NO_LEADER, STALE_MEMBER, Code
 from raftkv.etcd.methods import OBSERVE, RANGE, WATCH
 from raftkv.etcd.services import watch
 from raftkv.etcd.transport import grpc_streams
-from raftkv.kv.operations import Adopt, Delete, GrantLease, LeasedPut, Put
+from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
@@ -158,7 +158,6 @@ async def test_ids_are_final_before_a_node_has_applied_its_log(node: Node, calle
     node.consensus.forget_state()
     before = await ids()
     node.consensus.keep_history()
-    await node.service.write(Adopt("c" * 32, 0), deadline=deadline_in(HANG_S))
     assert await ids() == before
 
 

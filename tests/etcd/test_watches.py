@@ -178,7 +178,6 @@ async def test_a_stream_that_is_never_read_leaves_no_watcher_behind(node: Node) 
 
 
 async def test_a_watch_from_a_revision_that_a_restore_took_back_is_compacted(node: Node) -> None:
-    await write(node, Adopt("old", 0))
     async with opened(node) as stream:
         await stream.create(key=b"a", start_revision=9)
         await until(lambda: all_caught_up(node))
@@ -188,7 +187,7 @@ async def test_a_watch_from_a_revision_that_a_restore_took_back_is_compacted(nod
 
 
 async def test_a_watch_may_start_at_the_revision_that_a_restored_cluster_began_with(node: Node) -> None:
-    await write(node, Adopt("old", 0), Adopt("new", 1))
+    await write(node, Adopt("new", 1))
     first = node.service.machine.revision
     await write(node, Put(b"a", b""))
     async with opened(node) as stream:

@@ -95,21 +95,7 @@ class FirstCommands:
     def entries(self, level: int, time_ms: int) -> Iterator[list[Command]]:
         """Yields the commands of each entry to append. `time_ms` is the Unix time."""
         machine = self._applier.machine
-        window, lasting = self._windows()
-        if level >= WITH_LOGGED_LEASES:
-            hashes_ranges_in = self._cluster if level >= WITH_HASHED_RANGES else ""
-            isolates_in = self._cluster if level >= WITH_ISOLATION else ""
-            yield [
-                BeginTerm(
-                    *window,
-                    time_ms,
-                    lasting=lasting,
-                    hashes_ranges_in=hashes_ranges_in,
-                    isolates_in=isolates_in,
-                )
-            ]
-        else:
-            yield [KeepHistory(*window, time_ms)]
+        yield [first_command(level, self._cluster, time_ms, *self._windows())]
         if machine.history.cluster == self._cluster:
             return  # The state is adopted already.
         adopt = Adopt(self._cluster, machine.history.adoption_point(machine.revision, time_ms))
@@ -121,3 +107,16 @@ class FirstCommands:
     def _is_restored(self) -> bool:
         """Whether the state names another cluster as its owner. A new state names none."""
         return self._applier.machine.open_history.cluster not in ("", self._cluster)
+
+
+def first_command(level: int, cluster: str, time_ms: int, window: Window, lasting: Window | None) -> Command:
+    """Returns the command that sets the history's window, and announces the rules of `level`."""
+    if level < WITH_LOGGED_LEASES:
+        return KeepHistory(*window, time_ms)
+    return BeginTerm(
+        *window,
+        time_ms,
+        lasting=lasting,
+        hashes_ranges_in=cluster if level >= WITH_HASHED_RANGES else "",
+        isolates_in=cluster if level >= WITH_ISOLATION else "",
+    )
