@@ -168,3 +168,24 @@ class Http:
     ) -> Reply:
         pairs = list(headers.items()) if isinstance(headers, Mapping) else list(headers)
         return await self.raw(request(method, target, [*self.headers, *pairs], body), method=method)
+
+
+@dataclass(frozen=True)
+class KeptAlive(Http):
+    """Reuses its connection, which makes a sweep of many requests cheaper."""
+
+    _open: list[Connection] = field(default_factory=list)
+
+    async def raw(self, data: bytes, *, method: str = "GET", half_close: bool = False) -> Reply:
+        assert not half_close
+        if not self._open:
+            self._open.append(await self.connect().__aenter__())
+        self._open[0].send(data)
+        reply = await self._open[0].reply(method)
+        if reply.headers.get("connection") == "close" or not reply.ended:
+            await self.aclose()
+        return reply
+
+    async def aclose(self) -> None:
+        if self._open:
+            await self._open.pop().__aexit__()

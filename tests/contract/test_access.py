@@ -11,6 +11,7 @@ import asyncio
 import json
 import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote_to_bytes
@@ -37,7 +38,7 @@ from raftkv.server.client_url import probe
 from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.responses import EVENTS, Response, envelope
 from tests.contract.conftest import Node, start_node
-from tests.contract.plain import Http, Reply, request
+from tests.contract.plain import Http, KeptAlive, Reply, request
 from tests.contract.tokens import Grants, SampleToken, install_token, make_token, revoke
 from tests.waiting import until
 
@@ -294,14 +295,14 @@ def permits(grants: Grants, need: Need) -> bool:
 # --- nodes -----------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=[False, True], ids=["fast path", "slow path"])
+@pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["fast path", "slow path"])
 async def guarded(request: pytest.FixtureRequest, level: int) -> AsyncIterator[Node]:
     node = await start_node(LIMITS, security=TOKENS_ON, tasks_only=request.param, level=level)
     yield node
     await node.api.close()
 
 
-@pytest.fixture(params=[False, True], ids=["fast path", "slow path"])
+@pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["fast path", "slow path"])
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[tuple[Node, Node]]:
     """Provides a follower and its leader."""
     options = {"security": TOKENS_ON, "tasks_only": request.param}
@@ -311,6 +312,12 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[tuple[Node, Node
     yield follower, leader
     await follower.api.close()
     await leader.api.close()
+
+
+@pytest.fixture
+async def kept_alive(guarded: Node) -> AsyncIterator[Http]:
+    async with aclosing(KeptAlive("127.0.0.1", guarded.api.port)) as http:
+        yield http
 
 
 async def send_case(http: Http, case: Case, headers: dict[str, str]) -> Reply:
@@ -360,7 +367,9 @@ async def test_a_route_without_an_access_rule_is_denied() -> None:
 
 
 @pytest.mark.parametrize("name", CALLERS)
-async def test_each_caller_gets_exactly_the_access_that_it_was_granted(guarded: Node, name: str) -> None:
+async def test_each_caller_gets_exactly_the_access_that_it_was_granted(
+    guarded: Node, kept_alive: Http, name: str
+) -> None:
     grants = CALLERS[name]
     token = install_token(make_token(*grants), guarded)
     if name != "admin":
@@ -369,7 +378,7 @@ async def test_each_caller_gets_exactly_the_access_that_it_was_granted(guarded: 
     machine, proposed = guarded.consensus.machine, guarded.consensus.proposed
     for case in CASES:
         before = machine.revision, len(proposed)
-        reply = await send_case(guarded.http, case, token.headers)
+        reply = await send_case(kept_alive, case, token.headers)
         allowed = all(permits(grants, need) for need in case.needs)
         denied = reply.status in (401, 403)
         if denied is allowed or (denied and (machine.revision, len(proposed)) != before):
@@ -382,7 +391,9 @@ async def test_each_caller_gets_exactly_the_access_that_it_was_granted(guarded: 
 @pytest.mark.parametrize(
     "caller_kind", ["none", "basic", "garbage", "unknown", "wrong", "revoked", "expired", "cut"]
 )
-async def test_requests_without_a_token_are_rejected(guarded: Node, caller_kind: str) -> None:
+async def test_requests_without_a_token_are_rejected(
+    guarded: Node, kept_alive: Http, caller_kind: str
+) -> None:
     admin = install_token(make_token(("admin", b"")), guarded)
     revoked = install_token(make_token(("admin", b"")), guarded)
     expired = install_token(make_token(("admin", b""), expires_ms=int(time.time() * 1000) - 1), guarded)
@@ -400,7 +411,7 @@ async def test_requests_without_a_token_are_rejected(guarded: Node, caller_kind:
     }[caller_kind]
     revision = guarded.consensus.machine.revision
     for case in CASES:
-        reply = await send_case(guarded.http, case, headers)
+        reply = await send_case(kept_alive, case, headers)
         if case.needs == OPEN:
             assert reply.status == 200
             continue
@@ -507,7 +518,15 @@ HOPS = {"forward": {}, "redirect": {"Raftkv-Route": "redirect"}, "local": {"Raft
 
 
 @pytest.mark.parametrize("hop", HOPS)
-@pytest.mark.parametrize("name", ["reads app", "writes app", "admin of app", "nothing"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "writes app",
+        pytest.param("reads app", marks=pytest.mark.slow),
+        pytest.param("admin of app", marks=pytest.mark.slow),
+        pytest.param("nothing", marks=pytest.mark.slow),
+    ],
+)
 async def test_a_follower_authorizes_before_forwarding(pair: tuple[Node, Node], name: str, hop: str) -> None:
     """A follower checks the operations in the body only if it reads the body, so not when it redirects."""
     follower, leader = pair
